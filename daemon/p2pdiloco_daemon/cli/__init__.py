@@ -1,6 +1,10 @@
-"""The commands: `p2pdiloco NAME` is the module NAME, and the others are their parts.
+"""The command line. `p2pdiloco NAME` is the module NAME, and the other modules support these.
 
-`main.py` picks the command, and turns errors into sentences. `catalog.py` lists the commands and
+`main.py` picks the command, and turns errors into messages. `catalog.py` lists the commands and
 their usual options. An owner goes from `new.py` to `bootstrap.py`, or does the whole job with
-`train.py`. A member needs only `join.py`. They share `options/`, `drafting/` and `runs/`.
+`train.py`. A member needs only `join.py`.
+
+A command's module has `add_parser`, which defines the options and sets the function that runs the
+command and returns its exit code. The commands share `options/` (flags and their parsers),
+`drafting/` (making a run spec) and `runs/` (finding the runs on this machine).
 """

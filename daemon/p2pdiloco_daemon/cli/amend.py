@@ -14,7 +14,10 @@ from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.first_peer.members_file import MembersFile
 
 LEAD_VERSIONS = 2
-"""New rates start this far ahead, so that everybody has the order before the first such merge."""
+"""How many versions ahead of the newest merge new learning rates take effect.
+
+This gives every member time to receive the order before the first merge that uses them.
+"""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -71,6 +74,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _rate(most: float) -> Callable[[str], float]:
+    """Returns an argparse type for a learning rate above 0 and up to `most`."""
+
     def rate(text: str) -> float:
         with suppress(ValueError):
             if 0 < float(text) <= most:
@@ -83,6 +88,10 @@ def _rate(most: float) -> Callable[[str], float]:
 
 
 def _rates(arguments: argparse.Namespace, spec: RunSpec) -> dict[str, float]:
+    """Returns the given learning rates by their fields in `Amendment`.
+
+    Raises UserError for a rate that this run does not use.
+    """
     if spec.model.module and (arguments.inner_lr or arguments.muon_lr):
         raise UserError(f"in the run {spec.name} each member's script sets its own learning rate")
     if arguments.muon_lr and spec.inner.optimizer != "muon":
@@ -96,6 +105,7 @@ def _rates(arguments: argparse.Namespace, spec: RunSpec) -> dict[str, float]:
 
 
 def _end_tokens(arguments: argparse.Namespace, spec: RunSpec) -> int | None:
+    """Returns the new end in tokens, 0 for `--no-end`, or None if the end is not to change."""
     if arguments.epochs is None:
         return 0 if arguments.no_end else arguments.end_tokens
     if not (spec.genesis and spec.genesis.epoch_tokens):
@@ -107,6 +117,8 @@ def _end_tokens(arguments: argparse.Namespace, spec: RunSpec) -> int | None:
 
 
 def _describe_rates(before: Amendment, after: Amendment, spec: RunSpec) -> list[str]:
+    """Returns lines that compare each learning rate before and after the amendment."""
+
     def rates(amendment: Amendment) -> dict[str, float]:
         muon = amendment.muon_learning_rate or spec.inner.muon_learning_rate
         return {

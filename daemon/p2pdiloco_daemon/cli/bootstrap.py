@@ -1,4 +1,7 @@
-"""`p2pdiloco bootstrap FILE`: signs a run's spec and runs its bootstrap peer."""
+"""`p2pdiloco bootstrap FILE`: checks and signs a run's spec, and runs its bootstrap peer.
+
+`train` does the same through `add_peer_options`, `opened_run` and `serve`.
+"""
 
 import argparse
 import asyncio
@@ -71,10 +74,10 @@ if TYPE_CHECKING:
     from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 
 PORT = 8600
-"""TCP port of the bootstrap peer: one fixed number to open or forward."""
+"""The bootstrap peer's default port. It is fixed, so that there is one number to forward."""
 
 PAGE_PORT = 8699
-"""The port of its status page. Nodes take 8700, and those of a demo count up from there."""
+"""The default port of its status page. Nodes take 8700, and a demo's nodes count up from there."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -100,7 +103,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def add_peer_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that `train` has too."""
+    """Adds the options of the bootstrap peer, which `bootstrap` and `train` share."""
     _add_run_options(parser.add_argument_group("the bootstrap peer"))
     _add_network_options(parser.add_argument_group("how the members reach this machine"))
 
@@ -176,12 +179,16 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def find_run(arguments: argparse.Namespace) -> tuple[RunSpec, Identity]:
-    """Returns the file's draft and its owner, and sets `arguments.dir`. Nothing is written."""
+    """Returns the file's draft and the owner's key, and sets `arguments.dir`. Writes nothing.
+
+    If the draft differs from every run that was started from it, the first run's directory is
+    chosen, and not a new one as in `train`.
+    """
     draft = read_spec_file(arguments.file)
     owner = read_owner(arguments.file)
     first = arguments.dir or first_peer_directory(draft.name, owner.public_key)
     directory, changes = directory_for(draft, owner, first)
-    arguments.dir = first if changes else directory  # a service must not start a run unasked
+    arguments.dir = first if changes else directory  # A service must not start a new run.
     return draft, owner
 
 
@@ -194,14 +201,18 @@ def opened_run(
     hardware: Hardware = ANY_HARDWARE,
     get_forkserver: GetForkserver | None = None,
 ) -> Iterator["FirstPeerOptions"]:
-    """Locks the directory, and checks and signs the run unless it has started. `arguments` get the
-    options of the last start. The forecast is for a group of `num_members`. Without the
-    caller's forkserver, the check gets one that ends with it."""
+    """Locks the run's directory, and yields the options with which to run its bootstrap peer.
+
+    A run that has not started yet is checked and signed first. The check forecasts the costs for a
+    group of `num_members`. Without `get_forkserver`, the check starts a forkserver of its own,
+    which ends with the check. The options of the last start are added to `arguments`.
+    """
     directory: Path = arguments.dir
-    if not is_in_use(directory):  # else the lock tells more than a port that is taken
+    if not is_in_use(directory):  # Otherwise the lock gives a better error than the taken port.
         _settle_options(arguments)
     with lock_after_commands(directory) as lock:
-        os.register_at_fork(after_in_child=lock.close)  # or a child would hold it after a kill
+        # A forked child must not go on holding the lock after this process is killed.
+        os.register_at_fork(after_in_child=lock.close)
         if arguments.supervisor_fd is None:  # A supervisor keeps the output by itself.
             open_log_file(directory)
         started, written = read_signed_spec(directory), draft
@@ -231,7 +242,10 @@ def opened_run(
 
 
 def _settle_options(arguments: argparse.Namespace) -> None:
-    """Adds the options of the last start, and tells mistakes before the long check."""
+    """Adds the options of the last start, picks a port, and raises UserError for mistakes.
+
+    This comes before the preflight check, which takes long.
+    """
     add_parser(commands := argparse.ArgumentParser().add_subparsers())
     recall_options(commands.choices["bootstrap"], arguments, KEPT_BY_FIRST_PEER)
     if "port" in arguments.typed or arguments.announce:
@@ -252,7 +266,10 @@ def _settle_options(arguments: argparse.Namespace) -> None:
 
 
 def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> RunSpec:
-    """Sets sync.wait_for. It is signed, so a run that has started keeps its own."""
+    """Returns the draft with `sync.wait_for` set to `count`, the value of `--wait-for`.
+
+    That key is signed, so a run that has started keeps its own value.
+    """
     if started:
         if count not in (None, signed := started.sync.wait_for):
             warn(
@@ -266,6 +283,7 @@ def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> 
 
 
 def _tickets(texts: Sequence[str]) -> tuple[RelayTicket, ...]:
+    """Parses the tickets of `--relay`, and drops duplicates."""
     return tuple(dict.fromkeys(map(read_ticket, texts)))
 
 
@@ -283,8 +301,9 @@ def _settle_relays(arguments: argparse.Namespace, files: OwnerFiles) -> RelayCho
 
 
 def _show(draft: RunSpec, num_members: int, report: AnyReport) -> None:
+    """Prints the report of the preflight check, or only its summary if the output is brief."""
     brief = []
-    if isinstance(report, Report):  # A script's run has another, and is not started by `train`.
+    if isinstance(report, Report):  # A script's run needs no summary, as `train` refuses it.
         rows = summary_rows(report, draft, num_members)
         brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
         brief += map(warning_line, summary_warnings(report))
@@ -292,6 +311,7 @@ def _show(draft: RunSpec, num_members: int, report: AnyReport) -> None:
 
 
 def _show_code(spec: RunSpec, base: Path) -> None:
+    """Prints how members agree to the run's code, and warns if the signed file has changed."""
     if not spec.task_code:
         return
     lines = [f"members agree to the run's code with: join --allow-code {spec.code_digest}"]
@@ -304,10 +324,11 @@ def _show_code(spec: RunSpec, base: Path) -> None:
 def _options(
     arguments: argparse.Namespace, owner: Identity, signed: SignedSpec, directory: Path
 ) -> "FirstPeerOptions":
+    """Builds the bootstrap peer's options from the arguments, and saves the choice of relays."""
     files, own_node = served_files(signed.spec, directory), None
-    with suppress(UserError):  # this user has no home
+    with suppress(UserError):  # This user has no home directory.
         own_node = owners_node(signed.run_id) or node_directory(signed.run_id)
-    # imported late: hivemind takes seconds, and a mistake in the spec should be told at once
+    # Imported late, because hivemind takes seconds and mistakes should be reported at once.
     from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 
     return FirstPeerOptions(
@@ -332,11 +353,14 @@ def _options(
 
 
 def serve(options: "FirstPeerOptions", companion: "Companion | None" = None) -> None:
-    """Runs the bootstrap peer until it is stopped, or its companion returns."""
+    """Runs the bootstrap peer until it is stopped, or until `companion` returns.
+
+    `train` passes a companion that trains on this machine and exports the model.
+    """
     from p2pdiloco_daemon.first_peer.app import run_first_peer
 
     configure_logging()
-    if options.supervisor_fd is None:  # a demo must not displace the owner's run
+    if options.supervisor_fd is None:  # A demo must not become the owner's default run.
         remember_first_peer(options.directory)
     # A line for each merge would scroll the invite away. The status page has them.
     logging.getLogger("p2pdiloco_daemon.shell.node_shell").setLevel(logging.WARNING)

@@ -327,4 +327,4 @@ COMMANDS = {
         example="--volunteers 20",
     ),
 }
-"""Each name is a module of this package, whose `add_parser` defines all of its options."""
+"""All commands by name. Each is a module of this package, whose `add_parser` adds its options."""

@@ -1,4 +1,4 @@
-"""`p2pdiloco check FILE`: tries a draft, and reports its data and costs."""
+"""`p2pdiloco check FILE`: runs the preflight check on a draft, and reports its data and costs."""
 
 import argparse
 import base64
@@ -69,8 +69,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def resolve_draft(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
-    """Fills in the draft's defaults, and prints the warnings about them. Advice on tuning comes
-    too late for a run that has started."""
+    """Returns the draft with its defaults filled in, and prints the warnings about its settings.
+
+    `started` is the signed spec if the run has already started. Advice on tuning would then come
+    too late, and is left out for a draft that names its `defaults`.
+    """
     resolved = with_defaults(draft, started)
     warnings = [] if started and draft.defaults else draft_warnings(draft)
     if not started and (changes := release_warning(draft)):
@@ -81,6 +84,7 @@ def resolve_draft(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
 
 
 def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
+    """Prints the first `count` examples as JSON lines, and the report on the data to stderr."""
     quiet_libraries()
     from p2pdiloco_daemon.preflight.inputs import Inputs  # imported late: it takes seconds
 
@@ -93,6 +97,7 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
 
 
 def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
+    """Yields each tokenized sequence with its decoded text and its labels."""
     count = inputs.draft.traits.num_sequences
     for example in (part for each in inputs.data.examples()[1] for part in each.sequences(count)):
         ids, labels = example.tokens.tolist(), example.tokens.copy()
@@ -102,6 +107,7 @@ def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
 
 
 def _image_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
+    """Yields each resized image as a data URL, with its origin and its label."""
     from p2pdiloco.data.images.reader import open_images, prepare_images
     from p2pdiloco_daemon.preflight.vision_build import architecture_of
 

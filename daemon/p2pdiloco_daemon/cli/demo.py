@@ -1,4 +1,8 @@
-"""`p2pdiloco demo`: several nodes on this machine train one model together."""
+"""`p2pdiloco demo`: lets several nodes on this machine train one model together.
+
+This module writes the demo's spec and data, and prints the outcome. `p2pdiloco_daemon.demo` runs
+the processes.
+"""
 
 import argparse
 import asyncio
@@ -49,7 +53,7 @@ from p2pdiloco_daemon.system.output import require_output
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 
 NODES_MAX = 16
-"""More training processes than that on one machine show nothing but a slow machine."""
+"""The most nodes of a demo. More training processes would only overload one machine."""
 
 _SYNC: dict[str, dict[str, object]] = {
     "quorum": {"strategy": "quorum"},
@@ -67,13 +71,15 @@ GUESSING = RunSpec(
     sync=SyncSpec(num_fragments=1, inner_steps=4),
     rl=RlSpec(),
 )
-"""The draft of `--task rl --preset tiny`."""
+"""The draft of `--task rl --preset tiny`, in which a new model learns to guess a number."""
 
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+"""The pretrained model of the tasks chat, rl and agent, unless `--model` names another."""
 
 _WORD_PROBLEMS = DataSpec(source="files", paths=("word-problems.jsonl",))
 _DIGITS = DataSpec(source="files", paths=("digits",))
 _UNFINISHED = ".unfinished-warm-start-"
+"""The prefix of the temporary folder in which the task agent is prepared."""
 _SPEC_FILE = "run.toml"
 
 
@@ -150,7 +156,7 @@ def run(arguments: argparse.Namespace) -> int:
         require_free("127.0.0.1", port, "--port")
     display, is_temporary = Display(), arguments.dir is None
     work = _prepare_directory(arguments, display)
-    os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # as `join` has it
+    os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # the same as in `join`
     try:
         # The nodes and the final evaluation need torch. Before the fork, one import serves all.
         import_lasting("torch")
@@ -166,7 +172,7 @@ def run(arguments: argparse.Namespace) -> int:
                 home=Home(forkserver=forkserver),
             )
             outcome = asyncio.run(run_demo(options, display))
-    except (KeyboardInterrupt, asyncio.CancelledError):  # aborted, so the logs are not needed
+    except (KeyboardInterrupt, asyncio.CancelledError):  # Aborted, so nobody needs the logs.
         if is_temporary:
             shutil.rmtree(work)
         raise
@@ -206,6 +212,7 @@ def report(outcome: JsonObject) -> list[str]:
 
 
 def _learnt(outcome: JsonObject) -> list[str]:
+    """Returns the report's lines on the reward, loss or accuracy before and after the training."""
     if outcome["reward_after"] is not None:
         rewards = f"{outcome['reward_before']:.3f} -> {outcome['reward_after']:.3f}"
         line, chance = f"reward         {rewards} on unseen tasks", outcome["reward_by_chance"]
@@ -224,6 +231,7 @@ def _learnt(outcome: JsonObject) -> list[str]:
 
 
 def _anchors(outcome: JsonObject) -> str:
+    """Returns a phrase that says how closely the models of the surviving nodes agree."""
     living = sum(node["end"] is None for node in outcome["nodes"])
     if outcome["gossips"]:
         return f"{outcome['disagreement']:.2%} apart on {living} living nodes, which gossip"
@@ -233,12 +241,14 @@ def _anchors(outcome: JsonObject) -> str:
 
 
 def _input(outcome: JsonObject) -> str:
+    """Returns the option of `p2pdiloco sample` with which to try the demo's model."""
     if outcome["accuracy_after"] is not None:
         return f"--image {Path(outcome['checkpoint'], SAMPLE_IMAGE)}"
     return f"--prompt '{_prompt(outcome)}'"
 
 
 def _prompt(outcome: JsonObject) -> str:
+    """Returns a prompt that suits the demo's task, which is inferred from the outcome."""
     if outcome["sample"].startswith(SAMPLE_QUESTION):
         return SAMPLE_QUESTION
     if outcome["reward_without_tools"] is not None:
@@ -249,7 +259,7 @@ def _prompt(outcome: JsonObject) -> str:
 
 
 def _draft(arguments: argparse.Namespace) -> RunSpec | None:
-    """Returns the draft that the options ask for, or None if they ask for none."""
+    """Returns the draft that the options describe, or None if no option describes a run."""
     strategy, task, preset = arguments.strategy, arguments.task, arguments.preset
     if task == "vision" or (task is None and preset in VISION_PRESETS):
         data = data_of([arguments.data], None) if arguments.data else _DIGITS
@@ -285,6 +295,7 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
 
 
 def _with(draft: RunSpec, strategy: str | None) -> RunSpec:
+    """Returns the draft with the demo's sync settings for `strategy`, by default quorum."""
     sync = SyncSpec.model_validate(_SYNC[strategy or "quorum"])
     return draft.model_copy(update={"sync": sync})
 
@@ -324,7 +335,10 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
 
 
 def _write_agent_task(arguments: argparse.Namespace, work: Path, display: Display) -> None:
-    """Writes the warm start and the task. Until both are whole, a new demo can take `work`."""
+    """Trains the warm start of the task agent, and writes it and the task's files to `work`.
+
+    They are made in a temporary folder, so a new demo can still use `work` after an interruption.
+    """
     try:
         checkpoint = checkpoint_of(arguments.model or CHAT_MODEL, None)
         display.say(f"warm start: learning to write calls from {NUM_DEMONSTRATIONS} chats ...")

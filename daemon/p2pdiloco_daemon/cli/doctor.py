@@ -1,4 +1,8 @@
-"""`p2pdiloco doctor [INVITE]`: checks whether this machine can take part."""
+"""`p2pdiloco doctor [INVITE]`: checks whether this machine can take part in a run.
+
+This module works out which node and options to check, and prints the findings and reports. The
+checks themselves are in `p2pdiloco_daemon.doctor`.
+"""
 
 import argparse
 import json
@@ -113,7 +117,8 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.report:
             if target.is_running and not target.is_paused:
                 raise UserError("the trial could take the node's memory; `p2pdiloco pause` first")
-            _write(arguments.report, "", "a")  # fails now, and keeps an earlier report until then
+            # Appending nothing finds an unwritable file now, and keeps an earlier report intact.
+            _write(arguments.report, "", "a")
             examine_device(choices.torch, tell)
             _write(arguments.report, report_text(findings))
         else:
@@ -142,6 +147,7 @@ def _write_connection_report(findings: list[Finding]) -> None:
 
 
 def _write(report: Path, text: str, mode: str = "w") -> None:
+    """Writes the device report. Raises UserError rather than overwrite a file of another kind."""
     try:
         if report.is_file() and report.read_bytes()[: len(TITLE)] not in (b"", TITLE.encode()):
             raise UserError(f"{report} exists and is no report; name another file with --report")
@@ -154,6 +160,10 @@ def _write(report: Path, text: str, mode: str = "w") -> None:
 
 
 def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target, JoinChoices]:
+    """Returns the node to check, and the options with which `join` would start it.
+
+    These are the options of its last start, except where `doctor` was given others.
+    """
     target, words = read_target(arguments.dir, invite), None
     try:
         if target.directory and target.has_joined:
@@ -168,7 +178,7 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
     host, port = arguments.listen or listen
     if target.run and not target.is_running:
         require_free(host, port, "--listen")
-    if arguments.device:  # in the place of --device or --devices
+    if arguments.device:  # It replaces a remembered --device or --devices.
         kept = {name: kept[name] for name in kept.keys() - {"devices", "shard"}}
         kept["device"] = arguments.device
     tunnel = arguments.tunnel or kept.get("tunnel")
@@ -185,6 +195,7 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
 
 
 def _preferences(kept: dict[str, str]) -> Preferences:
+    """Returns the choices on memory and speed in `kept`, the remembered options by flag name."""
     micro_batch, checkpointing = kept.get("micro-batch", ""), kept.get("gradient-checkpointing", "")
     return Preferences(
         precision=next((p for p in get_args(Precision) if p == kept.get("precision")), None),
@@ -195,7 +206,11 @@ def _preferences(kept: dict[str, str]) -> Preferences:
 
 
 def _default_directory(invite: Invite | None, wanted: str | None) -> Path | None:
-    """Returns None if this user has no data directory."""
+    """Returns the directory to check without `--dir`, or None if the user has no data directory.
+
+    That is the directory of the invite's node or of the chosen run's node, or else the data
+    directory itself.
+    """
     if invite and wanted is not None:
         raise UserError("INVITE and --run both name a run; leave out one of them")
     try:
@@ -204,13 +219,15 @@ def _default_directory(invite: Invite | None, wanted: str | None) -> Path | None
         return None
     if invite:
         return within(DISK_S, lambda: place_for_member(invite))
-    within(DISK_S, local_peers)  # the choice may wait for a person, and so has no deadline
+    # Choosing a run may wait for the user and so has no deadline. Test the disk with one first.
+    within(DISK_S, local_peers)
     with suppress(NoRunError):
         return take_directory(wanted, Need.NODE, Purpose.READ)
     return data
 
 
 def _with_controls(target: Target, directory: Path) -> Target:
+    """Adds the node's limits, whether it has ended, and its live status if it is running."""
     record = load_record(directory)
     upload, status = record.limits.upload_bits_per_s, None
     if target.is_running and (port := page_port(directory)):

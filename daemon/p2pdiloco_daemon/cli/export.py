@@ -1,4 +1,8 @@
-"""`p2pdiloco export DIR`: writes the model as a Hugging Face checkpoint."""
+"""`p2pdiloco export DIR`: writes a run's merged model as a Hugging Face checkpoint or as GGUF.
+
+This module chooses the peer and the model to export, and tells the user about the result.
+`p2pdiloco_daemon.export.checkpoint` writes the files.
+"""
 
 import argparse
 import shlex
@@ -41,10 +45,13 @@ if TYPE_CHECKING:
 GGUF_TYPES = ("f16", "q8_0")
 DTYPES = ("float32", "bf16")
 TERSE_FLAG = "--terse"
-"""With it, `train` passes on that its output is brief."""
+"""A hidden flag with which `train` tells its `export` child to keep the output brief."""
 
 WEIGHT_MIN = 0.5
-"""A node has an average with less weight until it has followed about 7 % of the run."""
+"""Below this weight of the running average, the user is told that a better model may exist.
+
+A node's average reaches this weight once the node has followed about 7 % of the run.
+"""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -142,11 +149,11 @@ def run(arguments: argparse.Namespace) -> int:
     _require_usable_flags(arguments)
     if sys.stderr.isatty():
         print("writing the model; a large one takes minutes ...", file=sys.stderr)
-    # imported late: torch takes seconds, and a wrong argument should be told at once
+    # Imported late, because torch takes seconds and mistakes should be reported at once.
     from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 
     quiet_libraries()
-    not_final = why_not_final(source, local)  # first, since a running peer may finish meanwhile
+    not_final = why_not_final(source, local)  # Ask first: the peer may finish during the export.
     exported = export_checkpoint(
         node,
         arguments.directory,
@@ -180,6 +187,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _require_usable_flags(arguments: argparse.Namespace) -> None:
+    """Raises UserError for flags that conflict or cannot work, and lets `--ollama` imply GGUF."""
     if arguments.ollama is not None:
         if arguments.adapter:
             raise UserError("--ollama takes the merged model; leave out --adapter")
@@ -206,6 +214,7 @@ def gguf_type(word: str) -> str:
 def _tell_score(
     exported: "Exported", source: LocalPeer, local: LocalRun, *, is_final: bool
 ) -> None:
+    """Prints which model was exported, and the result of its evaluation."""
     scale = exported.scale
     if scored := exported.scored:
         when = f"at {scored.tokens:,} {saved_progress(source, local).unit}s"
@@ -213,7 +222,7 @@ def _tell_score(
         print(f"{scale.title}: {score}{on_sample(scored.sample_share)}, {when}")
         if scored.is_average:
             print("it is an average of the merged models up to then")
-    elif not is_brief():  # `train` has just shown the result of this model
+    elif not is_brief():  # With brief output, `train` has just shown this model's result.
         _tell_how_recent(source.directory)
         print(_which_model(exported.averages))
         if is_final:
@@ -222,6 +231,7 @@ def _tell_score(
 
 
 def _tell_what_it_needs(directory: Path) -> None:
+    """Points out the system message and the base model, if the export contains them."""
     from p2pdiloco.export.lessons import SYSTEM_FILE
     from p2pdiloco.models.earlier import BASE_FOLDER
 
@@ -238,6 +248,7 @@ def _tell_what_it_needs(directory: Path) -> None:
 
 
 def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None:
+    """Prints a command or a line of Python with which to try this kind of export."""
     directory: Path = arguments.directory
     if arguments.gguf:
         _tell_how_to_serve(next(directory.absolute().glob("*.gguf")), arguments.gguf)
@@ -255,7 +266,10 @@ def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None
 
 
 def _tell_how_to_serve(weights: Path, kind: str) -> None:
-    """Ollama's own quantizer is not named, since its newer releases refuse GGUF files."""
+    """Prints the commands that run a GGUF file, and that quantize it to 4 bits.
+
+    They do not use Ollama's own quantizer, since its newer releases refuse GGUF files.
+    """
     from p2pdiloco.export.modelfile import FOUR_BITS, in_four_bits
 
     small, modelfile = in_four_bits(weights)
@@ -268,6 +282,7 @@ def _tell_how_to_serve(weights: Path, kind: str) -> None:
 
 
 def _command(*steps: Sequence[object]) -> str:
+    """Returns a shell command line that runs the steps one after another."""
     return " && ".join(shlex.join(map(str, step)) for step in steps)
 
 
@@ -281,6 +296,7 @@ def _push(directory: Path, repository: str, num_merges: int) -> None:
 
 
 def _which_model(averages: Sequence[Average]) -> str:
+    """Returns a message that says whether the export is the newest model or an average."""
     if all(average.num_samples == 1 for average in averages):
         words = "it is the newest merged model"
     else:
@@ -304,6 +320,7 @@ def _tell_how_to_classify(directory: Path, is_adapter: bool) -> None:
 
 
 def _ask_to_save(node: Path) -> None:
+    """Asks the peer in this directory, if it is running, to save its newest model, and waits."""
     request = SaveRequest(node)
     if request.is_possible:
         print("asking the running node to save its newest model ...", file=sys.stderr)
@@ -312,10 +329,13 @@ def _ask_to_save(node: Path) -> None:
 
 
 def _tell_how_recent(node: Path) -> None:
-    """Prints the age of the last save. A node whose disk is full trains on in memory."""
+    """Prints the age of the node's last save, and warns if its disk is full.
+
+    A node whose disk is full goes on training in memory, and so may hold a newer model.
+    """
     saved = []
     for path in node.glob("fragments/*/*"):
-        with suppress(FileNotFoundError):  # a running node has just pruned it
+        with suppress(FileNotFoundError):  # A running node has just deleted the file.
             saved += [path.stat()] if path.suffix in (".snapshot", ".merge") else []
     if not saved:
         return
@@ -330,15 +350,16 @@ def _tell_how_recent(node: Path) -> None:
 
 
 def _default_run(arguments: argparse.Namespace) -> LocalRun:
+    """Chooses the run to export when `--from` is not given."""
     purpose = Purpose.READ if arguments.push is None else Purpose.CHANGE
     if arguments.best:
-        with suppress(NoRunError):  # `_require_model` says what a node lacks
+        with suppress(NoRunError):  # `_require_model` explains that nodes keep no best model.
             return choose_run(arguments.wanted_run, Need.FIRST_PEER, purpose)
     return choose_run(arguments.wanted_run, Need.ANY, purpose)
 
 
 def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
-    """Returns the peer to export from, once it has saved what it holds."""
+    """Returns the peer to export from, after asking the candidates to save their newest models."""
     named = local.peers[0] if arguments.node else arguments.best and local.peer(Need.FIRST_PEER)
     for peer in [named] if named else local.peers:
         _ask_to_save(peer.directory)
@@ -346,7 +367,10 @@ def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
 
 
 def _turns_to_best(source: LocalPeer, local: LocalRun) -> bool:
-    """Whether the run has ended with a model that this peer's best one replaces. Says so."""
+    """Returns whether to export the peer's best model although `--best` was not given.
+
+    That is so if the run has ended with a model that is clearly worse. The user is then told.
+    """
     beaten = read_scores(source.directory).beaten
     if not (beaten and best_path(source.directory).exists()):
         return False
@@ -357,6 +381,7 @@ def _turns_to_best(source: LocalPeer, local: LocalRun) -> bool:
 
 
 def _require_model(node: Path, best: bool) -> None:
+    """Raises UserError if the directory `node` cannot have the model that is asked for."""
     if best and best_path(node).exists():
         return
     if (node / JOIN_FILE).exists():

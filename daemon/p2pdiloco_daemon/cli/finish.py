@@ -1,4 +1,7 @@
-"""`p2pdiloco finish`: ends the run, at once or after a cool-down."""
+"""`p2pdiloco finish`: ends the run, at once or after a cool-down.
+
+A cool-down is an amendment that sets a near end, towards which the learning rate decays to zero.
+"""
 
 import argparse
 import math
@@ -17,9 +20,9 @@ from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_curren
 from p2pdiloco_daemon.first_peer.members_file import MembersFile
 
 COOL_DOWN_SHARE = Fraction(1, 5)
-"""Of the tokens merged so far."""
+"""The default length of a cool-down, as a share of the tokens merged so far."""
 DECAYED_SHARE = 0.9
-"""A run that has come this close to its end would gain little from a cool-down."""
+"""A run that has merged this share of its planned tokens would gain little from a cool-down."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -53,11 +56,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def share_or_tokens(text: str) -> Fraction | int:
-    """Accepts 20% and 0.2 as shares, and what `token_count` does."""
+    """Parses a share such as 20% or 0.2 into a Fraction, and tokens such as 5M into an int."""
     if re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,9})? ?%|0?\.[0-9]{1,9}", text):
         if share := Fraction(text.rstrip(" %")) / (100 if "%" in text else 1):
             return share
-    elif not re.fullmatch(r"[0-9.]{1,3}", text):  # 20 means a share more likely than tokens
+    elif not re.fullmatch(r"[0-9.]{1,3}", text):  # A bare 20 is refused: it may well mean 20%.
         with suppress(argparse.ArgumentTypeError):
             return token_count(text)
     raise argparse.ArgumentTypeError(
@@ -66,6 +69,7 @@ def share_or_tokens(text: str) -> Fraction | int:
 
 
 def _finish(owned: OwnedRun) -> None:
+    """Orders the run to end now, or sends that order again if it was given before."""
     with owned.files.locked():
         log = owned.files.orders()
         earlier = next((each for each in log.orders if isinstance(each.body, Finish)), None)
@@ -84,6 +88,10 @@ def _finish(owned: OwnedRun) -> None:
 
 
 def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
+    """Amends the run to end after `length` more tokens, unless it ends by then anyway.
+
+    A Fraction is a share of the tokens merged so far.
+    """
     if reason := _why_no_cool_down(owned.spec):
         raise UserError(f"the run {owned.spec.name} cannot cool down: {reason}")
     with owned.files.locked():
@@ -103,6 +111,7 @@ def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
 
 
 def _why_no_cool_down(spec: RunSpec) -> str | None:
+    """Returns why the run's learning rate cannot decay towards a new end, or None if it can."""
     if spec.model.module:
         return "each member's script sets its own learning rate"
     if spec.inner.schedule != "linear":
@@ -116,7 +125,10 @@ def _why_no_cool_down(spec: RunSpec) -> str | None:
 
 
 def _tokens_merged(known: MembersFile) -> int:
-    """Returns the current count. A stale one could end the run without a decay."""
+    """Returns the current number of merged tokens. Raises UserError if it is unknown or zero.
+
+    An end that was computed from a stale number could stop the run without any decay.
+    """
     if not (is_current(known) and known.versions):
         raise UserError(
             "the run's progress is unknown, because its bootstrap peer is not running or does not "
@@ -129,6 +141,7 @@ def _tokens_merged(known: MembersFile) -> int:
 
 
 def _time_left(end: int, known: MembersFile) -> str:
+    """Returns a line on the tokens and the time that are left until `end` tokens are merged."""
     if (left := end - known.tokens_merged) <= 0:
         return "it has reached that end"
     if not known.tokens_per_s:

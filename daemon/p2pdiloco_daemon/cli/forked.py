@@ -1,4 +1,8 @@
-"""The entry point of a forked command: ORDER_FD OUTPUT_FD [SUPERVISOR_FD]."""
+"""The entry point of a command that the forkserver starts, such as the `join` of `train`.
+
+Its arguments are the file descriptors ORDER_FD OUTPUT_FD [SUPERVISOR_FD]. It reads the actual
+command line from ORDER_FD, and writes its output to OUTPUT_FD.
+"""
 
 import sys
 
@@ -14,4 +18,4 @@ if __name__ == "__main__":
     try:
         sys.exit(main(arguments))
     finally:
-        finish_output()  # a forked process runs no `atexit`
+        finish_output()  # A forked process runs no `atexit` handlers.

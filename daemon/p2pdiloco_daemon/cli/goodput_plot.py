@@ -1,6 +1,6 @@
-"""Plots goodput over chips for `p2pdiloco simulate`, with published values.
+"""Plots goodput against the number of chips for `p2pdiloco simulate`, beside published values.
 
-matplotlib is the `benchmarks` extra, imported only when a picture is wanted.
+matplotlib comes with the `benchmarks` extra, and is imported only when a plot is asked for.
 """
 
 from collections.abc import Sequence
@@ -16,8 +16,9 @@ if TYPE_CHECKING:
 
 FORMATS = (".png", ".svg")
 COLOURS = ("#8c8c8c", "#444444", "#9ecae1", "#4a98c9", "#1f6cb0", "#08306b")
-"""Data parallel in grey, learners from light to dark blue."""
+"""The colours of the rows: data parallel in grey, decoupled learners from light to dark blue."""
 MORE_COLOURS = ("#b2182b", "#762a83", "#1b7837", "#e08214")
+"""The colours that any further rows cycle through."""
 
 
 def require_plot(path: Path) -> None:
@@ -31,7 +32,7 @@ def require_plot(path: Path) -> None:
 
 
 def draw_goodput(cells: Sequence[Cell], path: Path) -> None:
-    """Raises OSError when the file cannot be written."""
+    """Plots a line for each row of the table. Raises OSError if `path` cannot be written."""
     import matplotlib
 
     matplotlib.use("agg")

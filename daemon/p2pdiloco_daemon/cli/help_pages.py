@@ -12,7 +12,7 @@ _PURPOSE = "People with ordinary machines train one model together over ordinary
 
 
 def short_help(name: str | None) -> str:
-    """Returns what `-h` prints for the command with this name, or without one for the program."""
+    """Returns what `-h` prints for the named command, or for the program if `name` is None."""
     if name is None:
         return _command_list(
             USUAL_COMMANDS,
@@ -53,6 +53,7 @@ def example_of(name: str) -> str:
 
 
 def _command_list(names: Collection[str], footer: str) -> str:
+    """Returns a help page that lists the named commands, grouped by who uses them."""
     width = max(map(len, names))
     lines = [f"usage: {PROGRAM_USAGE}", _PURPOSE]
     for role in Role:

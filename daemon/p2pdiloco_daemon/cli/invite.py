@@ -1,4 +1,4 @@
-"""`p2pdiloco invite`: a new invite, which can be revoked by itself."""
+"""`p2pdiloco invite`: prints a new invite, which can be revoked independently of the others."""
 
 import argparse
 import re
@@ -13,9 +13,14 @@ from p2pdiloco_daemon.first_peer.members_file import MembersFile
 from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, SHARED_INVITE
 
 NAME_CHARS_MAX = 64
+"""The longest name of an invite."""
 LIFETIME_S_MAX = 3650 * 86400
+"""The longest time that `--expires` accepts, which is ten years."""
 MEMBERS_NAMED, ADDRESSES_PER_MEMBER = 3, 2
-"""An invite names these beside the bootstrap peer. Each address makes it 100 characters longer."""
+"""How many members an invite lists beside the bootstrap peer, and how many addresses of each.
+
+Both are small, because each address makes the invite 100 characters longer.
+"""
 
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _LIFETIME = re.compile(
@@ -72,7 +77,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def addresses_to_invite_to(known: MembersFile) -> list[str]:
-    """Returns the bootstrap peer's addresses, and a few members' for when it is down."""
+    """Returns the bootstrap peer's addresses, and those of a few members for when it is down."""
     if not known.addresses:
         raise UserError("the bootstrap peer's address is unknown; run `p2pdiloco bootstrap` first")
     direct = [address for address in known.member_addresses if "/p2p-circuit" not in address]
@@ -86,6 +91,7 @@ def addresses_to_invite_to(known: MembersFile) -> list[str]:
 
 
 def lifetime_s(text: str) -> float:
+    """Parses a duration such as 30m or 7d into seconds."""
     if match := _LIFETIME.fullmatch(text.strip().lower()):
         seconds = float(match[1]) * _UNITS_S[match[2][0]]
         if 1 <= seconds <= LIFETIME_S_MAX:
@@ -96,6 +102,7 @@ def lifetime_s(text: str) -> float:
 
 
 def invite_name(text: str) -> str:
+    """Parses the name of an invite, and collapses its white space."""
     name = " ".join(text.split())
     if name.casefold() == DEFAULT_INVITE:
         raise argparse.ArgumentTypeError(f"{name!r} is the invite that `bootstrap` prints")

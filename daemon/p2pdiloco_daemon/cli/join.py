@@ -1,6 +1,6 @@
-"""`p2pdiloco join [INVITE]`: runs a node until the run ends or Ctrl-C.
+"""`p2pdiloco join [INVITE]`: runs a node until the run ends or the user presses Ctrl-C.
 
-These are its options; `node_process` carries it out.
+This module defines the options, some of which `train` shares. `node_process.py` runs the node.
 """
 
 import argparse
@@ -100,7 +100,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     _add_file_options(parser)
     add_fit_options(parser)
     add_supervisor_option(parser)
-    parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # `control.inherited`
+    parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # See `node.handover`.
     parser.set_defaults(run=run, typed=frozenset())
 
 
@@ -112,7 +112,7 @@ def _hours(text: str) -> float:
 
 
 def own_parser() -> argparse.ArgumentParser:
-    """Returns a parser of the words after `join`."""
+    """Returns a parser for the arguments that follow `p2pdiloco join`."""
     commands = argparse.ArgumentParser(prog="p2pdiloco").add_subparsers()
     add_parser(commands)
     return commands.choices["join"]
@@ -163,6 +163,7 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_serving_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options for generating text and answering requests."""
     group = parser.add_argument_group("generating text")
     group.add_argument(
         "--rollouts",
@@ -190,6 +191,7 @@ def add_serving_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_device_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that choose the devices to train on."""
     group = parser.add_argument_group("devices")
     group.add_argument(
         "--device",
@@ -239,6 +241,7 @@ def _add_file_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_fit_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that trade speed for memory, so that the model fits the device."""
     group = parser.add_argument_group("memory and speed (default: the fastest way that fits)")
     group.add_argument(
         "--precision",
@@ -270,7 +273,7 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    # imported late, as the other commands need none of it
+    # Imported late, because the commands that only share these options do not need it.
     from p2pdiloco_daemon.cli.node_process import run_join
 
     return run_join(arguments, partial(recall_options, own_parser()))

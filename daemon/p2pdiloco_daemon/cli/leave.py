@@ -1,4 +1,4 @@
-"""`p2pdiloco leave`: ends the node, so that only `join` brings it back."""
+"""`p2pdiloco leave`: stops the node, which then stays stopped until the next `join`."""
 
 import argparse
 import time
@@ -33,7 +33,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _wait_until_closed(port: int) -> None:
-    """Waits for the page's port, which closes last, with the directory's lock."""
+    """Waits until the status page's port is closed, which shows that the node has stopped.
+
+    The node closes that port last, together with the lock on its directory.
+    """
     deadline = time.monotonic() + ANSWER_S
     while time.monotonic() < deadline:
         if not is_listening(port):

@@ -1,4 +1,4 @@
-"""`p2pdiloco limit`: sets what the node may use, and shows it."""
+"""`p2pdiloco limit`: sets and shows how much of the machine and its link the node may use."""
 
 import argparse
 from collections.abc import Iterator
@@ -35,6 +35,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _rows(control: Control) -> Iterator[str]:
+    """Yields a line for each limit, with its default if it is not set."""
     limits = control.limits
     period = limits.traffic.rpartition("/")[2] if limits.traffic else "day"
     when = "today" if period == "day" else f"this {period}"

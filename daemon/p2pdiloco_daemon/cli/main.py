@@ -1,6 +1,6 @@
-"""The command `p2pdiloco`: runs a subcommand and turns errors into sentences.
+"""The entry point of `p2pdiloco`, which runs a subcommand and turns its errors into messages.
 
-Only the module of the typed subcommand is imported, because all of them together take a second.
+Only the module of the typed subcommand is imported, because importing all of them takes a second.
 """
 
 import argparse
@@ -30,13 +30,18 @@ from p2pdiloco_daemon.system.processes.command import enable_events, send_event
 from p2pdiloco_daemon.system.terminal import choose_output
 
 _READ_INVITES = {"doctor", "join", "relay", "revoke", "service"}
+"""The commands whose arguments may contain an invite, which the shell may have split."""
 _DAEMONS = {"bootstrap", "demo", "join", "relay", "train"}
-"""These keep running whatever happens to their output."""
+"""The long-running commands, which must keep running even if their output blocks or fails."""
 _OUTPUT_ERRORS = "p2pdiloco-output"
+"""The name under which `_escape` is registered as a handler of encoding errors."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Returns the exit code: 0 for success, 1 for a failure, 2 for invalid input."""
+    """Runs a command, and returns its exit code.
+
+    The code is 0 for success, 1 for a failure, 2 for invalid input, and 130 for an interruption.
+    """
     keep_no_kernels()
     erase_finished_bars()
     os.environ.setdefault("GOMP_SPINCOUNT", "0")  # Spinning threads would starve a local learner.
@@ -63,8 +68,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _reset_inherited_state() -> None:
-    """Opens closed standard streams, whose descriptors the next file or socket would get, and
-    resets an ignored SIGCHLD, which would make it impossible to wait for children."""
+    """Repairs the standard streams and the SIGCHLD handler that the parent process has left.
+
+    A closed standard stream is opened on the null device, because the next file or socket would
+    otherwise get its descriptor. An ignored SIGCHLD would make it impossible to wait for children.
+    """
     while (fd := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(fd)
@@ -92,6 +100,10 @@ def _escape(
 
 
 def _run(argv: Sequence[str] | None) -> int:
+    """Parses the arguments and runs the command.
+
+    A failed import is raised as an explanatory error, and a group of our own errors as its first.
+    """
     try:
         _require_working_directory()
         arguments = _parse(sys.argv[1:] if argv is None else argv)
@@ -110,13 +122,14 @@ def _run(argv: Sequence[str] | None) -> int:
 
 
 def _parse(words: Sequence[str]) -> argparse.Namespace:
+    """Parses the command line, importing only the command that it names. Exits after `-h`."""
     typed = [word for word in words if word in COMMANDS][:1]
     if "-h" in takewhile(lambda word: word != "--", words):
         # Answered before the parser is built, which would import the command.
         print(short_help(typed[0] if typed else None), end="", flush=True)
         sys.exit(0)
     if _DAEMONS.intersection(typed):
-        queue_output()  # before any library is imported and takes hold of a stream
+        queue_output()  # This must happen before a library keeps a reference to a stream.
     parser = build_parser(typed)
     if _READ_INVITES.intersection(typed):
         from p2pdiloco_daemon.cli.options.invite_argument import with_whole_invite
@@ -140,12 +153,13 @@ def _advice_for(unknown: Sequence[str], arguments: argparse.Namespace) -> str:
 
 
 def _first(group: ExceptionGroup[Exception]) -> Exception:
+    """Returns the first exception in a group, which may be nested."""
     error = group.exceptions[0]
     return _first(error) if isinstance(error, ExceptionGroup) else error
 
 
 def _output_lost(error: OSError) -> int:
-    """Handles a stdout that is a full disk or a broken pipe."""
+    """Handles a stdout that is on a full disk or is a broken pipe, and returns the exit code."""
     # Python would otherwise fail again when it flushes stdout at exit.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     if error.errno == errno.ENOSPC:
@@ -170,14 +184,14 @@ def build_parser(load: Collection[str] = COMMANDS) -> argparse.ArgumentParser:
 
 
 class _ProgramParser(argparse.ArgumentParser):
-    """Lists the commands in groups, which argparse cannot do."""
+    """The top-level parser. Its help lists the commands in groups, which argparse cannot do."""
 
     def format_help(self) -> str:
         return all_commands()
 
 
 class _CommandParser(argparse.ArgumentParser):
-    """Says in its help that `-h` and `--help` differ."""
+    """The parser of one command. Its help explains that `-h` and `--help` differ."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(add_help=False, **settings)
@@ -187,7 +201,7 @@ class _CommandParser(argparse.ArgumentParser):
 
 
 def _require_working_directory() -> None:
-    """Raises UserError if it was deleted, in which case torch would exit with an obscure error."""
+    """Raises UserError if the working directory was deleted, which makes torch fail obscurely."""
     try:
         Path.cwd()
     except FileNotFoundError:

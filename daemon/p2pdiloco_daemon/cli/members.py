@@ -1,4 +1,4 @@
-"""`p2pdiloco members`: who is in the run, and which invites there are."""
+"""`p2pdiloco members`: lists the run's members and invites, as its bootstrap peer knows them."""
 
 import argparse
 import json
@@ -21,8 +21,12 @@ from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, InviteEntry, is_cl
 from p2pdiloco_daemon.status.figures import UNITS, JsonObject, plural
 
 UNCREDITED_SHARE = 0.01
-"""Rounding leaves less than this."""
+"""Tokens that are credited to no member are reported above this share of the run's tokens.
+
+A smaller share can result from rounding.
+"""
 _PIPE_COLUMNS = 200
+"""The width of the tables, in characters, when the output is not a terminal."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -46,6 +50,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def listing_of(owned: OwnedRun) -> JsonObject:
+    """Returns the document that `--json` prints, from which the tables are also made."""
     known, log, invites = owned.members(), owned.files.orders(), owned.files.read().invites
     members = [each for each in known.members if each.is_member]
     return {
@@ -97,6 +102,7 @@ def _invite_state(invite: InviteEntry, log: OrderLog) -> str:
 
 
 def _show(listing: JsonObject, now: float) -> None:
+    """Prints the listing as a headline, tables of the members and invites, and notes."""
     members, invites = listing["members"], listing["invites"]
     ended = "; told to finish" if listing["has_finish"] else ""
     ended = "; finished" if listing["is_finished"] else ended
@@ -106,7 +112,8 @@ def _show(listing: JsonObject, now: float) -> None:
         columns = ("member", "invite", "state", "tokens merged", "last seen", "refusals", "orders")
         rows = [_member_row(m, listing["num_orders"], now) for m in members]
         if any(names := [_own_name(m) for m in members]):
-            # Last, so that no name can shift or reorder what the bootstrap peer says of a member.
+            # A member chooses its own name. The name comes last, so that it cannot shift or
+            # reorder what the bootstrap peer says about that member.
             rows = [(*row, name or "-") for row, name in zip(rows, names, strict=True)]
             _print_table((*columns, "calls itself"), rows)
         else:
@@ -119,9 +126,10 @@ def _show(listing: JsonObject, now: float) -> None:
 
 
 def _total(listing: JsonObject) -> tuple[int, int]:
-    """Returns the tokens of the table, and those of them that are credited to nobody.
+    """Returns the total of merged tokens to show, and how many of them are credited to nobody.
 
-    A member's are its mean over the fragments. The run's are those of the fragment that has least.
+    A member's count is its mean over the fragments, whereas the run's count is that of the fragment
+    with the fewest tokens. The members' counts can therefore add up to more than the run's.
     """
     credited = sum(member["tokens_merged"] for member in listing["members"])
     uncredited = listing["tokens_merged"] - credited
@@ -144,6 +152,7 @@ def _member_row(member: JsonObject, num_orders: int, now: float) -> Sequence[str
 
 
 def _own_name(member: JsonObject) -> str | None:
+    """Returns the name that a member has given itself, or None if it goes by its id."""
     name = shown_name(member["peer"], member["name"])
     return None if name == member["peer"][-ID_CHARS:] else name
 
@@ -156,6 +165,7 @@ def _invite_row(invite: JsonObject) -> Sequence[str]:
 
 
 def _notes(listing: JsonObject, now: float) -> list[str]:
+    """Returns the remarks that are printed below the tables."""
     notes = [
         f"{label_of(m['peer'], m['invite_name'], '')} is flagged as faulty: {m['accusation']}"
         for m in listing["members"]

@@ -1,4 +1,7 @@
-"""`p2pdiloco new FILE`: writes a run spec and its owner's key."""
+"""`p2pdiloco new FILE`: writes the draft of a run spec, and the owner's key beside it.
+
+`drafting/run_draft.py` makes the draft from the options. `bootstrap` or `train` signs it later.
+"""
 
 import argparse
 import shlex

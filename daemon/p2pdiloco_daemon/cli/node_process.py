@@ -1,11 +1,13 @@
-"""The process of `p2pdiloco join`, from its checks to its exit.
+"""The life of the `p2pdiloco join` process, from checking its options to its exit.
 
     checks -> standby ----> node ----> exit; a new process serves a model that the owner lacks
-                 ^           |  pause, or other threads or memory
+                 ^           |  pause, or a new limit on threads or memory
                  +--- exec --+
 
-In standby it serves its page without torch, for as long as it is paused. If the disk, the memory or
-the port then keeps the node from starting, it returns to the standby and tries again later.
+In standby, the process serves the status page without torch for as long as the node is paused. A
+running node returns to the standby by exec. The new process inherits the directory's lock and the
+page's socket, which is called the *handover*. If a lack of disk space or memory, or a taken port,
+keeps the node from starting after a pause, it returns to the standby and tries again later.
 """
 
 import argparse
@@ -83,7 +85,11 @@ logger = logging.getLogger(__name__)
 
 
 def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> int:
-    """`recall` adds the options of the last start to `arguments`."""
+    """Runs `join`, and returns its exit code.
+
+    `recall` adds the options of the last start to the arguments. If this `join` fails after it has
+    stopped a process that served the final model, a warning says how to serve that model again.
+    """
     taken_over: list[Path] = []
     try:
         return _join(arguments, recall, taken_over.append)
@@ -102,6 +108,7 @@ def _join(
     recall: Callable[[argparse.Namespace], None],
     on_takeover: Callable[[Path], None],
 ) -> int:
+    """Claims the node's directory or inherits it by a handover, then runs the standby and node."""
     machine, options_before = this_machine(), None
     if arguments.handover_fd is not None:
         configure_logging()
@@ -121,7 +128,7 @@ def _join(
         control = Controller(
             arguments.dir, state, machine, spare=not arguments.attach, is_restart=is_restart
         )
-        if arguments.data and control.status.pause:  # It may end before it has read them.
+        if arguments.data and control.status.pause:  # A paused node may exit before it reads them.
             with logging_store_errors():
                 remember_paths(RunFiles.in_directory(arguments.dir), arguments.data)
         start_anew = partial(hand_over, inherited, state, handover_options(arguments))
@@ -134,8 +141,11 @@ def _join(
 
 
 class _Claim(NamedTuple):
+    """A locked directory, with the resolved arguments and the node's saved limits and state."""
+
     arguments: argparse.Namespace
     options_before: Sequence[str] | None
+    """The options that the directory remembered before this start, or None if damaged."""
     inherited: InheritedFds
     state: ControlState
 
@@ -146,27 +156,33 @@ def _claim(
     machine: Machine,
     on_takeover: Callable[[Path], None] = lambda _directory: None,
 ) -> _Claim | None:
-    """Chooses and locks the directory. Returns None if the node is not to start. `on_takeover` is
-    called if that stops a process that serves the final model."""
+    """Chooses and locks the node's directory. Returns None if the node is not to start.
+
+    `typed` holds the arguments as they were typed, and is not changed. `on_takeover` is called if
+    the claim stops a process that serves the final model.
+    """
     arguments, options_before = copy(typed), None
     _check(arguments, recall)
     if arguments.unless_ended and (ended := why_ended(arguments.dir)):
         print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
         return None
-    with suppress(UserError):  # damaged ones are replaced
+    with suppress(UserError):  # Damaged options are replaced.
         options_before = remembered_options(arguments.dir) or ()
     try:
         return _Claim(arguments, options_before, *_claim_directory(arguments, machine, on_takeover))
     except DirectoryInUseError:
         if typed.invite is None or _directory(typed) == arguments.dir:
             raise
-    # Another `join` chose it at the same moment.
+    # Another `join` chose the same directory at the same moment, so choose again.
     return _claim(typed, recall, machine, on_takeover)
 
 
 @contextmanager
 def _restoring_if_refused(directory: Path, options: Sequence[str] | None) -> Iterator[None]:
-    """Keeps an option that the run or the machine refuses from failing the next start too."""
+    """Restores the earlier remembered `options` if the block raises UserError.
+
+    Otherwise an option that the run or the machine refuses would make the next start fail too.
+    """
     try:
         yield
     except UserError:
@@ -176,7 +192,11 @@ def _restoring_if_refused(directory: Path, options: Sequence[str] | None) -> Ite
 
 
 def handover_options(arguments: argparse.Namespace) -> list[str]:
-    """Returns the options that the directory does not remember, without the spent invite."""
+    """Returns the arguments of `join` for the process that takes over from this one.
+
+    They leave out the invite, which has been used, and the limits and name, which the directory
+    keeps.
+    """
     named = {
         "dir": arguments.dir,
         "allow-code": arguments.allow_code,
@@ -194,7 +214,11 @@ def handover_options(arguments: argparse.Namespace) -> list[str]:
 
 
 def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> None:
-    """Tells mistakes before anything is written, and resolves the paths in `arguments`."""
+    """Raises UserError for mistakes in the options, before anything is written.
+
+    It also completes `arguments` with the node's directory, the options of the last start, and
+    absolute data paths.
+    """
     require_valid_variable()
     is_trains = bool(arguments.invite and arguments.dir and is_owners(arguments.dir))
     arguments.is_default_dir = arguments.dir is None or is_trains
@@ -224,7 +248,10 @@ def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace],
 def _claim_directory(
     arguments: argparse.Namespace, machine: Machine, on_takeover: Callable[[Path], None]
 ) -> tuple[InheritedFds, ControlState]:
-    """Locks the directory, and stores in it what the invite and the options say."""
+    """Locks the directory, stores the invite's run and the options in it, and opens the page.
+
+    A background process that serves the final model from this directory is stopped first.
+    """
     directory: Path = arguments.dir
     if has_lease(directory):
         if is_in_use(directory):
@@ -233,7 +260,7 @@ def _claim_directory(
             on_takeover(directory)
         revoke_lease(directory)
     if arguments.new_key:
-        lock_directory(directory).close()  # A running node is named as such, and not by its port.
+        lock_directory(directory).close()  # Report a running node as such, not as a taken port.
     _require_ports(arguments)
     if arguments.is_default_dir:
         remember_last_node(directory)
@@ -262,8 +289,11 @@ def _claim_directory(
 
 
 def _check_before_takeover(arguments: argparse.Namespace, machine: Machine) -> None:
-    """Raises UserError for what would refuse this `join` after it has stopped the serving process.
-    It writes nothing, since that process still owns the directory."""
+    """Raises UserError now for anything that would refuse this `join` after the takeover.
+
+    A mistake thus does not stop the process that serves the final model. Nothing is written, since
+    that process still owns the directory.
+    """
     directory: Path = arguments.dir
     node_dir = joined_run(directory, arguments.invite and read_invite(arguments.invite).run_id)
     if node_dir is None:
@@ -276,7 +306,7 @@ def _check_before_takeover(arguments: argparse.Namespace, machine: Machine) -> N
 
 
 def _ports_of_running_node(node_dir: NodeDirectory) -> set[int | None]:
-    """Returns the ports of its page and of its peers, which are free once it has stopped."""
+    """Returns the ports of the node's status page and of its listener, which stopping it frees."""
     listen_port = node_dir.last_port()
     with suppress(UserError, ValueError):  # Damaged options name no port.
         for word in remembered_options(node_dir.directory) or ():
@@ -286,7 +316,10 @@ def _ports_of_running_node(node_dir: NodeDirectory) -> set[int | None]:
 
 
 def _require_ports(arguments: argparse.Namespace, soon_free: Container[int | None] = ()) -> None:
-    """Raises UserError unless the node can have the addresses that its options name."""
+    """Raises UserError unless the node can have the addresses that its options name.
+
+    The ports in `soon_free` count as free, because the process that holds them is about to stop.
+    """
     if _insists_on_port(arguments) and arguments.port not in soon_free:
         require_free("127.0.0.1", arguments.port, "--port")
     host, port = arguments.listen
@@ -299,18 +332,22 @@ def _require_ports(arguments: argparse.Namespace, soon_free: Container[int | Non
 
 
 def _keep_log(arguments: argparse.Namespace) -> None:
-    """A supervisor keeps the output of its node by itself."""
+    """Opens the node's log file, unless a supervisor already keeps the node's output."""
     if arguments.supervisor_fd is None:
         open_log_file(arguments.dir)
 
 
 def _insists_on_port(arguments: argparse.Namespace) -> bool:
-    """The service names the default port too, although nobody has asked for it."""
+    """Returns whether the user has asked for `--port`, so that no other port may be taken.
+
+    The service passes the default port explicitly, which does not count as the user's wish.
+    """
     is_default = arguments.unless_ended and arguments.port == STATUS_PORT
     return "port" in arguments.typed and not is_default
 
 
 def _page_socket(arguments: argparse.Namespace) -> socket.socket:
+    """Opens the status page's socket, on a free port if the default one is taken."""
     if _insists_on_port(arguments):
         return listen_for_page(arguments.port)
     with suppress(UserError):
@@ -320,7 +357,10 @@ def _page_socket(arguments: argparse.Namespace) -> socket.socket:
 
 
 def _record_at_join(record: Record, arguments: argparse.Namespace, machine: Machine) -> Record:
-    """Applies the flags' limits and name, and forgets an end and the measured memory need."""
+    """Returns the node's saved record with the limits and the name that the options give.
+
+    The record forgets that the node had left or finished, and how much memory it was found to need.
+    """
     now = Situation(now=time.time())
     record = after_request(record, "limits", given_limits(arguments), now, machine)
     name = record.name if arguments.name is None else arguments.name or None
@@ -344,16 +384,16 @@ def _standby(
 
 
 def _is_unconfirmed(directory: Path, record: Record) -> bool:
-    """Whether the directory's node has finished with a model that may not be the final one."""
+    """Returns whether the node has finished with a model that may not be the final one."""
     if record.ended != "finished" and not is_undelivered(directory):
         return False
-    # imported late, since most paused nodes have not finished, and are to stay small
+    # Imported late, because most paused nodes have not finished and should use little memory.
     from p2pdiloco_daemon.cli.runs.freshness import saved_progress
 
     peer = LocalPeer.read(directory)
     try:
         saved = saved_progress(peer, LocalRun((peer,)))
-    except UserError as error:  # which must not end a paused node
+    except UserError as error:  # This error must not end a paused node.
         logger.warning("it is not known whether this node's model is the final one: %s", error)
         return True
     return saved.has_finished and not saved.is_final
@@ -365,6 +405,10 @@ def _run_node(
     control: Controller,
     start_anew: Callable[[], NoReturn],
 ) -> None:
+    """Runs the node, or only serves its final model if the owner still lacks that.
+
+    `start_anew` replaces this process, which is how the node returns to the standby.
+    """
     from p2pdiloco_daemon.node.app import run_node
     from p2pdiloco_daemon.node.delivery import run_delivery
 
@@ -375,7 +419,7 @@ def _run_node(
     # The exec comes before the runner closes, which would wait for downloads in threads.
     with closing(asyncio.Runner()) as runner, _waiting_for_obstacles(control, start_anew):
         with nullcontext() if arguments.attach or delivers else running_forkserver() as forkserver:
-            devices = ("cpu",) if delivers else _devices(arguments)  # a look at a GPU takes memory
+            devices = ("cpu",) if delivers else _devices(arguments)  # Probing a GPU takes memory.
             options = _options(arguments, forkserver, devices)
             comes_back = runner.run(run(options, inherited, control))
         if comes_back:
@@ -389,7 +433,10 @@ def _run_node(
 def _waiting_for_obstacles(
     control: Controller, start_anew: Callable[[], NoReturn]
 ) -> Iterator[None]:
-    """Returns to the standby if the way into a pause, or out of it, meets an obstacle."""
+    """Returns to the standby if the block fails while the node enters or leaves a pause.
+
+    The controller decides which errors are obstacles that may pass, such as a full disk.
+    """
     try:
         yield
     except (P2PDilocoError, OSError, ExceptionGroup) as error:
@@ -399,8 +446,12 @@ def _waiting_for_obstacles(
 
 
 def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: ControlState) -> None:
-    """Serves the final model from a new process, so that this one exits. A service's children end
-    with it, so that stays itself. Another supervisor, or a container, gets just the exit."""
+    """Goes on serving the final model, which the owner lacks, for up to `--serve-hours`.
+
+    Normally a detached process serves the model, so that this one can exit. A service's children
+    end with the service, so there this process replaces itself instead. Under any other supervisor,
+    or as process 1 of a container, the node just exits.
+    """
     hours = SERVE_HOURS if arguments.serve_hours is None else arguments.serve_hours
     may_detach = arguments.supervisor_fd is None and os.getpid() != 1
     if not hours or not (may_detach or arguments.unless_ended):
@@ -415,7 +466,7 @@ def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: Con
         logger.warning("the final model cannot be served in the background: %s", error)
         return
     note_page(directory, inherited.port, pid)
-    with suppress(OSError):  # the terminal is gone
+    with suppress(OSError):  # The terminal may be gone.
         print(
             f"process {pid} serves this model in the background, without learner or GPU, "
             f"until it and the owner agree on the final one, or "
@@ -428,6 +479,7 @@ def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: Con
 def _options(
     arguments: argparse.Namespace, forkserver: Forkserver | None, devices: Sequence[str]
 ) -> NodeOptions:
+    """Converts the command line into the node's options. The first of `devices` is the main one."""
     from p2pdiloco_daemon.learner.device import idle_gpus
 
     device, *more_devices = devices
@@ -460,6 +512,7 @@ def _options(
 
 
 def _require_compatible_devices(arguments: argparse.Namespace) -> None:
+    """Raises UserError if `--devices` or `--shard` contradicts another option."""
     if arguments.devices is None:
         if arguments.shard:
             raise UserError("--shard needs two devices or more, such as --devices cuda:0,cuda:1")
@@ -475,7 +528,7 @@ def _require_compatible_devices(arguments: argparse.Namespace) -> None:
 
 
 def _devices(arguments: argparse.Namespace) -> tuple[str, ...]:
-    """Chooses the devices. Call it after forking the forkserver, which CUDA would break."""
+    """Chooses the devices. Call this after the forkserver is forked, since CUDA breaks a fork."""
     from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus
 
     if arguments.devices is None:
@@ -487,6 +540,7 @@ def _devices(arguments: argparse.Namespace) -> tuple[str, ...]:
 
 
 def _preferences(arguments: argparse.Namespace) -> Preferences:
+    """Returns the user's choices on memory and speed. Raises UserError if 4-bit is unavailable."""
     has_package = find_spec("bitsandbytes") is not None
     if arguments.precision == "4bit" and not has_package:
         raise UserError(
@@ -503,7 +557,7 @@ def _preferences(arguments: argparse.Namespace) -> Preferences:
 
 
 def _data_path(name: str) -> str:
-    """Makes it absolute, because a later `join` may be started in another directory."""
+    """Makes a path or glob pattern absolute, because a later `join` may start in another folder."""
     path = os.path.expanduser(name)
     if os.path.exists(path):
         return str(Path(path).absolute())
@@ -520,6 +574,10 @@ def _base_folder(name: str) -> Path:
 
 
 def _directory(arguments: argparse.Namespace) -> Path:
+    """Returns the node's directory: that of `--dir`, or else one chosen by the invite or `--run`.
+
+    Raises UserError if the invite has expired and the directory has not joined the run yet.
+    """
     chosen: Path | None = arguments.dir
     if arguments.invite is None:
         return chosen or take_directory(arguments.wanted_run, Need.NODE, Purpose.START)

@@ -1,4 +1,4 @@
-"""`p2pdiloco pause [2h | until 18:00]`: gives the machine back for a while."""
+"""`p2pdiloco pause [2h | until 18:00]`: pauses the node, which frees the machine for a while."""
 
 import argparse
 import time
@@ -27,7 +27,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     until = " ".join(arguments.until) if arguments.until else None
     if until is not None:
-        read_pause_end(until, time.time(), None)  # a mistake is told before a node is looked for
+        read_pause_end(until, time.time(), None)  # Report a mistake before looking for a node.
     target, control = send_request(arguments, "pause", {"until": until})
     print(control.pause.sentence if control.pause else "The node is leaving, or the pause is over.")
     if target.port is None:

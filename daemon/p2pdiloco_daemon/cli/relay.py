@@ -1,4 +1,4 @@
-"""`p2pdiloco relay [INVITE]`: a relay and meeting point for one run."""
+"""`p2pdiloco relay [INVITE]`: serves one run as a relay and meeting point, without a model."""
 
 import argparse
 import asyncio
@@ -89,9 +89,12 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _settings(arguments: argparse.Namespace, directory: Path) -> RelaySettings:
-    """Addresses, UPnP and the tunnel are remembered apart, so that none resets another."""
+    """Combines the given settings with those of the relay's last start.
+
+    The addresses, UPnP and the tunnel are remembered separately, so giving one resets no other.
+    """
     given, last = _given_settings(arguments), RelaySettings()
-    with suppress(UserError) if given else nullcontext():  # given ones replace a damaged file
+    with suppress(UserError) if given else nullcontext():  # Given settings replace a damaged file.
         last = remembered_settings(directory)
     upnp = not arguments.no_upnp and (last.upnp or bool(arguments.forget))
     tunnel = arguments.tunnel or last.tunnel
@@ -99,6 +102,7 @@ def _settings(arguments: argparse.Namespace, directory: Path) -> RelaySettings:
 
 
 def _given_settings(arguments: argparse.Namespace) -> RelaySettings | None:
+    """Returns the settings of `--listen`, `--port` and `--announce`, or None if none is given."""
     announced = announced_addresses(arguments.announce) or None
     named = {"listen": arguments.listen, "port": arguments.port, "announced": announced}
     given = {name: value for name, value in named.items() if value is not None}

@@ -1,4 +1,4 @@
-"""`p2pdiloco resume`: ends the pause that the node shows."""
+"""`p2pdiloco resume`: ends the node's current pause, or says why the node stays paused."""
 
 import argparse
 

@@ -1,4 +1,4 @@
-"""`p2pdiloco revoke MEMBER|INVITE`: shuts a member out, or closes an invite."""
+"""`p2pdiloco revoke MEMBER|INVITE`: bans a member from the run, or closes an invite."""
 
 import argparse
 from collections.abc import Sequence
@@ -14,6 +14,7 @@ from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, InviteEntry, is_cl
 from p2pdiloco_daemon.status.figures import plural
 
 LISTED_MAX = 10
+"""The most member ids that one line of the output lists."""
 
 LAST_RELAY = (
     "warning: that was the run's last relay. Members who reach the others only through it are cut "
@@ -73,7 +74,12 @@ def run(arguments: argparse.Namespace) -> int:
 def _find(
     text: str, owned: OwnedRun, known: MembersFile, invites: Sequence[InviteEntry]
 ) -> MemberEntry | set[str]:
-    """Returns a member, or the keys of invites; a name stands for all invites that have it."""
+    """Returns the member that `text` refers to, or the keys of the invites that it refers to.
+
+    `text` is a whole invite, an invite's name, the start of an invite's key, or the end of a peer
+    id. A name stands for all invites that have it. A full peer id need not belong to a known
+    member. Raises UserError if nothing matches, or more than one thing does.
+    """
     if text.startswith(PREFIX):
         invite = read_invite(text)
         if invite.run_id != owned.files.signed.run_id or invite.grant is None:
@@ -101,6 +107,11 @@ def _find(
 def _revocation(
     target: MemberEntry | set[str], keeps_members: bool, inside: Sequence[MemberEntry]
 ) -> Revocation:
+    """Returns the revocation of `target`. `inside` lists the members that are not revoked yet.
+
+    Revoking a member also closes its invite, but keeps the other members who joined with that
+    invite.
+    """
     members: tuple[PeerId, ...] = ()
     if isinstance(target, MemberEntry):
         if keeps_members:
@@ -113,6 +124,7 @@ def _revocation(
 
 
 def _changes_nothing(body: Revocation, log: OrderLog, inside: Sequence[MemberEntry]) -> bool:
+    """Returns whether the orders in `log` already have the whole effect of this revocation."""
     leaving = (m for m in inside if m.invite in body.invites)
     return (
         all(log.revocation_of(peer) for peer in body.members)
@@ -124,6 +136,7 @@ def _changes_nothing(body: Revocation, log: OrderLog, inside: Sequence[MemberEnt
 def _describe(
     body: Revocation, inside: Sequence[MemberEntry], log: OrderLog, invites: dict[str, InviteEntry]
 ) -> list[str]:
+    """Returns lines that say who is revoked and who stays. `log` must contain the revocation."""
     lines = [f"member {peer[-ID_CHARS:]} is revoked" for peer in body.members]
     for key in body.invites:
         label = invites[key].label if key in invites else key[:ID_CHARS]

@@ -1,4 +1,4 @@
-"""`p2pdiloco rollback`: takes the run back to a state that was kept."""
+"""`p2pdiloco rollback`: takes the run back to a state that its bootstrap peer has kept."""
 
 import argparse
 import re
@@ -24,6 +24,7 @@ _AMEND_FLAGS = {
     "outer_learning_rate": "--outer-lr",
     "end_tokens": "--end-tokens",
 }
+"""The flag of `p2pdiloco amend` that sets each field of an `Amendment`."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -69,6 +70,7 @@ def _version(text: str) -> int:
 
 
 def _ask_to_save(owned: OwnedRun) -> None:
+    """Asks the bootstrap peer, if it is running, to save its best state, and waits."""
     request = SaveRequest(owned.files.directory)
     if request.is_possible:
         print("asking the bootstrap peer to save its best state ...", file=sys.stderr)
@@ -84,6 +86,7 @@ def _none_kept(owned: OwnedRun) -> str:
 
 
 def _choose(owned: OwnedRun, states: Sequence[KeptState], version: int | None) -> KeptState:
+    """Returns the kept state with this version, or the best state if `version` is None."""
     if not states:
         raise UserError(_none_kept(owned))
     if version is None:
@@ -97,6 +100,7 @@ def _choose(owned: OwnedRun, states: Sequence[KeptState], version: int | None) -
 
 
 def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
+    """Verifies the kept state, signs and delivers the rollback to it, and explains what follows."""
     owner, known = owned.owner, owned.members()
     if not (is_in_use(owned.files.directory) and known.versions):
         raise UserError(
@@ -140,6 +144,7 @@ def _age(kept: KeptState) -> str:
 
 
 def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
+    """Formats the kept states, and marks the best one and those kept before an amendment."""
     best, scale = best_of(states), _scale(owned)
     rows = [("version", "taken", "tokens", scale.title)]
     notes, amendments = [""], _amendments(owned)
@@ -154,7 +159,7 @@ def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
 
 
 def _amendments(owned: OwnedRun) -> dict[int, str]:
-    """Returns a command for what each amendment has changed, by the number of its order."""
+    """Returns an `amend` command line that shows what each amendment changed, by order number."""
     commands, before = {}, Amendment()
     for order in owned.files.orders().orders:
         if isinstance(after := order.body, Amendment):

@@ -100,8 +100,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _chat(sampler: "Sampler", arguments: argparse.Namespace) -> None:
-    """Answers the prompt or the typed lines. Without a prompt, a model that was trained on one
-    question is asked that about each picture."""
+    """Answers `--prompt`, or else each line that the user types.
+
+    If there are pictures but no prompt, and the model was trained on one fixed question, it is
+    asked that question about each picture.
+    """
     system = sampler.system if arguments.system is None else arguments.system
     messages = [{"role": "system", "content": system}] if system else []
     images = [sampler.load_picture(each) for each in arguments.image]
@@ -126,13 +129,17 @@ def _chat(sampler: "Sampler", arguments: argparse.Namespace) -> None:
 
 
 def _show(text: str, cut: str | None) -> None:
+    """Prints generated text, and says on stderr which limit has cut it off, if any."""
     print(text, flush=True)
     if cut:
         print(f"[cut off by {cut}]", file=sys.stderr)
 
 
 def classifies_images(directory: Path) -> bool:
-    """Whether the export has an image processor, and a classifier's config or no tokenizer."""
+    """Returns whether the export is an image classifier.
+
+    A classifier has an image processor, and either a classifier's config or no tokenizer.
+    """
     if not (directory / "preprocessor_config.json").exists():
         return False
     config = directory / "config.json"
@@ -141,17 +148,18 @@ def classifies_images(directory: Path) -> bool:
 
 
 def has_learnt_pictures(directory: Path) -> bool:
-    """Whether the export has the picture settings of a run."""
+    """Returns whether the export comes from a run that learnt from chats with pictures."""
     return (directory / PICTURE_RECORD_FILE).exists()
 
 
 def _takes_pictures(directory: Path) -> bool:
-    """Whether the export of a language model has a processor of pictures."""
+    """Returns whether the export of a language model has a processor for pictures."""
     names = ("processor_config.json", "preprocessor_config.json")
     return any((directory / name).exists() for name in names)
 
 
 def _classify(arguments: argparse.Namespace) -> int:
+    """Prints the likeliest classes of each `--image`, and returns the exit code."""
     directory = arguments.directory
     if not classifies_images(directory):
         raise UserError(
@@ -171,7 +179,8 @@ def _classify(arguments: argparse.Namespace) -> int:
 
 
 def _typed_lines() -> Iterator[str]:
-    with suppress(ImportError):  # some builds of Python lack it
+    """Yields the non-empty lines that the user types, until the input ends."""
+    with suppress(ImportError):  # Some builds of Python lack readline.
         import readline  # noqa: F401  (gives `input` line editing and a history)
     print("type a message; Ctrl-D ends the chat", file=sys.stderr)
     with suppress(EOFError):
@@ -181,6 +190,7 @@ def _typed_lines() -> Iterator[str]:
 
 
 def _valid_text(text: str) -> str:
+    """Returns the text, or raises UserError if it came from bytes that are not UTF-8."""
     try:
         return text.encode().decode()
     except UnicodeError:

@@ -1,4 +1,7 @@
-"""`p2pdiloco service install | remove | status`: a peer that starts at login."""
+"""`p2pdiloco service install | remove | status`: manages a peer that starts at login.
+
+The peer is a node, a bootstrap peer or a relay, which is called the service's *role*.
+"""
 
 import argparse
 import os
@@ -35,7 +38,10 @@ from p2pdiloco_daemon.storage.ownership import RELAY_FILE
 
 _ENDS = {"left": "this node has left its run", "finished": "this node's run is finished"}
 _MARKS = {RELAY: RELAY_FILE, NODE: JOIN_FILE, FIRST_PEER: FOLDER}
-"""The file by which each role's directory is known. A relay has a node's too."""
+"""The file or folder that identifies each role's directory.
+
+A relay's directory also has the file of a node, so the relay comes first.
+"""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -86,6 +92,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run_install(arguments: argparse.Namespace) -> int:
+    """Installs and starts the service, in place of an earlier one of the same role."""
     chosen = arguments.dir or _default_directory(arguments.role, arguments.wanted_run)
     role, directory = _chosen_peer(arguments.role, chosen)
     options = _options(role, directory, arguments.options)
@@ -111,6 +118,7 @@ def run_install(arguments: argparse.Namespace) -> int:
 
 
 def run_remove(arguments: argparse.Namespace) -> int:
+    """Stops and removes the service of one role, and mentions the services that remain."""
     role = arguments.role or NODE
     job = remove(_manager(role))
     others = [each for each in ROLES if os.path.lexists(_manager(each).path)]
@@ -125,6 +133,7 @@ def run_remove(arguments: argparse.Namespace) -> int:
 
 
 def run_status(arguments: argparse.Namespace) -> int:
+    """Prints the state of the services, and returns 1 if there is none or one is stopped."""
     roles = [arguments.role] if arguments.role else ROLES
     jobs = [job for role in roles if (job := installed_job(_manager(role)))]
     if not jobs:
@@ -141,7 +150,7 @@ def run_status(arguments: argparse.Namespace) -> int:
 
 
 def _show_status(job: Job) -> bool:
-    """Returns whether the service runs."""
+    """Prints the state of one service, and returns whether it is running."""
     manager = _manager(job.role)
     manager.require_usable()
     is_running = manager.is_running()
@@ -157,7 +166,11 @@ def _manager(role: Role) -> ServiceManager:
 
 
 def _chosen_peer(role: Role | None, chosen: Path) -> tuple[Role, Path]:
-    """Without a role, the files of the directory tell it. The peer must have run there."""
+    """Returns the role and the resolved directory of the peer that the service is to run.
+
+    If `role` is None, the files in the directory decide it. Raises UserError unless such a peer has
+    run there before, or if the node has left or finished.
+    """
     directory = Path(os.path.realpath(os.path.expanduser(chosen)))
     found = [each for each, mark in _MARKS.items() if os.path.exists(directory / mark)]
     role = role or next(iter(found), NODE)
@@ -177,7 +190,11 @@ def _default_directory(role: Role | None, wanted: str | None) -> Path:
 
 
 def _options(role: Role, directory: Path, words: Sequence[str]) -> tuple[str, ...] | None:
-    """Returns None for a node whose last `join` has saved none."""
+    """Returns the options with which the service starts its peer.
+
+    `words` are the arguments after `--`. The result is None for a node that is given none, and
+    whose last `join` has saved none.
+    """
     if role == NODE:
         return _join_options(words) if words else remembered_options(directory)
     if words:
@@ -186,13 +203,14 @@ def _options(role: Role, directory: Path, words: Sequence[str]) -> tuple[str, ..
             f"`p2pdiloco {role.command}` once, and then install the service"
         )
     if role == RELAY:
-        return ()  # it remembers them by itself
+        return ()  # A relay remembers its options by itself.
     if saved := remembered_options(directory):
         return saved
     raise UserError(_start_once(role, directory))
 
 
 def _start_once(role: Role, directory: Path) -> str:
+    """Returns the message that the peer must be started by hand once before it can be a service."""
     what, command = {
         NODE: ("no node has joined a run", "join INVITE"),
         FIRST_PEER: ("no bootstrap peer has saved its options", "bootstrap FILE"),
@@ -203,7 +221,10 @@ def _start_once(role: Role, directory: Path) -> str:
 
 
 def _join_options(words: Sequence[str]) -> tuple[str, ...]:
-    """Checks them with the parser of `join`, which exits if it finds a mistake."""
+    """Returns the `join` options in `words`. Raises UserError for any that a service cannot take.
+
+    They are checked with the parser of `join`, which exits if it finds a mistake.
+    """
     given, defaults = (join.own_parser().parse_args(each) for each in (words, []))
     if given.invite:
         raise UserError(
@@ -222,6 +243,7 @@ def _join_options(words: Sequence[str]) -> tuple[str, ...]:
 
 
 def _why_stopped(job: Job) -> str:
+    """Returns the end of a sentence that says why the service is not running, and what to do."""
     if not os.path.exists(job.python):
         return f"cannot start, because {job.python} is gone; install it again"
     if ended := why_ended(job.directory):

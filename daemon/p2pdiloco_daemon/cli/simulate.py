@@ -1,4 +1,8 @@
-"""`p2pdiloco simulate`: goodput and uptime of a run under failures."""
+"""`p2pdiloco simulate`: reports the goodput and uptime of simulated runs under failures.
+
+Goodput is the share of chip time that goes into finished steps. This module parses the options and
+prints the tables. `p2pdiloco.simulation` does the simulating.
+"""
 
 import argparse
 import json
@@ -33,6 +37,7 @@ _CLUSTER_OPTIONS = {
     "step_s": "time of an inner step",
     "step_spread": "relative spread of step times between learners",
 }
+"""The fields of `Cluster` that have an option of the same name, each with its help text."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -149,6 +154,7 @@ def _require_writable(option: str, path: Path) -> None:
 
 
 def _write(option: str, path: Path, write: Callable[[Path], None]) -> None:
+    """Calls `write(path)`, and turns an OSError into a UserError that names the option."""
     try:
         write(path)
     except OSError as error:
@@ -171,6 +177,7 @@ def _title(row: str) -> str:
 
 
 def _print_cells(console: Console, question: Question, cells: Sequence[Cell]) -> None:
+    """Prints goodput and uptime, with a row for each method and a column for each cluster size."""
     compared = any(cell.published is not None for cell in cells)
     table = Table(title="Goodput, and uptime below", title_justify="left", show_lines=True)
     table.add_column("")
@@ -190,6 +197,7 @@ def _print_cells(console: Console, question: Question, cells: Sequence[Cell]) ->
 
 
 def _cell_text(cell: Cell) -> str:
+    """Formats a cell's goodput, its confidence interval, the published value and the uptime."""
     text = f"{cell.goodput:.1%}"
     if cell.low is not None and cell.high is not None:
         text += f" ± {50 * (cell.high - cell.low):.1f}"
@@ -224,6 +232,7 @@ def _print_merging(console: Console, question: Question, cells: Sequence[Cell]) 
 
 
 def _print_mixed(console: Console, mixed: Sequence[Mixed]) -> None:
+    """Prints each policy's goodput in a cluster that mixes faster and slower accelerators."""
     title = "Two kinds of accelerator, 18 % apart, each step varying by 10 %"
     table = Table(title=title, title_justify="left")
     for head in ("", "goodput", "published", "contributors per merge"):
@@ -242,6 +251,7 @@ def _print_mixed(console: Console, mixed: Sequence[Mixed]) -> None:
 
 
 def _run_volunteers(arguments: argparse.Namespace) -> int:
+    """Simulates a swarm of people at home, prints the result, and returns the exit code."""
     if not VOLUNTEERS_MIN <= arguments.volunteers <= VOLUNTEERS_MAX:
         raise UserError(
             f"--volunteers: expected a whole number from {VOLUNTEERS_MIN} to {VOLUNTEERS_MAX}, "

@@ -1,4 +1,4 @@
-"""`p2pdiloco start`: starts a run without the members that it waits for."""
+"""`p2pdiloco start`: orders a run to start without the members that it still waits for."""
 
 import argparse
 

@@ -26,6 +26,7 @@ from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 
 _MEMBERS_SHOWN = 10
+"""The most members that the summary lists."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -46,7 +47,7 @@ def run(arguments: argparse.Namespace) -> int:
     first_peer = local and _first_peer_status(local)
     if not (main := status or first_peer):
         assert local
-        # imported late: a running node needs none of pydantic and the storage
+        # Imported late, because asking a running node needs neither pydantic nor the storage.
         from p2pdiloco_daemon.cli.runs.saved_status import show_saved
 
         return show_saved(local, arguments.json)
@@ -62,7 +63,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | None]:
-    """Returns the node, if the run has one here, and the run unless --port names a page."""
+    """Returns the node to ask and its run.
+
+    The node is None if only a bootstrap peer is meant. The run is None if it is not known, as with
+    `--port`.
+    """
     directory: Path | None = arguments.dir
     if directory is None:
         if arguments.port is not None:
@@ -78,19 +83,19 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
 
 
 def _first_peer_status(local: LocalRun) -> JsonObject | None:
-    """Returns None unless the run's bootstrap peer runs here, and its page answers."""
+    """Returns the status of the run's bootstrap peer, or None unless it runs here and answers."""
     if not ((peer := local.peer(Need.FIRST_PEER)) and peer.is_running):
         return None
     with suppress(OSError, ValueError, KeyError, TypeError, RecursionError, UserError):
         url = json.loads((peer.directory / "first-peer" / "members.json").read_bytes())["page_url"]
         status = read_status(int(str(url).rstrip("/").rpartition(":")[2]))
-        if status["run"]["id"] == peer.run_id and status["overview"]:  # the file may be stale
+        if status["run"]["id"] == peer.run_id and status["overview"]:  # The file may be stale.
             return status
     return None
 
 
 def summary(status: JsonObject) -> list[str]:
-    """Returns an overview, then the figures of each card of the page, the headline first."""
+    """Returns the lines to print: an overview, then each card of the page, the headline first."""
     parts = _advice, _verdicts, _control, _overview, _whole_run, _accounts
     rows = [row for part in parts for row in part(status)]
     lines = [status["sentence"], *(f"{name:<14}{text}" for name, text in rows if text)]
@@ -118,12 +123,14 @@ def _last_round(status: JsonObject) -> str | None:
 
 
 def _advice(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    """Yields rows with the advice for each problem, and with the work that is in progress."""
     problems = (each for each in status.get("findings", ()) if each["tone"] in ("warn", "bad"))
     yield from (("what to do", each["advice"]) for each in problems)
     yield from (("in progress", f"{p['what']}: {p['words']}") for p in status.get("progress", ()))
 
 
 def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    """Yields rows on the node's limits, and on the threads and traffic that it uses."""
     if not (control := status.get("control")):
         return
     limits, threads = control["limits"], figures.plural(control["threads"], "thread")
@@ -135,6 +142,7 @@ def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 
 def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    """Yields rows on the flagged members, the export command and the run's progress."""
     if defences := status.get("defences"):
         yield from (("FAULTY", each["words"]) for each in defences["named"])
     if completion := status.get("completion"):
@@ -143,6 +151,7 @@ def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 
 def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    """Yields rows on access to the run, refusals, audits and the owner's orders."""
     if access := status.get("access"):
         yield "access", access["words"]
         yield from (("join --via", address) for address in access["addresses"])
@@ -154,6 +163,7 @@ def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 
 def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+    """Yields a row for each member. A bootstrap peer's `overview` adds their merged tokens."""
     overview = status.get("overview")
     members = overview["accounts"] if overview else status["members"]
     paths = {each["peer"]: each["words"] for each in status.get("network", {}).get("paths", ())}
@@ -174,7 +184,10 @@ def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 
 def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
-    """Returns the main rows. Version 0.1.0 has no files or findings, and loss only per byte."""
+    """Returns the main rows, as pairs of a label and a text. Rows without text are not printed.
+
+    The status of a node of release 0.1.0 has no files or findings, and has the loss only per byte.
+    """
     learner, files, traffic = status["learner"] or {}, status.get("files", {}), status["traffic"]
     per_byte = None if learner.get("held_out_loss_per_token") else learner.get("held_out_loss")
     unit = figures.unit_of(status)

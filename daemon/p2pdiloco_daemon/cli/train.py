@@ -1,7 +1,8 @@
-"""`p2pdiloco train`: the owner's whole job, from the spec to the exported model.
+"""`p2pdiloco train`: does the owner's whole job, from writing the spec to exporting the model.
 
-`new` and `bootstrap` run in this process, and `join` and `export` as its children. One forkserver
-starts all children, so torch and transformers are imported once.
+The work of `new` and `bootstrap` is done in this process, and `join` and `export` run as its
+children. One forkserver starts all children, so torch and transformers are imported only once.
+`train_spec.py` chooses the spec file, and `train_export.py` exports the model at the end.
 """
 
 import argparse
@@ -44,10 +45,13 @@ if TYPE_CHECKING:
     from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
 
 INVITES_MAX = 16
-"""More would scroll out of a terminal. `p2pdiloco invite` makes any number."""
+"""The most invites that `train` prints, because more would scroll out of a terminal.
+
+`p2pdiloco invite` makes any number of further ones.
+"""
 
 _PEER_MODULE = "p2pdiloco_daemon.first_peer.app"
-"""Brings torch and hivemind, which this process and its node both need."""
+"""The module that imports torch and hivemind, which this process and its node both need."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -113,6 +117,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def _add_node_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options of `join` that `train` passes on to the owner's node."""
     add_limit_flags(parser)
     join.add_serving_options(parser)
     join.add_device_options(parser)
@@ -131,6 +136,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _train(arguments: argparse.Namespace, get_forkserver: GetForkserver) -> int:
+    """Finds or writes the spec file, trains and exports the model, and returns the exit code.
+
+    The code is that of the export, or 130 if the command was stopped before the export.
+    """
     arguments.file = spec_file_for(arguments, get_forkserver)
     draft = read_spec_file(arguments.file)
     if draft.model.module:
@@ -173,6 +182,7 @@ def _serve(
     export: FinalExport,
     get_forkserver: GetForkserver,
 ) -> None:
+    """Checks and signs a new run, then runs its bootstrap peer together with the owner's node."""
     num_members = 1 + max(1, len(arguments.invite), (arguments.wait_for or draft.sync.wait_for) - 1)
     precision = None if arguments.precision == "auto" else arguments.precision
     hardware = Hardware(device=_device_in(arguments), precision=precision)
@@ -188,7 +198,7 @@ def _serve(
         spec, directory = options.signed.spec, _reserve_node(options)
         export.device = _device_of_node(arguments, directory)
         options = replace(options, node_directory=directory, device=export.device)
-        # imported late: hivemind takes seconds, and a mistake should be told at once
+        # Imported late, because hivemind takes seconds and mistakes should be reported at once.
         from p2pdiloco_daemon.first_peer.own_part import OwnPart
 
         asked = _asked_of_node(arguments)
@@ -218,7 +228,7 @@ def _device_in(options: argparse.Namespace) -> str:
 
 
 def _device_of_node(arguments: argparse.Namespace, directory: Path) -> str:
-    """Returns the device that is given now, or else the one that the owner's node remembers."""
+    """Returns the device given on this command line, or else the one that the node remembers."""
     if "device" in arguments.typed or arguments.devices or "all" in arguments.forget:
         return _device_in(arguments)
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
@@ -228,20 +238,28 @@ def _device_of_node(arguments: argparse.Namespace, directory: Path) -> str:
 
 
 def _node_generates(arguments: argparse.Namespace, spec: RunSpec, directory: Path) -> bool:
-    """Whether the owner's node answers requests: as it is asked now or was before, or in RL."""
+    """Returns whether the owner's node generates text, and so can answer requests.
+
+    It does in an RL run, and if `--rollouts` is given now or remembered from the last start.
+    """
     if arguments.rollouts or spec.traits.rolls_out:
         return True
     return "all" not in arguments.forget and "--rollouts" in (remembered_options(directory) or ())
 
 
 def _reserve_node(options: "FirstPeerOptions") -> Path:
-    """Comes before the invites are printed, since a `join` on this machine may be quicker."""
+    """Reserves a directory for the owner's node, and returns it.
+
+    This must happen before the invites are printed. Otherwise a friend's `join` on this machine
+    could take the directory first.
+    """
     invites, own = options.owner_files.read().invites, (OWNER_INVITE, DEFAULT_INVITE)
     friends = {each.key for each in invites if each.name not in own}
     return reserve_for_owner(options.signed.run_id, friends)
 
 
 def _require_own_names(names: list[str]) -> None:
+    """Raises UserError if `--invite` has too many names, or an empty, reserved or repeated one."""
     folded = [name.casefold() for name in names]
     for name, key in zip(names, folded, strict=True):
         if key in ("", OWNER_INVITE, RELAY_INVITE) or folded.count(key) > 1:
@@ -251,7 +269,11 @@ def _require_own_names(names: list[str]) -> None:
 
 
 def _invitees(names: list[str], options: "FirstPeerOptions") -> tuple[str, ...]:
-    """Returns the names that were given now or else before, and enough others to start."""
+    """Returns the names for which invites are printed.
+
+    These are the names given now, or else those of the last start. Names of the form friend-N are
+    added until there is at least one, and enough for the members that the run waits for.
+    """
     names = names or list(options.owner_files.invitees())
     wanted = min(INVITES_MAX, max(1, options.signed.spec.sync.wait_for - 1))
     unused = (name for n in range(1, wanted + 1) if (name := f"friend-{n}") not in names)
@@ -259,7 +281,7 @@ def _invitees(names: list[str], options: "FirstPeerOptions") -> tuple[str, ...]:
 
 
 def _asked_of_node(arguments: argparse.Namespace) -> list[str]:
-    """Returns the options for the owner's `join` that were given."""
+    """Returns the options that the owner has given for the node, as arguments of `join`."""
     _add_node_options(parser := argparse.ArgumentParser(add_help=False))
     names = [name for name in vars(parser.parse_args([])) if name in KEPT]
     words = [*option_words(arguments, names)]
@@ -269,7 +291,10 @@ def _asked_of_node(arguments: argparse.Namespace) -> list[str]:
 
 
 def _node_words(arguments: argparse.Namespace, spec: RunSpec) -> list[str]:
-    """Returns its other options. The owner agrees to its own code and data."""
+    """Returns the arguments of the owner's `join` that follow from the run and the peer's options.
+
+    The owner is not asked to agree to the run's code or to name data, since both are the owner's.
+    """
     words = [f"--listen={arguments.listen}:0", f"--name={OWNER_INVITE}"]
     if "all" in arguments.forget:
         words.append("--forget=all")
@@ -279,9 +304,9 @@ def _node_words(arguments: argparse.Namespace, spec: RunSpec) -> list[str]:
         words.append("--forget=no-upnp")
     if arguments.meet_at:  # The owner has asked for tunnels, also on loopback or with --no-upnp.
         words.append("--tunnel=on")
-    if arguments.status_port is not None:  # the usual ports are then somebody else's
+    if arguments.status_port is not None:  # The default ports may then be in use.
         words.append("--port=0")
-    if spec.adapter and spec.manifest and not spec.manifest.hub:  # links in place of a third copy
+    if spec.adapter and spec.manifest and not spec.manifest.hub:  # Avoids a third copy of the base.
         words.append(f"--base={RunFiles.in_directory(arguments.dir.absolute()).base}")
     if spec.task_code:
         words.append(f"--allow-code={spec.code_digest}")

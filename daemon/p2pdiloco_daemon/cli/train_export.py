@@ -1,4 +1,8 @@
-"""Exports the model at the end of `train`, once, while the bootstrap peer's page is up."""
+"""Exports the model at the end of `train`, while the bootstrap peer's status page is still up.
+
+Each export runs `p2pdiloco export` as a child process. A note in the bootstrap peer's directory
+records the last export, so that repeating the command does not export the same model again.
+"""
 
 import asyncio
 import os
@@ -45,6 +49,8 @@ class _Note(BaseModel, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class _Model:
+    """The model to export: its peer's directory (`source`) and the export's `folder`."""
+
     source: Path
     folder: Path
     num_merges: int
@@ -52,7 +58,10 @@ class _Model:
 
 @dataclass(slots=True, kw_only=True)
 class FinalExport:
-    """The export of the run in `file`, whose bootstrap peer has `directory`."""
+    """The export of the run whose spec is `file` and whose bootstrap peer uses `directory`.
+
+    `out`, `gguf` and `repository` are the values of `--out`, `--gguf` and `--push`.
+    """
 
     file: Path
     directory: Path
@@ -60,14 +69,17 @@ class FinalExport:
     gguf: str | None = None
     repository: str | None = None
     device: str = "auto"
-    """Where the export evaluates a model that has no stored loss."""
+    """The device on which the export evaluates a model that has no stored held-out loss."""
     get_forkserver: GetForkserver = no_forkserver
     exit_code: int | None = None
-    """None until it has ended."""
+    """The exit code for `train`, or None until `write` has ended."""
 
     def require_place(self) -> None:
-        """Refuses at the start a place that the export would refuse at the end. A second try goes
-        beside the model of the first."""
+        """Raises UserError before the training if the export's folder would be refused after it.
+
+        If `out` holds an earlier run's model, it is changed to a numbered folder beside that one.
+        If this run was exported to such a folder before, `out` is changed to that folder.
+        """
         note = read_model(self._note_path, _Note)
         if self.out and note and _is_numbered(Path(note.path), self.out.absolute()):
             self.out = Path(note.path)
@@ -86,6 +98,10 @@ class FinalExport:
             ) from error
 
     async def write(self, may_score: bool = True) -> None:
+        """Exports the model, converts and uploads it if asked to, and sets `exit_code`.
+
+        With `may_score`, the export evaluates a model that has no stored held-out loss.
+        """
         model, closing = await asyncio.to_thread(self._prepare)
         options = [f"--from={model.source}", *([] if may_score else ["--no-evaluate"])]
         if self.device != "auto":
@@ -102,12 +118,15 @@ class FinalExport:
         say("\n".join([closing, *absent]))
 
     async def _pass_on(self, model: _Model, options: list[str]) -> str:
-        """Makes the further exports, and returns what has failed."""
+        """Converts the exported model to GGUF and uploads it, as far as the options ask for that.
+
+        Returns a message about the steps that failed, or an empty string.
+        """
         folders, failed = [model.folder], []
         if self.gguf:
             folder = await asyncio.to_thread(_place_after, model.folder, f"gguf-{self.gguf}")
             if await _export(folder, [*options, f"--gguf={self.gguf}"], self.get_forkserver()):
-                folders.insert(0, folder)  # the card that is uploaded last stays
+                folders.insert(0, folder)  # The hub keeps the model card that is uploaded last.
             else:
                 failed.append("converted to GGUF")
         try:
@@ -120,7 +139,11 @@ class FinalExport:
         return f"the model is in {model.folder}, but not {' or '.join(failed)}" if failed else ""
 
     def _prepare(self) -> tuple[_Model, str]:
-        """Returns the model with its place, where it may be already, and the last words."""
+        """Chooses the model and its folder, and returns them with the command's closing message.
+
+        If this model was exported before, the folder is that of the earlier export. Otherwise a
+        free folder is chosen and recorded in the note.
+        """
         source = newest_peer(run := run_of(self.directory))
         model, note = saved_progress(source, run), read_model(self._note_path, _Note)
         merges, out = (model.epoch, model.num_merges), self.out
@@ -146,7 +169,10 @@ class FinalExport:
         return _Model(source.directory, out, model.num_merges), closing
 
     def _absent(self) -> list[str]:
-        """Returns a line on the other members, unless one of them has ended with this model."""
+        """Returns a warning line that other members may hold the final model, or no line.
+
+        There is no warning if one of them has ended with this model, or if none has taken part.
+        """
         members = (read_members(self.directory) or MembersFile()).members
         others = [each for each in members if each.invite_name != OWNER_INVITE]
         if any(each.has_final_model for each in others):
@@ -169,7 +195,10 @@ class FinalExport:
 
 
 async def _export(folder: Path, options: list[str], forkserver: Forkserver | None) -> bool:
-    """Writes the folder once. An export that fails in its evaluation has written everything."""
+    """Exports into `folder` unless it is filled already, and returns whether the model is there.
+
+    An export that fails during its evaluation has written all files, and so counts as a success.
+    """
     if not await asyncio.to_thread(_is_free, folder):
         return True
     with queuing_children():
@@ -178,19 +207,22 @@ async def _export(folder: Path, options: list[str], forkserver: Forkserver | Non
 
 
 async def _call(arguments: list[str], forkserver: Forkserver | None) -> int:
-    """Runs `export`, whose last word is its directory."""
+    """Runs `export` in a child and returns its exit code. The last argument is the folder."""
     child = await start_command(arguments, forkserver)
     try:
         await first_of(child.wait(), _until_score_hangs(child.pid, arguments[-1]))
     finally:
         if child.returncode is None:
-            child.kill()  # the next export removes what it leaves
+            child.kill()  # The next export removes the child's leftover files.
             await child.wait()
     return await child.wait()
 
 
 async def _until_score_hangs(pid: int, directory: str) -> None:
-    """An export that finds no stored loss computes it after it has written the model."""
+    """Returns only if the export process `pid` hangs after it has written the model.
+
+    At that point, an export that has found no stored held-out loss evaluates the model.
+    """
     while not await asyncio.to_thread(_is_written, directory):  # noqa: ASYNC110 (another process)
         await asyncio.sleep(POLL_S)
     await Watchdog().until_hung(pid)
@@ -202,17 +234,22 @@ def _is_written(directory: str) -> bool:
 
 
 def _is_an_export(directory: Path) -> bool:
+    """Returns whether the directory holds a model that p2pdiloco has exported."""
     with suppress(OSError):
-        return b"\n- p2pdiloco\n" in (directory / "README.md").read_bytes()  # the card's tag
+        return b"\n- p2pdiloco\n" in (directory / "README.md").read_bytes()  # the model card's tag
     return False
 
 
 def _is_numbered(path: Path, first: Path) -> bool:
+    """Returns whether `path` is `first`, or a numbered variant of it such as NAME-2."""
     return first in (path, path.with_stem(re.sub(r"(?<=.)-\d+$", "", path.stem)))
 
 
 def _place_after(model: Path, ending: str) -> Path:
-    """Returns a place that is free, or has an export that was made after the one in `model`."""
+    """Returns the folder for a further export of the folder `model`, such as MODEL-gguf-f16.
+
+    It is the first numbered folder that is free, or that holds an export newer than `model`.
+    """
     since = min(path.stat().st_mtime for path in model.iterdir())
     return next(
         place

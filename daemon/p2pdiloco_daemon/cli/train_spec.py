@@ -1,7 +1,7 @@
-"""Finds the spec file that `p2pdiloco train` means, and writes it the first time.
+"""Finds the spec file that a `p2pdiloco train` command refers to, or writes it the first time.
 
-The same options lead to the same file, and so to the same run, even if its owner has tuned it.
-Other options lead to another file.
+The same options lead to the same file, and so resume the same run, even if the owner has edited the
+file's hyperparameters. Different options lead to a different file.
 """
 
 import argparse
@@ -34,19 +34,27 @@ from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forks
 from p2pdiloco_daemon.system.terminal import say
 
 STEM_CHARS_MAX = 40
+"""The longest file name, without number and suffix, that is derived from the name of the data."""
 
 _SUBJECT = re.compile(
     r"task$|model\.|adapter\.start|end\.|rl\.(code|prompts)"
     r"|data\.(source|paths|eval_paths|dataset$|max_tokens|tokenizer)"
 )
-"""The keys that say what is trained. Any other may be edited, unless an option sets it."""
+"""Matches the spec keys that say what is trained, which must agree with the options.
+
+The owner may edit any other key in the file, unless an option sets that key.
+"""
 
 
 def spec_file_for(
     arguments: argparse.Namespace, get_forkserver: GetForkserver = no_forkserver
 ) -> Path:
-    """Returns the first of NAME.toml, NAME-2.toml ... that is missing or describes this run. NAME
-    is that of the file that was named, or else that of the data. Raises UserError."""
+    """Returns the spec file of the run that the arguments describe, and writes it if it is new.
+
+    The file is the first of NAME.toml, NAME-2.toml and so on that describes this run or does not
+    exist yet. NAME comes from the FILE argument, or else from the name of the data. Raises
+    UserError.
+    """
     named: Path | None = arguments.file
     options = DraftOptions.parsed(arguments)
     if options.describes_a_run:
@@ -62,7 +70,10 @@ def spec_file_for(
 def _described_file(
     named: Path | None, options: DraftOptions, directory: Path | None, get_forkserver: GetForkserver
 ) -> Path:
-    """Returns the file of the run that the options describe. `directory` is that of `--dir`."""
+    """Finds or writes the spec file for options that say what to train, such as `--model`.
+
+    `named` is the FILE argument, and `directory` is the value of `--dir`.
+    """
     if named and named.exists() and read_spec_file(named).model.checkpoint and not options.model:
         raise UserError(
             f"{named} fine-tunes a model; give --model and --data for a new run, or resume "
@@ -82,7 +93,11 @@ def _described_file(
 
 
 def _tuned_file(file: Path, options: DraftOptions) -> Path:
-    """Returns the file, or a copy beside it that has the values of the options."""
+    """Returns the spec file for a FILE argument with options that only tune it, such as `--lr`.
+
+    That is `file` itself if the options change nothing. Otherwise it is a numbered copy with the
+    options' values, which is written unless it exists.
+    """
     settings = options.tuning
     if not settings:
         return file
@@ -104,6 +119,10 @@ def _tuned_file(file: Path, options: DraftOptions) -> Path:
 
 
 def _written(path: Path, draft: RunSpec, notes: list[str], options: Collection[str]) -> Path:
+    """Writes the draft and the owner's key, prints the notes, and returns `path`.
+
+    `options` lists the spec keys that were set by options.
+    """
     write_draft(path, draft, options)
     written = f"wrote {path}, the run's description, and {owner_key_path(path)}, the owner's key"
     for note in notes:
@@ -116,6 +135,7 @@ def _written(path: Path, draft: RunSpec, notes: list[str], options: Collection[s
 
 
 def _is_free(path: Path) -> bool:
+    """Returns whether neither the spec file nor an owner's key for it exists."""
     return not (os.path.lexists(path) or os.path.lexists(owner_key_path(path)))
 
 
@@ -126,7 +146,11 @@ def numbered(path: Path) -> Iterator[Path]:
 
 
 def _with_defaults_of_train(options: DraftOptions) -> DraftOptions:
-    """Unlike in `new`, a pretrained model gets an adapter by default, and a new one an end."""
+    """Applies the defaults in which `train` differs from `new`.
+
+    A pretrained model gets a LoRA adapter, and the run of a new model gets an end. Raises UserError
+    if the options do not say what to learn from.
+    """
     if options.model:
         if not (options.data or options.code or options.prompts):
             raise UserError("--model needs --data: the files or the dataset to learn from")
@@ -139,7 +163,7 @@ def _with_defaults_of_train(options: DraftOptions) -> DraftOptions:
 
 
 def _why_other(path: Path, options: DraftOptions, named_directory: Path | None) -> str | None:
-    """Returns None if the file describes the run of the options."""
+    """Returns why the file cannot be used for these options, or None if it describes their run."""
     found = _spec_in(path)
     if found is None:
         return "is no run's description" if path.exists() else "has a key of that name beside it"
@@ -154,7 +178,7 @@ def _why_other(path: Path, options: DraftOptions, named_directory: Path | None) 
 
 
 def _changes_by_options(path: Path, found: RunSpec, options: DraftOptions) -> list[str]:
-    """Compares the file with the options, in the keys that these decide."""
+    """Returns how the file's spec `found` differs from the options, in the keys they decide."""
     wanted, _ = draft_run(options, path)
     if options.columns:  # The data decides the columns that are not named, so any name will do.
         unnamed = dict.fromkeys(shapes_with(options.columns)[0], "any")
@@ -169,32 +193,43 @@ def _changes_by_options(path: Path, found: RunSpec, options: DraftOptions) -> li
 
 
 def _fitted_to_data(found: RunSpec, wanted: RunSpec, options: DraftOptions) -> set[str]:
-    """Returns the keys of `_SUBJECT` whose values in the file may have come from its data."""
+    """Returns the keys of `_SUBJECT` whose values in the file may have been fitted to the data.
+
+    The draft `wanted` was not fitted, so a difference in these keys does not mean a different run.
+    """
     fitted = set()
     may_be_fitted = found.end.epochs in range(FINE_TUNING_EPOCHS, EPOCHS_MAX + 1)
     if may_be_fitted and options.model and not options.names_an_end:
         fitted.add("end.epochs")
     learns_rows_as_text = found.data.prompt_column and found.traits.packs_documents
     if learns_rows_as_text and found.task in data_task_names() and not wanted.task:
-        fitted.add("task")  # to a model without a chat template
+        fitted.add("task")  # Rows are learnt as text by a model without a chat template.
     if found.traits.takes_pictures and found.data.dataset and not wanted.task:
         fitted.add("task")  # The hub is not asked again whether the dataset has pictures.
     return fitted
 
 
 def _spec_in(path: Path) -> RunSpec | None:
+    """Returns the spec in the file, or None if the file is missing or is not a run spec.
+
+    Raises UserError if an invalid file has an owner's key beside it.
+    """
     try:
         return read_spec_file(path)
     except UserError:
         if owner_key_path(path).exists() and path.exists():
-            raise  # a mistake in an edited spec must not start a second run
+            raise  # A mistake in an edited spec must not start a second run.
         return None
 
 
 def changed_data(file: Path, draft: RunSpec, first_peer: Path) -> Path | None:
-    """Returns a data file that was written after the run was signed, and is none of `train`'s."""
+    """Returns a data file that was modified after the run was signed, or None.
+
+    `first_peer` is the directory of the run's bootstrap peer. Inside a data folder, hidden files
+    and the specs, keys and models that `train` itself writes are ignored.
+    """
     ours = re.compile(rf"\.|{re.escape(file.stem)}(-\d+)?(\.toml$|\.key$|-model)")
-    with suppress(OSError):  # it is not signed yet, or the data has gone
+    with suppress(OSError):  # The run is not signed yet, or the data is gone.
         signed_at = (first_peer / SIGNED_SPEC_FILE).stat().st_mtime
         for name in (*draft.data.paths, *draft.data.eval_paths):
             found = glob(os.path.expanduser(name), root_dir=file.parent, recursive=True) or [name]
@@ -207,7 +242,7 @@ def changed_data(file: Path, draft: RunSpec, first_peer: Path) -> Path | None:
 
 
 def _stem(options: DraftOptions) -> str:
-    """Names a run after what it learns from."""
+    """Derives the name of a spec file from the run's data, prompts or code."""
     source = next(iter(options.data), None) or options.prompts or options.code or ""
     name = Path(os.path.abspath(os.path.expanduser(source))).name if source else ""
     plain = unicodedata.normalize("NFKD", name).encode("ascii", "ignore").decode()
