@@ -1,6 +1,6 @@
-"""Tells an attached script when its steps are wasted, and when it may leave.
+"""Tells an attached script when its steps are being wasted, and when it may exit.
 
-Each warning is given once.
+The advice is derived from the state of the node's core. Each kind of warning is given once.
 """
 
 from collections import Counter
@@ -12,14 +12,16 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_daemon.learner.messages import Linger
 
 WINDOW_S, WINDOW_PERIODS = 60.0, 4
-"""The ledger is judged over the longer of these, since a single round may fail."""
+"""The ledger is judged over a window of this many seconds or periods, whichever is longer. A single
+round may fail without anything being wrong."""
 
 CHECK_S, LINGER_MAX_S = 60.0, 600.0
-"""A script gives its last steps one such window, and time for a check of unwitnessed work."""
+"""After its loop, a script waits for one such window plus `CHECK_S`, which leaves time for a trial
+of unwitnessed work. It never waits longer than `LINGER_MAX_S`."""
 
 
 class ScriptAdvice:
-    """The advice for one attached script."""
+    """Works out the warnings for one attached script, and how long the script should stay."""
 
     def __init__(self, node: CoreState) -> None:
         self._node = node
@@ -27,11 +29,15 @@ class ScriptAdvice:
         self._since, self._before = node.now, node.ledger.totals()
         self._attached_at, self._linger_s = node.now, 0.0
         self._last_versions: list[int] = []
-        """The versions at which the script had no more pending steps."""
+        """Each fragment's version at the moment when the script's last pending steps were
+        settled."""
 
     def linger(self) -> Linger | None:
-        """Returns how long the script should stay, or None until its loop has ended. The last steps
-        count as merged if most of them are, since any round may lose some work in flight."""
+        """Returns how long the script should stay, or None while its training loop still runs.
+
+        The script's last steps count as merged if at least half of their tokens were merged,
+        because any round may lose some of the work in flight.
+        """
         node = self._node
         if (before := node.learner.at_loop_end) is None:
             return None
@@ -46,8 +52,11 @@ class ScriptAdvice:
         return Linger(self._linger_s)
 
     def _is_passed_on(self) -> bool:
-        """Whether the bootstrap peer has the last merges. Without one, or in gossip, where it lags,
-        another member will do."""
+        """Returns whether another node holds the last merges, or there is no node to hold them.
+
+        That node must be the bootstrap peer. Any ready member will do if no bootstrap peer is
+        heard, or if the run gossips, because the bootstrap peer then lags behind.
+        """
         node, versions = self._node, self._last_versions
         heard = [h for _, h in node.membership.recent_heartbeats(node.now)]
         first_peers = [h for h in heard if h.is_observer and not node.config.gossip]
@@ -57,16 +66,19 @@ class ScriptAdvice:
         return bool(versions) and (any(have) or is_alone)
 
     def _window_s(self) -> float:
+        """Returns the length of the window over which the ledger is judged."""
         node = self._node
         period_s = node.times.inner_steps * (node.plan.pace_s if node.plan else node.swarm_step_s())
         return max(WINDOW_S, WINDOW_PERIODS * max(period_s, node.step_s))
 
     def news(self) -> list[str]:
+        """Returns the warnings that apply now and have not been given before."""
         found = {kind: text for kind, text in self._findings() if kind not in self._said}
         self._said.update(found)
         return list(found.values())
 
     def _findings(self) -> Iterator[tuple[str, str]]:
+        """Yields the kind and text of each warning that applies, and starts a new window if due."""
         node = self._node
         heard = node.membership.recent_heartbeats(node.now) if node.learner.batches_tag else []
         if twins := [m.name for m, h in heard if h.batches_tag == node.learner.batches_tag]:
@@ -81,6 +93,7 @@ class ScriptAdvice:
             self._since, self._before = node.now, totals
 
     def _judge(self, totals: Totals) -> Iterator[tuple[str, str]]:
+        """Yields a warning if the window's steps were mostly dropped, or none was merged."""
         node, before = self._node, self._before
         merged, dropped = totals.merged - before.merged, _dropped(totals) - _dropped(before)
         lately = f"in the last {node.now - self._since:.0f} s"
@@ -104,4 +117,5 @@ _SAME_BATCHES = (
 
 
 def _dropped(totals: Totals) -> Counter[str]:
+    """Returns the tokens that were rejected or lost, by reason."""
     return Counter(totals.rejected) + Counter(totals.lost)

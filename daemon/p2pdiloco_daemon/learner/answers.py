@@ -1,4 +1,4 @@
-"""Has a model answer a few held-out prompts, for its owner to read."""
+"""Generates a model's answers to a few held-out prompts, for the run's owner to read."""
 
 from contextlib import nullcontext
 from itertools import islice
@@ -14,18 +14,22 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 NUM_PROMPTS, PROMPT_CHARS_MAX = 3, 500
-"""With their answers, they fit a screen."""
+"""The number of prompts and the length shown of each, so that all answers fit one screen."""
 PROMPTS_LOOKED_AT = 32
-"""The prompts that are searched for distinct ones."""
+"""The number of held-out prompts that are searched for `NUM_PROMPTS` distinct ones."""
 ANSWERS_S = 45.0
-"""The time for all answers of one model, so that the owner waits at most 90 s for both."""
+"""The time limit for all answers of one model. Two models answer, so the owner waits up to 90 s."""
 
 
 def answers_of(task: Task, model: "PreTrainedModel") -> Answers:
-    """Returns a model's answers. A 16-bit base is widened only once, if there is ample memory."""
+    """Returns the model's answers to the first few distinct held-out prompts.
+
+    If there is ample memory, the float32 copies of a 16-bit base are cached, so that the weights
+    are converted once and not for every token.
+    """
     distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
     prompts = [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
-    if not prompts:  # as for an image classifier, which cannot generate
+    if not prompts:  # an image classifier, for example, cannot generate text
         return []
     has_room = 2 * 4 * model.num_parameters() <= free_memory_bytes(str(model.device))
     with parametrize.cached() if has_room else nullcontext():

@@ -1,7 +1,7 @@
-"""The daemon's handle on a learner that is an attached script.
+"""The daemon's handle on a user's script that has attached in place of the learner process.
 
-The daemon neither starts nor ends the script (docs/how-to/attach.md). `Stop` therefore has another
-meaning: the run is finished, and `incoming` holds its final model.
+The daemon neither starts nor ends the script (docs/how-to/attach.md). `Stop` therefore means
+something else to a script: the run is finished, and `incoming` holds its final model.
 """
 
 import asyncio
@@ -25,14 +25,15 @@ from p2pdiloco_daemon.system.processes.shared_memory import Vector, memory_bytes
 from p2pdiloco_daemon.system.processes.supervisor import kept_alive
 
 UNREAD_BYTES_MAX = 1 << 20
-"""The most unread commands before an idle script is dropped, and must attach again."""
+"""The most bytes of commands that a script may leave unread. Beyond that it is disconnected, and
+must attach again."""
 
 KEPT_BYTES_MAX = 1 << 30
-"""Shared memory up to this size stays allocated between transfers. Faulting it in again takes the
-script several times as long as the copy."""
+"""Shared memory up to this size stays allocated between transfers. If it were released, the page
+faults would cost the script several times as long as the copy itself."""
 
 POLL_S = 0.2
-"""The interval between checks of the backlog, of the run's end, and for advice."""
+"""The interval at which the unread commands, the end of the run and new advice are checked."""
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +54,7 @@ def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
 
 
 def why_not_attachable(spec: RunSpec) -> str | None:
+    """Returns the reason why no script can attach to this run, or None if one can."""
     sync = spec.sync
     if spec.traits.rolls_out:
         return "it learns from the swarm's own rollouts"
@@ -70,8 +72,10 @@ def attached_learner(
     finished: asyncio.Event,
     node: CoreState,
 ) -> AbstractAsyncContextManager["AttachedLearner"]:
-    """Like `running_learner`, for a script. `anchors` returns the model once the node has it
-    all."""
+    """Accepts an attached script during the block, as `running_learner` runs a process.
+
+    `anchors` returns the node's model, or None while a fragment is missing.
+    """
     return kept_alive(
         lambda fd: AttachedLearner(
             options, on_event, executor, fd, listener, anchors, finished, node
@@ -81,6 +85,8 @@ def attached_learner(
 
 
 class AttachedLearner(Learner):
+    """A `Learner` that serves whichever script connects, and starts no process of its own."""
+
     def __init__(
         self,
         options: LearnerOptions,
@@ -101,6 +107,7 @@ class AttachedLearner(Learner):
         self._script: Connection[Command] | None = None
 
     async def keep_alive(self) -> None:
+        """Offers the learner's slot to scripts until the node stops."""
         self._on_event(Detached("no script has attached yet", is_first=True))
         self._listener.slot = LearnerSlot(self._memory_fd, self._has_model, self._serve)
         await self._stopping.wait()
@@ -112,13 +119,13 @@ class AttachedLearner(Learner):
             self._script.writer.transport.abort()
 
     def evaluate(self) -> None:
-        """Asks for nothing, since a script evaluates when it likes."""
+        """Does nothing, because a script decides for itself when to evaluate."""
 
     async def score(self, anchors: Sequence[Vector]) -> None:
-        """Returns None, since the daemon knows of no held-out set of a script."""
+        """Returns None, because the daemon has no access to a script's held-out data."""
 
     def limit(self, tokens: int | None) -> None:
-        """Does nothing: a script cannot wait, so its steps had better count."""
+        """Does nothing. A script cannot wait, so a limit would only waste its steps."""
 
     def _has_model(self) -> bool:
         return self._anchors() is not None
@@ -127,6 +134,7 @@ class AttachedLearner(Learner):
         return self._script if self._script and self._script.is_ready else None
 
     async def _serve(self, connection: socket.socket) -> None:
+        """Serves one connected script until it leaves, and then reports `Detached`."""
         reader, writer = await asyncio.open_unix_connection(sock=connection)
         script: Connection[Command] = Connection(reader=reader, writer=writer)
         self._script = script
@@ -148,7 +156,7 @@ class AttachedLearner(Learner):
             self._on_event(Detached(reason))
 
     async def _listen_to(self, script: Connection[Command]) -> str:
-        """Delivers messages, and returns why there are no more."""
+        """Delivers the script's messages until the connection ends, and returns why it ended."""
         reader: MessageReader[Message] = MessageReader(self.messages)
         try:
             with suppress(ConnectionError):
@@ -162,10 +170,11 @@ class AttachedLearner(Learner):
     async def _deliver(self, child: Connection[Command], message: Message) -> None:
         if isinstance(message, LoopEnded):
             self._set_eager(False)
-            child.send(Limit(0))  # so that no request waits for a step
+            child.send(Limit(0))  # no further step will come, so no snapshot may wait for one
         await super()._deliver(child, message)
 
     async def _advise(self, script: Connection[Command]) -> None:
+        """Sends the script new warnings, what the node waits for, and how long to stay."""
         advice, awaited, linger = ScriptAdvice(self._node), "", None
         while True:
             await asyncio.sleep(POLL_S)
@@ -174,20 +183,25 @@ class AttachedLearner(Learner):
             if awaited != (awaited := self._node.awaited) and awaited:
                 script.send(Advise(awaited))
             for text in advice.news():
-                logger.info("%s", text)  # as a warning, the script would show it twice
+                # The script prints the text itself, so logging a warning would show it twice.
+                logger.info("%s", text)
                 script.send(Advise(text))
 
     async def _end(self, script: Connection[Command]) -> None:
-        """Hands over the final model once the script has read all else, or drops an idle script."""
+        """Sends the final model once the run is finished and the script has caught up.
+
+        Until then, it disconnects a script that leaves too many commands unread.
+        """
         while not (self._finished.is_set() and self._is_up_to_date(script)):
             if script.num_unsent > UNREAD_BYTES_MAX:
                 script.writer.transport.abort()
                 return
             await asyncio.sleep(POLL_S)
-        script.is_ready = False  # nothing more is installed
+        script.is_ready = False  # stops any further installs
         await self._transfers.write_model(self._anchors() or [])
         script.send(Stop())
 
     def _is_up_to_date(self, script: Connection[Command]) -> bool:
+        """Returns whether the node has the whole model and no transfer to the script is open."""
         is_busy = script.installing or self._transfers.is_busy
         return script.is_ready and not is_busy and self._has_model()

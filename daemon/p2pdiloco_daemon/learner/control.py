@@ -1,4 +1,4 @@
-"""The learner's end of the control socket, which never blocks a step."""
+"""The learner's end of the control socket to the daemon. It never blocks a training step."""
 
 import select
 import socket
@@ -12,18 +12,19 @@ from p2pdiloco_daemon.learner.stopwatch import Clock
 from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 
 REPORT_PERIOD_S = 0.2
-"""The shortest time between two `StepsDone`. Each wakes the daemon, which costs a busy machine's
-learner 0.4 ms, and a GPU may make hundreds of steps a second."""
+"""The shortest time between two `StepsDone` messages. Each one wakes the daemon, which costs the
+learner 0.4 ms on a busy machine, and a GPU may take hundreds of steps a second."""
 
 DRAIN_S = 0.5
 """The time limit for the last messages, so that a hung daemon cannot block the learner's exit."""
 
 
 class LearnerSocket:
-    """The control socket, which blocks only in `wait`.
+    """The learner's control socket, which blocks only in `wait`, and briefly in `drain`.
 
-    Consecutive `StepsDone` are summed until they are due and the daemon reads them, or another
-    message is sent. All other messages answer a command, so the backlog stays small.
+    Consecutive `StepsDone` messages are added up into one. The sum is sent once `REPORT_PERIOD_S`
+    has passed and the daemon is reading, or when another message is sent. All other messages answer
+    a command, so the backlog stays small.
     """
 
     def __init__(self, connection: socket.socket, clock: Clock = perf_counter) -> None:
@@ -51,10 +52,10 @@ class LearnerSocket:
             return []
 
     def post(self, message: Message) -> None:
-        """Sends a message, now or at a later boundary, in order."""
+        """Queues a message, which is sent now or at a later step boundary. The order is kept."""
         match message, self._waiting[-1] if self._waiting else None:
             case Routed(), _ if self._unsent:
-                pass  # the daemon is not reading, and a newer one follows
+                pass  # the daemon is not reading, and newer counts will follow
             case Alive(), Alive():
                 self._waiting[-1] = message
                 self._flush()
@@ -72,6 +73,7 @@ class LearnerSocket:
         self._flush()
 
     def _flush(self) -> None:
+        """Sends as much of the backlog as the socket takes. Raises EOFError if it is closed."""
         self._report_at = self._clock() + REPORT_PERIOD_S
         while self._unsent or self._waiting:
             self._unsent = self._unsent or pack(self._waiting.popleft())
@@ -84,6 +86,7 @@ class LearnerSocket:
 
 
 def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:
+    """Combines two consecutive reports of steps into one."""
     return StepsDone(
         step=later.step,
         steps=earlier.steps + later.steps,

@@ -1,4 +1,8 @@
-"""Moves weights between the daemon and its learner, through shared memory."""
+"""Moves weights between the daemon and its learner through shared memory.
+
+This is the daemon's side. Each fragment has one `incoming` and one `outgoing` vector, so a transfer
+must wait until the previous transfer of that fragment has been read.
+"""
 
 import asyncio
 from collections import deque
@@ -22,13 +26,17 @@ from p2pdiloco_daemon.system.processes.child import Connection
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 
 LOOP_COPY_BYTES_MAX = 4 << 20
-"""Larger vectors are copied in the worker thread: 4 MB take about a millisecond. Their shared
-memory is returned to the system after each transfer."""
+"""The largest vector that is copied on the event loop; 4 MB take about a millisecond. Larger
+vectors are copied in the worker thread, and their shared memory is returned to the system after
+each transfer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """A vector plus an `offset`, which yields matching pieces each time that it is iterated."""
+    """The sum of `values` and an optional `offset`, which is computed piece by piece.
+
+    `offset` must yield pieces that match those of `values` each time that it is iterated.
+    """
 
     values: Vector
     offset: Iterable[Vector] | None = None
@@ -41,16 +49,22 @@ class Weights:
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
+    """A command for the learner, with the weights that must be in shared memory before it."""
+
     command: Install | EndRound | Blend
     weights: Weights
     kept_since: Weights | None = None
-    """The learner's values from which the kept work is measured."""
+    """The learner's earlier values. Its change since then is the work that an install keeps."""
 
     @property
     def is_plain_copy(self) -> bool:
         return self.weights.offset is None and self.kept_since is None
 
     def write(self, target: Vector) -> None:
+        """Writes the weights into `target`, minus keep * `kept_since` if an install keeps work.
+
+        The learner then adds keep * local, which gives weights + keep * (local - `kept_since`).
+        """
         for destination, piece in zip(pieces(target), self.weights.pieces(), strict=True):
             np.copyto(destination, piece)
         if isinstance(self.command, Install) and self.kept_since:
@@ -60,56 +74,67 @@ class Delivery:
 
 @dataclass(frozen=True, slots=True)
 class _Scoring:
+    """A request that the learner evaluate `anchors` in place of its own model."""
+
     anchors: Sequence[Vector]
     command: ScoreIncoming
     answer: asyncio.Future[IncomingScored | None]
-    """None if the process has ended."""
+    """Receives the learner's reply, or None if the process has ended."""
 
 
 class Transfers:
-    """The queues of vectors for the process. `executor` copies the large ones."""
+    """Queues the vectors on their way to the learner, and fetches those that come back.
+
+    `executor` copies the large vectors.
+    """
 
     def __init__(self, memory: SharedTensors, executor: Executor) -> None:
         self._memory, self._executor, self._changed = memory, executor, asyncio.Event()
         self.returns_memory = True
         self.pending: dict[int, Delivery] = {}
         self.to_score: deque[_Scoring] = deque()
-        """Once the first one is sent, it stays until the process has answered."""
+        """The requested evaluations. The first stays in the queue until the learner answers."""
         self._to_discard: set[int] = set()
-        """Fragments whose `incoming` vector the process has read."""
+        """The fragments whose `incoming` vector has been read, so its memory can be released."""
 
     @property
     def is_busy(self) -> bool:
         return bool(self.pending or self._to_discard)
 
     def put(self, delivery: Delivery) -> None:
+        """Queues a delivery. It replaces any for the same fragment that has not been written."""
         self.pending[delivery.command.fragment] = delivery
         self._changed.set()
 
     async def lend(
         self, anchors: Sequence[Vector], command: ScoreIncoming
     ) -> IncomingScored | None:
+        """Has the learner evaluate `anchors`, and returns its reply, or None if it has ended."""
         answer: asyncio.Future[IncomingScored | None] = asyncio.get_running_loop().create_future()
         self.to_score.append(_Scoring(anchors, command, answer))
         self._changed.set()
         return await answer
 
     def answer(self, scored: IncomingScored | None) -> None:
+        """Completes the oldest requested evaluation with this reply."""
         if not (answer := self.to_score.popleft().answer).cancelled():
             answer.set_result(scored)
 
     def clear(self) -> None:
+        """Drops all queued transfers, and answers the requested evaluations with None."""
         self.pending.clear()
         while self.to_score:
             self.answer(None)
 
     def was_read(self, child: Connection[Command], fragment: int) -> None:
+        """Notes that the learner has read a fragment's `incoming` vector, which is free again."""
         child.installing.discard(fragment)
         if self.returns_memory and self._memory.incoming[fragment].nbytes > LOOP_COPY_BYTES_MAX:
             self._to_discard.add(fragment)
         self._changed.set()
 
     async def take_out(self, child: Connection[Command], fragment: int) -> Vector:
+        """Returns a copy of a fragment's `outgoing` vector, and lets the learner reuse it."""
         shared = self._memory.outgoing[fragment]
         if shared.nbytes <= LOOP_COPY_BYTES_MAX:
             values = shared.copy()
@@ -120,15 +145,16 @@ class Transfers:
         return values
 
     async def run(self, child: Connection[Command]) -> None:
-        """Moves pending weights into shared memory, once the process has read the previous ones."""
+        """Writes queued weights into shared memory, once the learner has read the previous ones."""
         loop = asyncio.get_running_loop()
         while await self._changed.wait():
             self._changed.clear()
-            while self._to_discard:  # emptied first, so that no new values are discarded
+            while self._to_discard:  # done first, so that no new values are discarded
                 read = self._memory.incoming[self._to_discard.pop()]
                 await loop.run_in_executor(self._executor, self._memory.discard, read)
             if self.to_score and not child.installing:
-                child.installing.update(range(len(self._memory.incoming)))  # installs wait
+                # An evaluation occupies every `incoming` vector, so installs must wait.
+                child.installing.update(range(len(self._memory.incoming)))
                 scoring = self.to_score[0]
                 await self.write_model(scoring.anchors)
                 child.send(scoring.command)
@@ -138,6 +164,7 @@ class Transfers:
                 await self._write(child, self.pending.pop(p))
 
     async def write_model(self, anchors: Sequence[Vector]) -> None:
+        """Copies a whole model into the `incoming` vectors."""
         for target, anchor in zip(self._memory.incoming, anchors, strict=True):
             await asyncio.get_running_loop().run_in_executor(
                 self._executor, np.copyto, target, anchor

@@ -1,4 +1,4 @@
-"""Selects the devices that a learner trains on."""
+"""Selects the devices that a learner trains on, and explains why a GPU cannot be used."""
 
 import asyncio
 import logging
@@ -16,7 +16,8 @@ from p2pdiloco_daemon.limits.resources import free_gpu_bytes
 from p2pdiloco_daemon.system.graphics_cards import Maker, card_makers
 
 RANKS_MAX = 64
-"""More than any machine has GPUs. Each rank is a process with its own copy of torch's state."""
+"""The most ranks of one learner, which is more than any machine has GPUs. Each rank is a process
+with its own copy of torch's state."""
 
 OTHER_BUILD = "install a torch that is built for this GPU (see docs/how-to/install.md#which-torch)"
 
@@ -24,7 +25,10 @@ logger = logging.getLogger(__name__)
 
 
 def choose_device(wanted: str) -> str:
-    """Returns a torch device name; for `auto` a GPU that works, if any. Raises UserError."""
+    """Returns the torch device for the value of `--device`, or raises UserError.
+
+    `auto` selects a GPU that works, or the CPU if there is none.
+    """
     available, unusable = available_devices(), unusable_gpus()
     if wanted == "auto":
         gpus = [name for name in available if name != "cpu" and _indexed(name) not in unusable]
@@ -44,7 +48,10 @@ def choose_device(wanted: str) -> str:
 
 
 def _roomiest(gpus: Sequence[str]) -> str:
-    """Returns the GPU with the most free VRAM. Integrated ones come last: they count host RAM."""
+    """Returns the GPU with the most free VRAM.
+
+    An integrated GPU is chosen only if there is no other, because it reports host RAM as its own.
+    """
     cards = [name for name in gpus if ":" in name]
     cards = [name for name in cards if not _is_integrated(name)] or cards
     if len(cards) > 1:
@@ -61,10 +68,12 @@ def _is_integrated(card: str) -> bool:
 
 
 async def _free_bytes(cards: Sequence[str]) -> list[int]:
+    """Returns the free memory of each GPU, or 0 for a GPU that cannot be queried."""
+
     async def ask(card: str) -> int:
         try:
             return await free_gpu_bytes(card)
-        except UserError as error:  # as when it has no room even for a context
+        except UserError as error:  # the GPU may be too full even for a context
             logger.warning("%s", error)
             return 0
 
@@ -74,13 +83,14 @@ async def _free_bytes(cards: Sequence[str]) -> list[int]:
 
 
 def idle_gpus() -> tuple[str, ...]:
-    """Returns why torch cannot use the machine's GPUs; nothing if it can, or if there are none."""
+    """Returns the reason for each GPU of this machine that torch cannot use."""
     if available_devices() != ["cpu"]:
         return tuple(unusable_gpus().values())
     return tuple(map(_why_unseen, card_makers()))
 
 
 def _why_unseen(maker: Maker) -> str:
+    """Explains why torch does not see a GPU of this maker that the machine has."""
     versions = {"NVIDIA": "cuda", "AMD": "hip", "Intel": "xpu"}
     if getattr(torch.version, versions[maker], None) is None:
         builds = {"NVIDIA": "CUDA", "AMD": "ROCm", "Intel": "XPU"}
@@ -92,12 +102,14 @@ def _why_unseen(maker: Maker) -> str:
 
 
 def unusable_gpus() -> dict[str, str]:
-    """Returns the reason for each GPU that torch counts but cannot compute on. It makes no CUDA
-    context."""
+    """Returns the reason for each GPU that torch lists but cannot compute on, by device name.
+
+    It creates no CUDA context in this process.
+    """
     if not (torch.version.cuda or torch.version.hip):
         return {}
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # torch warns of the same, at length
+        warnings.simplefilter("ignore")  # torch would warn of the same problem at length
         reasons = {f"cuda:{index}": _why_unusable(index) for index in range(count_gpus())}
     return {name: f"{name} {reason}" for name, reason in reasons.items() if reason}
 
@@ -126,7 +138,10 @@ def _why_unusable(index: int) -> str | None:
 
 @cache
 def _failure_of(card: str) -> str | None:
-    """Has a child compute on the GPU, which generic kernels may cover."""
+    """Tries the GPU in a child process, and returns the error, or None if it works.
+
+    A GPU that torch was not built for may still be covered by generic kernels.
+    """
     try:
         asyncio.run(free_gpu_bytes(card))
     except UserError as error:
@@ -135,9 +150,11 @@ def _failure_of(card: str) -> str | None:
 
 
 def _has_code(built_for: Sequence[str], capability: int) -> bool:
-    """Whether torch has kernels for a GPU. Machine code (`sm_80`) runs on later GPUs of its major
-    version, and PTX (`compute_80`) on all later ones (CUDA Programming Guide, "Binary
-    Compatibility" and "PTX Compatibility")."""
+    """Returns whether torch has kernels for a GPU of this compute capability.
+
+    Machine code (`sm_80`) runs on later GPUs of the same major version, and PTX (`compute_80`) on
+    all later GPUs (CUDA Programming Guide, "Binary Compatibility" and "PTX Compatibility").
+    """
     codes = (re.fullmatch(r"(sm|compute)_(\d+)[a-z]?", name) for name in built_for)
     return any(
         int(code[2]) <= capability and (code[1] != "sm" or int(code[2]) // 10 == capability // 10)
@@ -163,8 +180,10 @@ def choose_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
 
 
 def first_device(wanted: str) -> str:
-    """Returns the first device in the value of `--devices`, without asking any GPU. It is `auto`
-    for a value that only `choose_devices` can judge."""
+    """Returns the first device in the value of `--devices`, without querying any GPU.
+
+    It returns `auto` for a value that it cannot parse, which `choose_devices` then reports.
+    """
     try:
         return _named_devices(wanted.lower(), RANKS_MAX)[0]
     except ValueError:
@@ -172,6 +191,7 @@ def first_device(wanted: str) -> str:
 
 
 def _named_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
+    """Parses `--devices`, which is `all`, a count or a list of devices. Raises ValueError."""
     words = re.sub(r"\s*:\s*", ":", wanted).replace(",", " ").split()
     if not words or len(words) > RANKS_MAX:
         raise ValueError(f"expected 1 to {RANKS_MAX} devices, such as cuda:0,cuda:1")
@@ -201,6 +221,7 @@ def _device_name(word: str) -> str:
 
 
 def _require_one_learner(devices: tuple[str, ...], num_gpus: int) -> None:
+    """Raises ValueError unless these devices can be the ranks of one learner."""
     gpus = Counter(device for device in devices if device != "cpu")
     if gpus and "cpu" in devices:
         raise ValueError("cpu and cuda cannot be mixed; start a node for each kind")
@@ -224,11 +245,12 @@ def count_gpus() -> int:
 
 
 def available_devices() -> list[str]:
-    """Lists the CPU and the accelerators; a name without an index is the first of its kind."""
+    """Lists the CPU and the accelerators. A name without an index means the first of its kind."""
     kinds = ["mps", "xpu", "cuda"]
     devices = ["cpu"]
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of a driver that is too old, which `idle_gpus` tells
+        # `idle_gpus` reports a driver that is too old.
+        warnings.simplefilter("ignore")
         if torch.accelerator.is_available() and (own := torch.accelerator.current_accelerator()):
             kinds.append(own.type)
         for kind in dict.fromkeys(kinds):

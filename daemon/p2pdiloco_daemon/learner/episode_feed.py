@@ -1,4 +1,7 @@
-"""Feeds an RL trainer with the shares of episodes that the daemon sends."""
+"""Feeds an RL trainer with the episodes that the daemon sends.
+
+A *share* is the part of one RL step's episodes that this learner trains on.
+"""
 
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -12,12 +15,12 @@ from p2pdiloco_daemon.learner.interface import Trainer
 
 
 def feed_of(trainer: Trainer) -> Feed:
-    """Chooses the feed of a learner process."""
+    """Returns the feed that suits this trainer: episodes for RL, and the plain `Feed` otherwise."""
     return EpisodeFeed(trainer.shares) if isinstance(trainer, RlLoop) else Feed()
 
 
 class EpisodeFeed(Feed):
-    """Fills the queue from which the trainer takes its episodes."""
+    """Reassembles the shares that arrive in pieces, and queues their episodes for the trainer."""
 
     def __init__(self, shares: Shares) -> None:
         self._shares = shares

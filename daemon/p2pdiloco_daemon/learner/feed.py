@@ -15,12 +15,12 @@ class Feed:
         return True
 
     def receive(self, command: messages.Learn) -> None:
-        """Takes a piece of what the daemon gives the trainer to learn from."""
+        """Receives a piece of training data from the daemon. This base class expects none."""
         raise ChannelError("a share of a step, in a run that learns from text")
 
     def on_installed(self, version: int) -> None:
         """Notes that the trainer has received this version of the model."""
 
     def take_results(self) -> Sequence[messages.ShareProcessed]:
-        """Returns the results that the daemon has not been told yet."""
+        """Returns the results that have not yet been sent to the daemon."""
         return ()

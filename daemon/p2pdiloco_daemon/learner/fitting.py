@@ -1,4 +1,7 @@
-"""Measures the learner's device for `p2pdiloco.models.fit`."""
+"""Measures the learner's device, and has `p2pdiloco.models.fit` plan a fit for it.
+
+A *fit* is the precision, micro-batch size and gradient checkpointing with which a learner trains.
+"""
 
 import math
 import time
@@ -30,17 +33,19 @@ from p2pdiloco_daemon.limits.worker_needs import plan_learner, shares_memory
 from p2pdiloco_daemon.system.memory import free_memory_bytes, total_host_bytes
 
 KERNEL_BYTES = 500_000_000
-"""The room beyond its plan that a learner on a Mac gets in any case, for Metal's own buffers."""
+"""The memory that a learner on a Mac may always use beyond its plan, for Metal's own buffers."""
 
 _PRECISIONS: tuple[Precision, ...] = ("float32", "fp16", "bf16")
-"""A GPU that is fast in one of these can compute in those before it."""
+"""The precisions in order of ability. A GPU that is fast in one can compute in all before it."""
 
 
 def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit, str]:
-    """Returns how this learner computes, and why. Each earlier end by OOM makes it use less.
-    After an overflow, the whole process does without fp16.
+    """Returns the fit with which this learner trains, and the reason in words.
 
-    The ranks of a group call it together, each with its own device, and get the same fit.
+    Each earlier learner that ran out of memory makes the fit smaller. If an earlier learner
+    overflowed fp16, this whole process avoids fp16.
+
+    The ranks of a group must call this together, each with its own device. All get the same fit.
     """
     avoid_fp16(start.avoids_fp16)
     device = replace(measure_device(spec, start.device, start.threads), prefix_tokens=prefix_tokens)
@@ -69,20 +74,24 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
 
 
 def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
-    """Returns what a plan needs to know of a device."""
+    """Returns a device's free memory, fastest precision and traits, for planning a fit."""
     assert spec.genesis
     size = spec.genesis.num_parameters
     size += spec.footprint.num_frozen_parameters if spec.footprint else 0
     return Device(
         free_bytes=free_memory_bytes(name),
-        fastest=fastest_precision(size, name, time.process_time),  # other programs must not decide
+        # CPU time is used, so that the load from other programs does not sway the choice.
+        fastest=fastest_precision(size, name, time.process_time),
         cpu_threads=threads if name == "cpu" else None,
         traits=traits_of(name),
     )
 
 
 def _weakest(own: Device, start: Start) -> Device:
-    """Returns the least memory and ability of all ranks. Ranks on the CPU share one memory."""
+    """Returns a device with the least free memory and the fewest abilities among all ranks.
+
+    Ranks on the CPU share the host's memory, so each counts only its part.
+    """
     num_sharing = dist.get_world_size() if own.traits.shares_host_memory else 1
     ranked = [_PRECISIONS.index(own.fastest), -TABLE.index(row_of(start.device))]
     least = torch.tensor([own.free_bytes // num_sharing, *ranked])
@@ -93,17 +102,22 @@ def _weakest(own: Device, start: Start) -> Device:
 
 
 def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:
-    """Plans for a rank's share of the batch. What other ranks hold counts as more free memory."""
+    """Plans the fit for one rank's part of the batch.
+
+    In a sharded model, the memory that is saved because other ranks hold shards counts as free.
+    """
     size = dist.get_world_size()
     share = spec.inner.model_copy(update={"batch_size": math.ceil(spec.inner.batch_size / size)})
     if start.is_sharded:
         saved = bytes_saved_by_sharding(spec, smallest_fit(spec, wanted), size)
         device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
     fit = _plan(spec.model_copy(update={"inner": share}), device, wanted, start)
-    return replace(fit, budget=None) if start.is_sharded else fit  # shards make equal passes
+    # Sharded ranks must all make the same number of passes, so they get no token budget.
+    return replace(fit, budget=None) if start.is_sharded else fit
 
 
 def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:
+    """Plans the fit, and leaves room for a rollout worker that shares the device's memory."""
     if start.worker and shares_memory(spec, start.device):
         return plan_learner(spec, device, wanted, start.worker, start.num_oom_kills)
     return plan_fit(spec, device, wanted, start.num_oom_kills)

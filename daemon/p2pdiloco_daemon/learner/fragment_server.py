@@ -1,7 +1,7 @@
-"""The learner's side of the fragment exchange, between its steps.
+"""The learner's side of the exchange of fragments with the daemon, which happens between steps.
 
-The learner process and an attached script both use it: it installs what has arrived, then takes
-the snapshots that were asked for.
+Both the learner process and an attached script use it. At each step boundary it installs the
+fragments that have arrived, and then takes the snapshots that were requested.
 """
 
 from collections.abc import Callable
@@ -18,11 +18,14 @@ from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 
 EXPECTED_INSTALL_S = 2.0
-"""The longest wait for an announced install, which is a copy within this machine."""
+"""The longest wait for an announced install. It is short, because that is only a local copy."""
 
 
 class FragmentServer:
-    """Serves the daemon's fragment commands. Every call raises EOFError once the daemon is gone."""
+    """Carries out the daemon's commands on fragments, and passes the others to `on_command`.
+
+    Its methods raise EOFError once the daemon is gone.
+    """
 
     def __init__(
         self,
@@ -50,12 +53,13 @@ class FragmentServer:
         self._is_eager = False
         self._endings: dict[int, messages.EndRound] = {}
         self._held: set[int] = set()
-        """Fragments for which training blocks between the snapshot and the next install."""
+        """The fragments that block training from their snapshot until their next install."""
         self._requests: dict[int, TakeSnapshot] = {}
         self._unreleased: set[int] = set()
 
     @property
     def has_model(self) -> bool:
+        """Whether every fragment has been installed at least once."""
         return None not in self._versions
 
     @property
@@ -64,15 +68,19 @@ class FragmentServer:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the daemon wants no step now."""
+        """Whether the learner must not step now: it rests, or waits for a held fragment."""
         return self._rests or bool(self._held)
 
     @property
     def _rests(self) -> bool:
+        """Whether the learner is paused or has reached its limit of tokens."""
         return self.is_paused or self.tokens_trained >= self._tokens_max
 
     def receive(self, expected_s: float = EXPECTED_INSTALL_S) -> None:
-        """Handles what has arrived. It waits at most `expected_s`, for an announced install."""
+        """Handles the commands that have arrived, and installs their fragments.
+
+        If an install was announced, this waits for it for at most `expected_s`.
+        """
         self._receive()
         if self._expected:
             deadline = self._clock() + expected_s
@@ -82,11 +90,15 @@ class FragmentServer:
             self._expected.clear()
 
     def answer(self) -> None:
+        """Carries out the requested round endings and snapshots that are possible now."""
         self._end_rounds()
         self._answer_snapshots()
 
     def send_eager_snapshots(self) -> None:
-        """Sends an eager learner's snapshots. Call it after a step and `answer`."""
+        """Sends a snapshot of each trained fragment, if `SetEager` has turned that on.
+
+        Call it after a step, once `answer` has served the requested snapshots.
+        """
         if not self._is_eager:
             return
         for p, version in enumerate(self._versions):
@@ -96,7 +108,10 @@ class FragmentServer:
                 )
 
     def swap_with_incoming(self) -> None:
-        """Exchanges all local values with `incoming`, one fragment at a time. The counters stay."""
+        """Swaps the local values with the `incoming` vectors, one fragment at a time.
+
+        The counters of steps and tokens do not change, so a second call undoes the first.
+        """
         local = self._local
         for p, incoming in enumerate(self._memory.incoming):
             local.read_fragment(p, own := np.empty_like(incoming))
@@ -140,6 +155,7 @@ class FragmentServer:
                 self._on_command(command)
 
     def _install_arrivals(self) -> None:
+        """Installs the fragments that have arrived, and reports each with `Installed`."""
         for p, arrival in sorted(self._arrivals.items()):
             steps, tokens = self._local.steps[p], self._local.tokens[p]
             kept = arrival.kept(steps, tokens)
@@ -154,6 +170,7 @@ class FragmentServer:
         self._arrivals.clear()
 
     def _blend(self, request: messages.Blend) -> None:
+        """Adds `incoming` to a fragment, unless it has another version or is about to get one."""
         p = request.fragment
         done = self._versions[p] == request.version and p not in self._arrivals
         if done:
@@ -161,6 +178,7 @@ class FragmentServer:
         self._control.post(messages.Blended(p, done))
 
     def _end_rounds(self) -> None:
+        """Carries out each `EndRound` whose fragment has been trained and has `outgoing` free."""
         for p, ending in sorted(self._endings.items()):
             if not self._local.steps[p] or p in self._unreleased:
                 continue
@@ -175,6 +193,11 @@ class FragmentServer:
             self._control.post(messages.RoundEnded(p, ending.version, steps, tokens))
 
     def _answer_snapshots(self) -> None:
+        """Answers or refuses each snapshot request that need not wait any longer.
+
+        A request waits for the install that it names, for a step unless the learner rests, and for
+        the daemon to release the previous snapshot.
+        """
         for p, request in sorted(self._requests.items()):
             version = self._versions[p]
             if (

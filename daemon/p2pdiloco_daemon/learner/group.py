@@ -1,7 +1,7 @@
-"""The built-in learner on several devices, with rank 0 directing the rest.
+"""Runs the built-in learner on several devices, with rank 0 directing the other ranks.
 
 `rank_processes` starts the ranks, `ranks` carries the signals, and `p2pdiloco.learn.parallel`
-shares a step between them.
+divides a step among them.
 """
 
 import os
@@ -36,6 +36,8 @@ T = TypeVar("T")
 
 
 class _Signal(IntEnum):
+    """The operations that rank 0 tells the other ranks to join."""
+
     STEP = 0
     CONFIGURE = 1
     SAVE = 2
@@ -44,9 +46,10 @@ class _Signal(IntEnum):
 
 
 def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
-    """Joins the process group through an unnamed file that all ranks have open, then loopback.
+    """Joins the torch.distributed process group of this learner's ranks.
 
-    Tensors on a GPU travel by NCCL, and all others by gloo.
+    The ranks find each other through an unnamed file that all have open, and then connect over
+    loopback. Tensors on a GPU travel by NCCL, and all others by gloo.
     """
     os.environ.update(
         GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1", NCCL_RAS_ENABLE="0"
@@ -59,7 +62,10 @@ def join_group(rank: int, size: int, device: str, store_fd: int) -> None:
 
 
 def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: bool) -> LocalModel:
-    """Builds this rank's trainer. Ranks take turns, so the host holds one whole model at most."""
+    """Builds this rank's trainer.
+
+    The ranks take turns to load the model, so host memory holds at most one whole copy.
+    """
     for turn in range(dist.get_world_size()):
         if turn == dist.get_rank():
             model = task.model(fit.precision, "cpu" if is_sharded else device)
@@ -77,7 +83,10 @@ def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: 
 
 
 class Group(LocalFragments):
-    """The trainer and the evaluator of all ranks. Rank 0 calls them while the others `serve`."""
+    """Presents the trainers and evaluators of all ranks as a single trainer and evaluator.
+
+    Rank 0 calls the methods, while the other ranks run `serve`.
+    """
 
     def __init__(self, trainer: LocalModel, evaluator: Evaluator) -> None:
         assert isinstance(trainer.tensors, FragmentTensors)
@@ -119,7 +128,10 @@ class Group(LocalFragments):
         return self._evaluated(partial(self._evaluator.score, sample_share))
 
     def answers(self) -> Answers | None:
-        """Returns rank 0's answers. Shards give none: each would end an answer by its own clock."""
+        """Returns rank 0's answers, or None if the model is sharded.
+
+        Sharded ranks would fall out of step, because each would end an answer by its own clock.
+        """
         return None if self._is_sharded else self._evaluator.answers()
 
     def predictions(self) -> bytes:
@@ -127,7 +139,7 @@ class Group(LocalFragments):
         return self._evaluated(self._evaluator.predictions)
 
     def serve(self) -> NoReturn:
-        """Repeats rank 0's operations, and sleeps in between."""
+        """Runs on the other ranks: repeats each operation of rank 0, and sleeps in between."""
         while True:
             match _Signal(self._tensors.follow()[0]):
                 case _Signal.STEP:
@@ -144,11 +156,12 @@ class Group(LocalFragments):
                     self._evaluated(self._evaluator.predictions)
 
     def _send_if_sharded(self, signal: _Signal) -> None:
-        """Signals the other ranks only if the model is sharded. A replica needs none of them."""
+        """Signals the other ranks if the model is sharded. With replicas, rank 0 acts alone."""
         if self._is_sharded:
             self._ranks.send(signal)
 
     def _evaluated(self, evaluate: Callable[[], T]) -> T:
+        """Runs an evaluation, and then restores the sharding of a sharded model."""
         result = evaluate()
         if self._is_sharded:
             reshard(self._trainer.model)

@@ -1,6 +1,6 @@
 """The daemon's handshake with a script that connects to its socket.
 
-After `Welcome` the two speak `learner.messages`, beginning with the script's `Ready`.
+After `Welcome`, both sides exchange `learner.messages`, beginning with the script's `Ready`.
 """
 
 from dataclasses import dataclass
@@ -15,20 +15,24 @@ SOCKET_NAME = "p2pdiloco.sock"
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The node does not hold the model yet."""
+    """Tells the script that the node does not hold the model yet, and what it is doing."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
+    """Tells the caller that its request is refused, and why."""
+
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """Accepts the script, and comes with the descriptor of the shared memory. Spec and run files
-    are on disk."""
+    """Accepts the script. The file descriptor of the shared memory is sent with this message.
+
+    By then, the run's spec and files are on disk.
+    """
 
     version: str
     page_url: str

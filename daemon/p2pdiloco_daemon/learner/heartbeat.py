@@ -1,4 +1,4 @@
-"""Reports progress from within an evaluation, so that the watchdog can tell slow from hung."""
+"""Reports progress during an evaluation, so that the watchdog does not take it for a hang."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -11,7 +11,7 @@ from p2pdiloco_daemon.system.processes.watchdog import HEARTBEAT_S
 
 @contextmanager
 def heartbeats(beat: Callable[[], None]) -> Iterator[None]:
-    """Calls `beat` every few seconds, for as long as layers of any model finish."""
+    """Calls `beat` every few seconds during the block, as long as forward passes make progress."""
     due_at = time.monotonic() + HEARTBEAT_S
 
     def after_layer(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""Interfaces of a task's trainer and evaluator in the learner process."""
+"""The interfaces through which the learner's loop uses a task's trainer and evaluator."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,7 +14,7 @@ if TYPE_CHECKING:  # these import transformers, which an attached script may not
 
 
 class Fragments(Protocol):
-    """The part of `p2pdiloco.learn.local_fragments.LocalFragments` that the exchange uses."""
+    """The part of `p2pdiloco.learn.local_fragments.LocalFragments` that `FragmentServer` uses."""
 
     @property
     def steps(self) -> Sequence[int]: ...
@@ -34,7 +34,7 @@ class Fragments(Protocol):
 
 
 class Trainer(Fragments, Protocol):
-    """The part of `p2pdiloco.learn.inner_loop.InnerLoop` that the process uses."""
+    """The part of `p2pdiloco.learn.inner_loop.InnerLoop` that the learner's loop uses."""
 
     @property
     def num_steps(self) -> int: ...
@@ -51,15 +51,16 @@ class Evaluator(Protocol):
     """Evaluates the model between steps."""
 
     def score(self, sample_share: float = 1.0) -> "Score | None":
-        """Returns the score on this part of the held-out sample, or None if nothing is held out."""
+        """Evaluates this fraction of the held-out sample. Returns None if there is no result."""
 
     def answers(self) -> Answers | None:
-        """Answers held-out prompts; None if this learner cannot."""
+        """Returns answers to held-out prompts, or None if this learner cannot generate them."""
 
     def predictions(self) -> bytes: ...
 
 
 def configure(trainer: "LocalModel", settings: LearnerSettings) -> None:
+    """Applies those of the settings that are present to the trainer."""
     if settings.progress is not None:
         trainer.follow(settings.progress)
     if settings.peaks:

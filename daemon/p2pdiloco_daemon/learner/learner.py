@@ -1,8 +1,8 @@
 """The daemon's handle on its learner process.
 
-It starts the process, restarts it when it dies or hangs, and turns its messages into events.
-`delivery` moves the fragments. After each `Ready` the daemon installs every fragment.
-The process exits whenever the daemon does (see `learner.process`).
+`Learner` starts the process, restarts it when it dies or hangs, and turns its messages into events.
+`delivery` moves the fragments. A new process has no weights, so the daemon installs every fragment
+after each `Ready`. The process exits whenever the daemon does (see `learner.process`).
 """
 
 import asyncio
@@ -60,11 +60,11 @@ from p2pdiloco_daemon.system.processes.watchdog import (
 __all__ = ["Learner", "LearnerEvent", "LearnerOptions", "Ready", "running_learner"]
 
 STOP_ASKED_S = 3.5
-"""The time allowed for the current step and the inner checkpoint, before SIGTERM."""
+"""The time that a stopping learner gets for its current step and checkpoint, before SIGTERM."""
 
 FAILING_HANGS, FAILING_DEATHS = 2, 6
-"""A bootstrap peer does not wait for a learner that has failed so often since it last
-evaluated. A few deaths are normal while it looks for a fit."""
+"""A learner counts as failing after this many hangs or deaths since its last evaluation, and a
+bootstrap peer then stops waiting for it. A few deaths are normal while it searches for a fit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,19 +77,19 @@ class Snapshot:
     steps: int
     tokens: int
     values: Vector = field(compare=False, repr=False)
-    """float32 [size of the fragment]; a copy, the receiver's own."""
+    """A float32 copy of the fragment's values, which belongs to the receiver."""
 
 
 @dataclass(frozen=True, slots=True)
 class RoundLeft:
-    """A round of gossip ended with these values; the learner has continued with `version`."""
+    """A gossip round has ended with these values, and the learner continues from `version`."""
 
     fragment: int
     version: int
     steps: int
     tokens: int
     values: Vector = field(compare=False, repr=False)
-    """float32 [size of the fragment]; a copy, the receiver's own."""
+    """A float32 copy of the fragment's values, which belongs to the receiver."""
 
 
 class StoppedError(P2PDilocoError):
@@ -98,21 +98,21 @@ class StoppedError(P2PDilocoError):
 
 @dataclass(frozen=True, slots=True)
 class Died:
-    """The process exited unexpectedly. Snapshots asked for before will not be answered."""
+    """The process exited unexpectedly. Open snapshot requests will not be answered."""
 
     reason: str
     restart_in_s: float
     death: Death | None = field(default=None, kw_only=True, compare=False)
-    """The parts of `reason`, if a supervisor has seen the process end."""
+    """The details behind `reason`, if a supervisor saw the process end."""
 
 
 @dataclass(frozen=True, slots=True)
 class Detached(Died):
-    """No script is attached, which is no error."""
+    """No script is attached. Unlike a death, this is not an error."""
 
     restart_in_s: float = 0.0
     is_first: bool = False
-    """Whether none has been attached before."""
+    """Whether no script has been attached yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +126,11 @@ OnEvent = Callable[[LearnerEvent], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerOptions:
-    """Settings of the learner process. `directory` holds the inner checkpoint; `node_key` selects
-    the node's order of the data."""
+    """The settings of the learner process.
+
+    `directory` holds the inner checkpoint. `node_key` selects the order in which this node reads
+    the data.
+    """
 
     spec: RunSpec
     fragments: tuple[Fragment, ...]
@@ -137,23 +140,23 @@ class LearnerOptions:
     more_devices: tuple[str, ...] = ()
     is_sharded: bool = False
     threads: int = 1
-    """Torch threads; two on a busy machine are slower than one."""
+    """The number of torch threads. On a busy machine, two are slower than one."""
     forkserver: Forkserver | None = None
     preferences: Preferences = field(default_factory=Preferences)
     budget_bytes: int = UNLIMITED
     write_limit: int | None = None
     worker: str = ""
     eval_every_steps: int = 100
-    """An evaluation is due after this many steps, and then waits for its share of the time."""
+    """An evaluation is due after this many steps. It then waits until the time budget allows it."""
 
 
 def running_learner(
     options: LearnerOptions, on_event: OnEvent, executor: Executor
 ) -> AbstractAsyncContextManager["Learner"]:
-    """Runs a learner process during the block. Its events come in order, on the event loop.
+    """Runs a learner process during the block, and passes its events to `on_event`.
 
-    `executor` copies large vectors; it should have one thread. An exception in the block or in
-    `on_event` leaves as an ExceptionGroup.
+    The events come in order, on the event loop. `executor` copies large vectors, and should have
+    one thread. An exception in the block or in `on_event` is raised as an ExceptionGroup.
     """
     return kept_alive(
         lambda memory_fd: Learner(options, on_event, executor, memory_fd),
@@ -162,7 +165,7 @@ def running_learner(
 
 
 class Learner(Supervisor[Command, Message]):
-    """Sends commands to the learner process. `running_learner` makes it."""
+    """Supervises the learner process and sends it commands. Create it with `running_learner`."""
 
     name = "the learner process"
     module = "p2pdiloco_daemon.learner.process"
@@ -181,7 +184,7 @@ class Learner(Supervisor[Command, Message]):
         self.sizes = tuple(fragment.size for fragment in options.fragments)
         self._transfers = Transfers(SharedTensors(memory_fd, self.sizes), executor)
         self._starts: dict[int, Weights] = {}
-        """The values of the newest install of each fragment, which the storage holds anyway."""
+        """The weights of each fragment's newest install. The storage holds them anyway."""
         self._last_snapshots: dict[int, Snapshot] = {}
         self._is_eager = False
         self._serials = [0] * len(self.sizes)
@@ -194,7 +197,7 @@ class Learner(Supervisor[Command, Message]):
         self._avoids_fp16 = False
         self._num_oom_kills = 0
         self._system_oom_kills = 0
-        """The kernel's count when the present process was started."""
+        """The kernel's count of OOM kills when the current process was started."""
 
     @property
     def is_up(self) -> bool:
@@ -202,15 +205,15 @@ class Learner(Supervisor[Command, Message]):
 
     @property
     def is_failing(self) -> bool:
-        """Whether restarts have not helped."""
+        """Whether the learner keeps hanging or dying, although it has been restarted."""
         return self._num_hangs >= FAILING_HANGS or self._num_deaths >= FAILING_DEATHS
 
     def install(self, fragment: int, version: int, values: Vector) -> bool:
-        """Has the learner overwrite a fragment at its next step boundary; answered by `Installed`.
+        """Has the learner overwrite a fragment at its next step boundary. `Installed` answers.
 
-        `values` must not change any more. A newer install replaces one that is not yet on its way,
-        which then gets no answer. Before `Ready` it does nothing and returns False, since `Ready`
-        asks for all.
+        The caller must not change `values` afterwards. A newer install replaces one that is still
+        queued, which then gets no answer. Before `Ready`, this does nothing and returns False,
+        because every fragment is installed after `Ready` anyway.
         """
         return self._enqueue(
             Install(fragment, version, self._serials[fragment] + 1), Weights(values)
@@ -219,12 +222,17 @@ class Learner(Supervisor[Command, Message]):
     def rebase(
         self, fragment: int, version: int, start: Weights, keep: float, offered: Snapshot | None
     ) -> bool:
-        """Installs start + keep * (local - offered). Without an `offered` snapshot, the start of
-        the last install takes its place."""
+        """Installs a fragment, but keeps a share of what the learner has trained meanwhile.
+
+        The new values are start + keep * (local - offered). Without an `offered` snapshot, the
+        weights of the last install take its place. Returns False if the learner is not running.
+        """
         serial, waiting = self._serials[fragment] + 1, self._transfers.pending.get(fragment)
-        if not keep or fragment not in self._starts:  # a new process has nothing to keep
+        # A new process has no work to keep.
+        if not keep or fragment not in self._starts:
             return self._enqueue(Install(fragment, version, serial), start)
-        if waiting and isinstance(waiting.command, Install):  # the learner has not seen that one
+        # The learner has not seen the queued install, so the same work is still to be kept.
+        if waiting and isinstance(waiting.command, Install):
             command = replace(waiting.command, version=version, serial=serial)
             return self._enqueue(command, start, waiting.kept_since)
         counters = (offered.steps, offered.tokens) if offered else (0, 0)
@@ -237,34 +245,40 @@ class Learner(Supervisor[Command, Message]):
         self._send(messages.LearnerSettings(progress=step))
 
     def amend(self, amendment: Amendment) -> None:
-        """Sets the peak learning rates of this process. The next one starts with the spec's."""
+        """Sets the peak learning rates. A restarted process begins with the spec's again."""
         inner = self._options.spec.inner
         adamw = amendment.inner_learning_rate or inner.learning_rate
         muon = amendment.muon_learning_rate or inner.muon_learning_rate
         self._send(messages.LearnerSettings(peaks=(float(adamw), float(muon))))
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
-        """Scales the rates and the batch of this process. The next one starts with the spec's."""
+        """Scales the learning rates and the batch. A restarted process begins with the spec's."""
         self._send(messages.LearnerSettings(factors=(float(rate_factor), batch_factor)))
 
     def limit(self, tokens: int | None) -> None:
-        """Has this process rest once it has trained so many tokens. The next one has no limit."""
+        """Has the process rest once it has trained this many tokens. A restart lifts the limit."""
         self._send(messages.Limit(UNLIMITED if tokens is None else min(tokens, UNLIMITED)))
 
     def deal(self, spans: Sequence[Span]) -> None:
-        """Names the blocks of the data that this process reads next."""
+        """Assigns the blocks of the data that the process reads next."""
         self._send(messages.LearnerSettings(blocks=packed(spans)))
 
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool:
-        """Has the learner resume from base + share * local at its next boundary after a step;
-        answered by `RoundLeft`, unless it dies. False if it is not running."""
+        """Ends a gossip round. Returns False if the learner is not running.
+
+        At its next boundary after a step, the learner continues from base + share * local.
+        `RoundLeft` answers, unless the learner dies.
+        """
         return self._enqueue(
             EndRound(fragment, version, self._serials[fragment] + 1, share), Weights(base)
         )
 
     def blend(self, fragment: int, version: int, change: Vector) -> bool:
-        """Has the learner add `change` to what it has made of `version`; answered by `Blended`,
-        unless it dies or receives the fragment anew. False if it is not running."""
+        """Has the learner add `change` to the values that it has trained from `version`.
+
+        `Blended` answers, unless the learner dies or the fragment is installed again. Returns False
+        if the learner is not running.
+        """
         return self._enqueue(Blend(fragment, version), Weights(change))
 
     def _enqueue(
@@ -273,6 +287,7 @@ class Learner(Supervisor[Command, Message]):
         weights: Weights,
         kept_since: Weights | None = None,
     ) -> bool:
+        """Queues a command with its weights. Returns False if the learner is not running."""
         values = weights.values
         assert values.shape == (self.sizes[command.fragment],) and values.dtype == np.float32
         p, child = command.fragment, self._ready_child()
@@ -290,11 +305,12 @@ class Learner(Supervisor[Command, Message]):
         return True
 
     def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int:
-        """Asks for a fragment's local values, and returns the request id.
+        """Requests a fragment's local values, and returns the id of the request.
 
-        `Snapshot` answers once the learner has taken all earlier installs and stepped from
-        `base_version`. A newer version, install or request gives `SnapshotRefused`. With `hold`,
-        the learner then waits until the fragment is installed.
+        `Snapshot` answers once the learner has applied all earlier installs and has taken a step
+        from `base_version`. `SnapshotRefused` answers if a newer version, install or request
+        intervenes. With `hold`, the learner stops training from the snapshot until the next
+        install.
         """
         self._set_eager(False)
         self._last_request += 1
@@ -308,8 +324,11 @@ class Learner(Supervisor[Command, Message]):
         return request_id
 
     def last_snapshot(self, fragment: int, base_version: int) -> Snapshot | None:
-        """Returns the values at the last step boundary, if they grew from `base_version`. They are
-        copied at every boundary from the first call on, until `snapshot` is called again."""
+        """Returns the values at the last step boundary, if trained from `base_version`.
+
+        The first call makes the learner *eager*: it sends a snapshot at every step boundary, until
+        `snapshot` is called again.
+        """
         self._set_eager(True)
         last = self._last_snapshots.get(fragment)
         return last if last and last.base_version == base_version else None
@@ -321,11 +340,11 @@ class Learner(Supervisor[Command, Message]):
             child.send(messages.SetEager(eager))
 
     def evaluate(self) -> None:
-        """Asks for an `Evaluated`; none comes if the learner is not running."""
+        """Requests an evaluation. `Evaluated` answers, unless the learner is not running."""
         self._send(messages.Evaluate())
 
     async def score(self, anchors: Sequence[Vector]) -> Measured | None:
-        """Returns the held-out score of these values, or None if the run has none."""
+        """Evaluates these anchors. Returns None if the run has no held-out data."""
         if not self._options.spec.traits.has_held_out:
             return None
         return (await self.examine(anchors, wants_answers=False)).measured
@@ -333,13 +352,17 @@ class Learner(Supervisor[Command, Message]):
     async def examine(
         self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float = FULL_SAMPLE
     ) -> IncomingScored:
-        """Evaluates these values, or has them answer prompts. Training resumes from the learner's
-        own, and a paused learner answers too. Raises P2PDilocoError."""
+        """Has the learner evaluate these anchors, or answer held-out prompts with them.
+
+        Afterwards, training resumes from the learner's own values. A paused learner responds too.
+        Raises P2PDilocoError if the learner is not running, dies, or gives no result.
+        """
         if not self.is_up:
             self._raise_if_stopped()
             raise P2PDilocoError("the learner is not running")
         command = ScoreIncoming(wants_answers, sample_share)
-        scored = await self._transfers.lend(anchors, command)  # the watchdog bounds this
+        # The watchdog bounds this wait.
+        scored = await self._transfers.lend(anchors, command)
         if not (scored and scored.was_scored):
             self._raise_if_stopped()
             lack = "gave no answers" if wants_answers else "gave no score"
@@ -351,8 +374,10 @@ class Learner(Supervisor[Command, Message]):
             raise StoppedError("the learner is not running, because its node stops")
 
     def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
-        """Sends checked, packed episodes of an RL step. `ShareProcessed` follows once they are used
-        or dropped, unless the learner dies. Returns False if it is not running."""
+        """Sends the checked, packed episodes of an RL step. Returns False without a learner.
+
+        `ShareProcessed` answers once they have been trained on or dropped, unless the learner dies.
+        """
         child = self._ready_child()
         if child is None:
             return False
@@ -363,7 +388,7 @@ class Learner(Supervisor[Command, Message]):
         return True
 
     def pause(self) -> None:
-        """Stops training after the current step, across restarts. Fragments are still served."""
+        """Stops training after the current step, even across restarts. Fragments are served."""
         self._set_paused(True)
 
     def resume(self) -> None:
@@ -376,6 +401,7 @@ class Learner(Supervisor[Command, Message]):
         return await super()._live()
 
     async def _cause_of_death(self, child: Child[Command]) -> Death:
+        """Explains the exit, and notes an fp16 overflow or a lack of memory for the restart."""
         if child.process.returncode == OVERFLOW_CODE:
             if self._options.preferences.precision == "fp16":
                 return Death(
@@ -426,6 +452,7 @@ class Learner(Supervisor[Command, Message]):
         )
 
     async def _deliver(self, child: Connection[Command], message: Message) -> None:
+        """Handles one message from the learner, and passes it on as an event."""
         match message:
             case SnapshotTaken():
                 snapshot = await self._fetch_snapshot(child, message)
@@ -440,7 +467,7 @@ class Learner(Supervisor[Command, Message]):
                 self._on_event(RoundLeft(p, version, steps, tokens, values))
                 return
             case IncomingScored():
-                if self._transfers.to_score:  # an attached script may say anything
+                if self._transfers.to_score:  # an attached script may send this unasked
                     self._charge(self._transfers.to_score[0].command, message)
                     self._transfers.answer(replace(message, precision=self._score_precision))
                     for p in range(len(self.sizes)):
@@ -462,14 +489,17 @@ class Learner(Supervisor[Command, Message]):
             self.evaluate()
 
     def _charge(self, command: ScoreIncoming, scored: IncomingScored) -> None:
+        """Charges the time of a requested evaluation to the budget for evaluations."""
         has_score = scored.was_scored and not command.wants_answers
-        if self.evaluations.has_stepped:  # the wait for the start is free
+        if self.evaluations.has_stepped:  # time before the first step is not charged
             sample_share = command.sample_share if has_score else None
             self.evaluations.account.charge(scored.seconds, sample_share)
 
     def _note(self, message: Message) -> None:
-        """Updates the learner's health, and the precision of its scores. Only a LoRA run keeps its
-        base below float32."""
+        """Updates the learner's health, and the precision in which it evaluates.
+
+        Only a LoRA run keeps its base below float32.
+        """
         match message:
             case messages.Alive():
                 activity = Activity.__members__.get(message.activity)
@@ -486,6 +516,7 @@ class Learner(Supervisor[Command, Message]):
     async def _fetch_snapshot(
         self, child: Connection[Command], taken: SnapshotTaken
     ) -> Snapshot | SnapshotRefused:
+        """Copies a snapshot out of shared memory, and refuses it if an install has overtaken it."""
         p = taken.fragment
         values = await self._transfers.take_out(child, p)
         if taken.serial != self._serials[p]:

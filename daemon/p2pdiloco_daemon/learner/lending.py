@@ -1,7 +1,8 @@
-"""Lends a node's learner to a bootstrap peer on the same machine, which then loads no model.
+"""Lets a bootstrap peer on the same machine evaluate models with this node's learner.
 
-The socket is in the node's directory, and only its user can connect. A caller sends one `Request`.
-Weights come with it, as the descriptor of a file of float32 values.
+The bootstrap peer then need not load a model itself. The socket is in the node's directory, and
+only the node's user can connect. A caller sends one `Request` per connection. Weights come with the
+request, as the descriptor of a file of float32 values.
 """
 
 import asyncio
@@ -27,47 +28,54 @@ from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 READY, STARTING, FAILING, BUSY = b"1", b"0", b"2", b"3"
-"""A `BUSY` learner is up, but its budget does not cover an evaluation on the full sample."""
+"""The states that answer `Request.WATCH`. A `BUSY` learner is running, but its time budget does not
+cover an evaluation on the full sample."""
 BEAT_S = 0.5
 UNUSED_S = 600.0
-"""A finished node waits this long for the bootstrap peer's next request."""
+"""A finished node waits this long for the bootstrap peer's next request before it gives up."""
 SAMPLE_SHARE = struct.Struct("<d")
 REQUEST_S = 5.0
 """The timeout for a caller's request, which it sends at once."""
 
 
 class Request(bytes, Enum):
+    """The first byte that a caller sends, which says what it wants."""
+
     WATCH = b"w"
-    """Answered by the learner's state in every beat, until the caller hangs up."""
+    """Asks for the learner's state every `BEAT_S`, until the caller disconnects."""
     SCORE = b"s"
-    """Answered by `IncomingScored`, `Refused` or `Stopping`, like `ANSWERS`."""
+    """Asks for an evaluation. `IncomingScored`, `Refused` or `Stopping` answers this request, and
+    also `ANSWERS`."""
     ANSWERS = b"a"
     SCORE_PART = b"p"
-    """Like `SCORE`, and followed by the part of the sample, packed as `SAMPLE_SHARE`."""
+    """Like `SCORE`, but followed by the fraction of the sample, packed as `SAMPLE_SHARE`."""
     COSTS = b"c"
-    """Answered by the learner's `Costs`. A node of 0.5.0 or earlier hangs up instead, and does not
+    """Asks for the learner's `Costs`. A node of 0.5.0 or earlier disconnects instead, and does not
     know `SCORE_PART` either."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stopping:
-    """The node gives no score because it pauses or leaves, which is no failure."""
+    """The node does not evaluate because it is pausing or leaving. This is not a failure."""
 
 
 class Lender:
+    """Answers a bootstrap peer's requests with `learner`, which is None while there is none."""
+
     def __init__(self) -> None:
         self.learner: Learner | None = None
         self.callers: set[asyncio.Task[None]] = set()
         self._num_scoring = 0
 
     async def until_released(self) -> None:
-        """Waits until the bootstrap peer has hung up, or has long asked for nothing."""
+        """Waits until the bootstrap peer disconnects, or has requested nothing for `UNUSED_S`."""
         unused_s = 0.0
         while self.callers and unused_s < UNUSED_S:
             await asyncio.wait(self.callers, timeout=BEAT_S)
             unused_s = 0.0 if self._num_scoring else unused_s + BEAT_S
 
     async def run(self, listener: socket.socket) -> None:
+        """Accepts callers for ever, and serves each in its own task."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 connection, _ = await asyncio.get_running_loop().sock_accept(listener)
@@ -89,6 +97,7 @@ class Lender:
                 await self._send_beats(connection)
 
     async def _send_beats(self, connection: socket.socket) -> None:
+        """Sends the learner's state periodically. Meanwhile, the learner counts as lent."""
         try:
             while True:
                 self._mark_lent(True)
@@ -114,6 +123,7 @@ class Lender:
         return READY if self._costs().affords(FULL_SAMPLE) else BUSY
 
     async def _reply(self, request: bytes, fd: int) -> bytes:
+        """Evaluates the weights in the file `fd`, closes it, and returns the packed reply."""
         self._num_scoring += 1
         try:
             if self.learner is None:
@@ -132,6 +142,7 @@ class Lender:
 
 @asynccontextmanager
 async def lending(directory: Path) -> AsyncIterator[Lender]:
+    """Listens for a bootstrap peer in the node's directory during the block."""
     async with listening(directory / SCORES_SOCKET, (lender := Lender()).run):
         yield lender
 
@@ -143,7 +154,7 @@ def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
 
 
 def _sample_share(request: bytes) -> float:
-    """Returns the part of the sample that a request names. Raises ValueError or struct.error."""
+    """Returns the requested fraction of the sample. Raises ValueError or struct.error."""
     if request[:1] != Request.SCORE_PART:
         return FULL_SAMPLE
     sample_share: float = SAMPLE_SHARE.unpack(request[1:])[0]

@@ -1,4 +1,7 @@
-"""The socket on which a node accepts scripts, one at a time. It is open from the node's start."""
+"""The socket on which a node accepts attached scripts, one at a time.
+
+It is open from the node's start, so that a script can be told what it is waiting for.
+"""
 
 import asyncio
 import select
@@ -17,12 +20,12 @@ from p2pdiloco_daemon.system.processes.channel import pack
 POLL_S = 0.2
 """The interval at which the node's state is polled for a waiting script."""
 LEAVING_S = 1.0
-"""A script is refused only after this long: the one before may have left without our notice."""
+"""A second script is refused only after this wait, because the first may have just left."""
 
 
 @dataclass(frozen=True, slots=True)
 class LearnerSlot:
-    """A free slot for a learner. `serve` returns when the connected script has left it."""
+    """The learner's place that a script can take. `serve` returns once the script has left."""
 
     memory_fd: int
     has_model: Callable[[], bool]
@@ -30,7 +33,10 @@ class LearnerSlot:
 
 
 class ScriptListener:
-    """Tells a script what the node is `doing` until there is a `slot` with a model."""
+    """Accepts a script, and keeps it informed until there is a `slot` with a model.
+
+    `doing` returns what the node is doing meanwhile, in words.
+    """
 
     def __init__(self, doing: Callable[[], str], page_url: str) -> None:
         self.slot: LearnerSlot | None = None
@@ -55,14 +61,16 @@ class ScriptListener:
             try:
                 slot = await self._wait_for_model(connection)
                 socket.send_fds(connection, [self._welcome], [slot.memory_fd])
-            except OSError:  # it has left, or reads nothing
+            except OSError:  # the script has left, or is not reading
                 return
             await slot.serve(connection)
 
     async def _wait_for_model(self, connection: socket.socket) -> LearnerSlot:
+        """Waits until the node has a model. Raises OSError if the script leaves first."""
         told = None
         while not (self.slot and self.slot.has_model()):
-            if select.select([connection], [], [], 0)[0]:  # a waiting script says nothing
+            # A waiting script sends nothing, so a readable socket means that it has left.
+            if select.select([connection], [], [], 0)[0]:
                 raise ConnectionAbortedError
             if (reason := self._doing()) != told:
                 connection.sendall(pack(Waiting(told := reason)))
@@ -80,8 +88,10 @@ def listening_for_scripts(
 async def listening(
     owner: Path, accept: Callable[[socket.socket], Coroutine[None, None, None]]
 ) -> AsyncIterator[None]:
-    """Runs `accept` on the socket of `owner` during the block. Only this user can connect. Raises
-    UserError if the socket cannot be made."""
+    """Runs `accept` on the control socket named by `owner` during the block.
+
+    Only this user can connect. Raises UserError if the socket cannot be created.
+    """
     with socket_prefix(owner) as prefix, socket.socket(socket.AF_UNIX) as listener:
         path = Path(prefix + SOCKET_NAME)
         try:

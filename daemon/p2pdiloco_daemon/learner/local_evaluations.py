@@ -1,4 +1,7 @@
-"""Keeps the account of a learner's evaluations, and asks the schedule about its own model."""
+"""Tracks the time that a learner spends evaluating, and when to evaluate its own model.
+
+The decision itself is made by `p2pdiloco.planning.evaluation`.
+"""
 
 import math
 
@@ -12,7 +15,7 @@ from p2pdiloco_daemon.learner import messages
 
 
 class LocalEvaluations:
-    """Follows the learner's messages. The account outlives a restart of its process."""
+    """Follows the learner's messages in the daemon, so the account survives a learner's restart."""
 
     def __init__(self, every_steps: int, has_own_data: bool) -> None:
         self.account = TimeAccount()
@@ -46,6 +49,7 @@ class LocalEvaluations:
         return False
 
     def _decide(self, now: float, lacks_base: bool) -> bool:
+        """Returns whether an evaluation should start now, and if so, begins a new period."""
         facts = LocalFacts(
             costs=self.account.costs(now),
             lacks_base=lacks_base,
@@ -55,10 +59,10 @@ class LocalEvaluations:
         )
         if next_local_evaluation(facts, now).job is None:
             return False
-        self._begin_period(now)  # an evaluation that fails has no answer
+        self._begin_period(now)  # begun now, because a failed evaluation sends no answer
         return True
 
     def _begin_period(self, now: float) -> None:
         self._num_steps = 0
-        if self.has_stepped:  # the wait for the first step makes nothing due
+        if self.has_stepped:  # periods start only with the first step
             self._last_point_at = now

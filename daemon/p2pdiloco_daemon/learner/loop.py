@@ -1,6 +1,6 @@
-"""The learner's main loop: inner steps, with commands in between.
+"""The learner's main loop, which takes inner steps and handles commands between them.
 
-It waits only while it is paused, lacks a fragment, or its feed has no batch.
+It waits only while the daemon holds it back, a fragment is missing, or its feed has no batch.
 """
 
 import json
@@ -32,11 +32,11 @@ MOMENTS = 2
 """A checkpoint has at most this many float32 values for each parameter."""
 
 CHECKPOINT_SHARE_MAX = 0.02
-"""The fraction of time that checkpoints may take, so a large model is saved less often."""
+"""The largest fraction of time that checkpoints may take. A large model is saved less often."""
 
 
 class LearnerProcess:
-    """The main loop and its schedule of checkpoints. It evaluates only when it is asked to."""
+    """Runs the main loop and saves inner checkpoints. It evaluates only on request."""
 
     def __init__(
         self,
@@ -94,11 +94,13 @@ class LearnerProcess:
             self._control.drain()
 
     def _wait(self) -> None:
+        """Waits for a command, after telling the watchdog that the learner is alive."""
         self._report_idle()
         self._announce(Activity.WAITING, again=True)
         self._control.wait(HEARTBEAT_S)
 
     def _announce(self, activity: Activity, again: bool = False) -> None:
+        """Tells the watchdog the activity if it has changed, or always with `again`."""
         if again or activity is not self._activity:
             self._activity = activity
             self._control.post(messages.Alive(activity.name))
@@ -107,14 +109,17 @@ class LearnerProcess:
         return self._is_free() and self._feed.has_batch
 
     def _is_free(self) -> bool:
+        """Returns whether the learner has a model and the daemon allows it to step."""
         return self._server.has_model and not (self._server.is_blocked or self._server.is_stopping)
 
     def _report_idle(self) -> None:
+        """Sends `Idle` once when a missing batch is all that prevents a step."""
         if not self._is_idle and self._is_free() and not self._may_step():
             self._is_idle = True
             self._control.post(messages.Idle())
 
     def _between_steps(self) -> None:
+        """Serves the daemon's commands, and saves the inner checkpoint if that is due."""
         self._server.receive()
         for result in self._feed.take_results():
             self._control.post(result)
@@ -142,6 +147,7 @@ class LearnerProcess:
                 assert_never(command)
 
     def _save(self) -> None:
+        """Saves the inner checkpoint, reports any failure, and schedules the next save."""
         started = self._clock()
         try:
             self._trainer.save(self._checkpoint)
@@ -151,8 +157,10 @@ class LearnerProcess:
         self._next_checkpoint = started + max(self._checkpoint_period_s, spaced_s)
 
     def _evaluate_if_asked(self) -> None:
-        """Evaluates between two steps, which does not count as a stall. The local model waits
-        until all of its fragments are installed."""
+        """Runs the requested evaluations. Their time does not count as a stall.
+
+        An evaluation of the local model waits until all of its fragments are installed.
+        """
         for command in [] if self._server.is_stopping else list(self._evaluations):
             if isinstance(command, messages.Evaluate) and not self._server.has_model:
                 continue
@@ -181,7 +189,7 @@ class LearnerProcess:
         )
 
     def _evaluate_incoming(self, command: messages.ScoreIncoming) -> messages.IncomingScored:
-        """Evaluates another model in place of the local one, so that none is built beside it."""
+        """Evaluates the weights in `incoming` by swapping them in, which needs no second model."""
         self._server.swap_with_incoming()
         answers = self._evaluator.answers() if command.wants_answers else None
         score = None if command.wants_answers else self._evaluator.score(command.sample_share)
@@ -195,7 +203,7 @@ class LearnerProcess:
         )
 
     def _step(self) -> None:
-        if not self._has_stepped:  # the wait for the start makes nothing due
+        if not self._has_stepped:  # the first period begins with the first step
             self._next_checkpoint = self._clock() + self._checkpoint_period_s
         self._announce(Activity.TRAINING if self._has_stepped else Activity.FIRST_STEP)
         self._is_idle, self._has_stepped = False, True

@@ -1,8 +1,9 @@
-"""Messages between the daemon and its learner process.
+"""The messages between the daemon and its learner process.
 
-`learner.learner` is one end, and `learner.process` the other. Fragments travel in shared memory.
-One message says when a vector may be read, another when it may be written again; nothing else
-guards the memory.
+`learner.learner` is the daemon's end, and `learner.process` is the learner's. Fragments travel in
+shared memory, where each has an `incoming` vector (to the learner) and an `outgoing` vector (from
+it). One message says when a vector may be read, and another when it may be written again. Nothing
+else guards that memory.
 """
 
 import math
@@ -17,25 +18,25 @@ from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 
 PIECE_BYTES_MAX = 1 << 18
-"""The largest piece of a share; the learner reads one between two steps."""
+"""The largest piece of an RL share in one message. The learner reads a piece between two steps."""
 
 EXPERTS_MAX = 1 << 15
-"""Experts in one `Routed`: 64 layers of 512, and 250 KB of the status."""
+"""The most experts in one `Routed`. That is 64 layers of 512, which add 250 KB to the status."""
 
 UNREQUESTED = 0
-"""The request id of an eager learner's own snapshots."""
+"""The request id of the snapshots that a learner sends unasked after `SetEager`."""
 
 UNLIMITED = (1 << 63) - 1
 
 Answers = list[tuple[str, str, bool]]
-"""Prompts, each with a model's answer and whether a limit has cut that short."""
+"""Tuples of a prompt, the model's answer, and whether a limit cut that answer short."""
 
 
 class Measured(NamedTuple):
-    """A held-out score. Only those of one `precision` may be compared."""
+    """The result of an evaluation. Only results of the same `precision` may be compared."""
 
     loss: float
-    """In nats per token."""
+    """The held-out loss in nats per token."""
     accuracy: float | None = None
     precision: str = "float32"
     num_examples: int = 0
@@ -46,7 +47,7 @@ class Measured(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The first message, and the only one before `Ready`: a learner's settings, without weights."""
+    """Gives a new learner its settings, but no weights. It is the only command before `Ready`."""
 
     spec: str
     """The run spec as JSON."""
@@ -58,83 +59,90 @@ class Start:
     preferences: str = "{}"
     """A `p2pdiloco.models.fit.Preferences` as JSON."""
     num_oom_kills: int = 0
-    """The number of earlier learners that the system has killed for lack of memory."""
+    """The number of earlier learner processes that ran out of memory."""
     more_devices: str = ""
     """The devices of further ranks, separated by commas."""
     is_sharded: bool = False
-    """Whether those ranks each hold a part of the model (FSDP2) and not all of it (DDP)."""
+    """Whether each rank holds a shard of the model (FSDP2), and not a whole copy (DDP)."""
     budget_bytes: int = UNLIMITED
     """The host memory that the node's limit leaves for all ranks and a rollout worker."""
     worker: str = ""
     """The backend of a rollout worker, for which the fit leaves room."""
     write_limit: int = 0
-    """The node's write budget in bytes a day; 0 for the default."""
+    """The node's budget for disk writes in bytes per day, or 0 for the default."""
     avoids_fp16: bool = False
     """Whether the model has overflowed fp16 in an earlier learner."""
 
 
 @dataclass(frozen=True, slots=True)
 class Install:
-    """Overwrites a fragment with `incoming[fragment]`, which must stay until `Installed`."""
+    """Overwrites a fragment with `incoming[fragment]`, which must not change until `Installed`."""
 
     fragment: int
     version: int
     serial: int
     """The number of installs requested for this fragment, including replaced ones."""
     keep: float = 0.0
-    """The local values become `incoming` + keep * local, and this share of the counters beyond the
-    offered ones is carried over."""
+    """The share of its work that the learner keeps. The local values become `incoming` + keep *
+    local. The same share of the steps and tokens beyond the offered ones carries over."""
     offered_steps: int = 0
     offered_tokens: int = 0
     counts_all: bool = False
-    """Whether they carry over whole, since the outer step makes up for the smaller share."""
+    """Whether those steps and tokens carry over in full, because the outer step makes up for the
+    smaller share."""
 
     def kept(self, steps: int, tokens: int) -> tuple[int, int]:
-        """Returns the part of the learner's counters that carries over."""
+        """Returns how many of the learner's steps and tokens carry over this install."""
         share = 1.0 if self.keep and self.counts_all else self.keep
         return kept_counters(share, steps - self.offered_steps, tokens - self.offered_tokens)
 
 
 @dataclass(frozen=True, slots=True)
 class ExpectInstall:
-    """Announces an `Install` that follows the answer to the last one. A learner whose step is
-    longer than a period would otherwise always be one version behind."""
+    """Announces an `Install` that will be sent as soon as the previous one is answered.
+
+    The learner waits briefly for it. Otherwise, a learner whose step takes longer than a period
+    would always be one version behind.
+    """
 
     fragment: int
 
 
 @dataclass(frozen=True, slots=True)
 class SetEager:
-    """Turns on or off a snapshot of every fragment after every step, sent as `UNREQUESTED`."""
+    """Sets whether the learner sends an `UNREQUESTED` snapshot of each fragment after each step."""
 
     eager: bool
 
 
 @dataclass(frozen=True, slots=True)
 class LearnerSettings:
-    """Changes the trainer's settings from the next step on. None leaves one as it is."""
+    """Changes the trainer's settings from the next step on. A field that is None is left as is."""
 
     progress: int | None = None
     """The step of the run that the learning-rate schedule is at."""
     peaks: tuple[float, float] | None = None
     """The peak learning rates of AdamW and Muon."""
     factors: tuple[float, int] | None = None
-    """The factors on the scheduled rates and on the spec's batch."""
+    """The factors by which the scheduled learning rates and the spec's batch are multiplied."""
     blocks: bytes | None = None
     """The blocks of the data to read next; see `p2pdiloco.protocol.spans.packed`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """Makes the learner act as if paused once this process has trained so many tokens."""
+    """Makes the learner act as if paused once its process has trained `tokens` tokens in total."""
 
     tokens: int
 
 
 @dataclass(frozen=True, slots=True)
 class EndRound:
-    """Ends a gossip round after the next step: the local values go to `outgoing`, and become
-    `incoming` + share * local. Neither vector may be written until `RoundEnded`."""
+    """Ends a gossip round, once the fragment has been trained for at least one step.
+
+    The learner copies its local values to `outgoing`, and continues from `incoming` + share *
+    local. The daemon must not write either vector until `RoundEnded`.
+    """
 
     fragment: int
     version: int
@@ -144,7 +152,7 @@ class EndRound:
 
 @dataclass(frozen=True, slots=True)
 class Blend:
-    """Adds `incoming[fragment]` to local values that grew from `version`. Answered by `Blended`."""
+    """Adds `incoming[fragment]` to local values trained from `version`. `Blended` answers."""
 
     fragment: int
     version: int
@@ -159,7 +167,7 @@ class TakeSnapshot:
     base_version: int
     serial: int
     hold: bool = False
-    """Whether to stand still afterwards, until the fragment is installed."""
+    """Whether the learner then stops training until the fragment is installed again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,30 +179,35 @@ class ReleaseSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class SetPaused:
-    """Pauses or resumes. A paused learner refuses a snapshot that would have to wait for a step."""
+    """Pauses or resumes training. A paused learner refuses a snapshot that needs a further step."""
 
     paused: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Evaluate:
-    """Requests an evaluation; answered by `Evaluated` once the model is complete."""
+    """Requests an evaluation of the local model. `Evaluated` answers once that is complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScoreIncoming:
-    """Evaluates the model in `incoming`, which the learner owns until `IncomingScored`."""
+    """Requests an evaluation of the model in `incoming`.
+
+    The learner owns all `incoming` vectors until it answers with `IncomingScored`.
+    """
 
     wants_answers: bool = False
-    """In place of the score."""
+    """Whether to answer held-out prompts instead of computing the loss."""
     sample_share: float = 1.0
-    """The part of the held-out sample to evaluate."""
+    """The fraction of the held-out sample to evaluate."""
 
 
 @dataclass(frozen=True, slots=True)
 class Learn:
-    """Carries a piece of a share (see `pieces_of_share`). `ShareProcessed` answers once the whole
-    share has been trained on or dropped."""
+    """Carries one piece of an RL share (see `pieces_of_share`).
+
+    `ShareProcessed` answers once the whole share has been trained on or dropped.
+    """
 
     step: int
     piece: bytes
@@ -208,14 +221,14 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Advise:
-    """A line for the user of an attached script."""
+    """Carries a line of text for an attached script to show to its user."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Linger:
-    """Tells a script how long to stay after `LoopEnded`; 0 once there is nothing to wait for."""
+    """Tells a script how long to stay after `LoopEnded`. A timeout of 0 lets it exit at once."""
 
     timeout_s: float
     is_merged: bool = False
@@ -245,22 +258,22 @@ Command = (
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """A learner process is up, with no weights yet: install every fragment."""
+    """A learner process has started without weights. The daemon must install each fragment."""
 
     num_parameters: int
     device: str
     step: int
-    """Inner steps that its checkpoint remembers."""
+    """The number of inner steps restored from the inner checkpoint."""
     overhead_s: float = 0.0
     """The fixed cost of an update, in a run that divides its batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepsDone:
-    """One or more inner steps. One whose gradient was not finite is skipped: it has no tokens."""
+    """Reports one or more inner steps. A step with a non-finite gradient counts no tokens."""
 
     step: int
-    """Cumulative inner steps of this node."""
+    """The total number of inner steps that this node has taken."""
     steps: int
     tokens: int
     step_s: float
@@ -270,9 +283,10 @@ class StepsDone:
     loss: float
     """The loss of the last step, in nats per token."""
     step_queued_s: float = 0.0
-    """The part of `step_s` in which the learner could have run and other programs had the cores."""
+    """The part of `step_s` in which the learner waited for a core that other programs were
+    using."""
     stall_queued_s: float = 0.0
-    """The corresponding part of `stall_s`, which a busy machine causes and the swarm does not."""
+    """The same part of `stall_s`. It is caused by a busy machine, and not by the swarm."""
     learning_rate: float = 0.0
     """AdamW's rate in the last step."""
     blocks: bytes = b""
@@ -281,10 +295,11 @@ class StepsDone:
 
 @dataclass(frozen=True, slots=True)
 class Installed:
-    """A fragment was overwritten at a step boundary. The counters are those before their reset.
+    """A fragment was overwritten at a step boundary.
 
-    `tokens` is the sum of the `StepsDone` since the previous install; `steps` omits skipped steps.
-    Both include what that install had kept.
+    `steps` and `tokens` are the fragment's counters before the install reset them. `tokens` is the
+    sum of the `StepsDone` since the previous install, and `steps` omits skipped steps. Both include
+    what the previous install had kept.
     """
 
     fragment: int
@@ -307,7 +322,7 @@ class RoundEnded:
 
 @dataclass(frozen=True, slots=True)
 class Blended:
-    """Answers `Blend`; `done` if the local values were trained from the named version."""
+    """Answers `Blend`. `done` is False if the fragment has another version, and was left as is."""
 
     fragment: int
     done: bool
@@ -327,6 +342,8 @@ class SnapshotTaken:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRefused:
+    """Answers a `TakeSnapshot` that the learner cannot fulfil."""
+
     request_id: int
     fragment: int
     reason: str
@@ -334,7 +351,7 @@ class SnapshotRefused:
 
 @dataclass(frozen=True, slots=True)
 class SampleCounted:
-    """The size of the full held-out sample, counted as a step's tokens are; sent after `Ready`."""
+    """Reports the tokens in the full held-out sample, counted as in a step. It follows `Ready`."""
 
     num_tokens: int
 
@@ -344,13 +361,13 @@ class Evaluated:
     """The held-out loss of the local model."""
 
     loss: float
-    """Nats per byte."""
+    """The loss in nats per byte."""
     step: int
     seconds: float
     predictions: bytes = b""
-    """Gossip runs send these, packed by `p2pdiloco.learn.predictions`."""
+    """The model's predictions, packed by `p2pdiloco.learn.predictions`. Only gossip sends them."""
     loss_per_token: float = math.nan
-    """Nats per predicted token, the unit of the training loss."""
+    """The loss in nats per predicted token, which is the unit of the training loss."""
     accuracy: float = math.nan
     """The share of held-out examples that a classifier gets right."""
 
@@ -360,13 +377,13 @@ class IncomingScored:
     """Answers `ScoreIncoming`. The learner has its own values and counters again."""
 
     loss: float
-    """Nats per token."""
+    """The loss in nats per token."""
     was_scored: bool
     accuracy: float = math.nan
     answers: str = ""
     """`Answers` as JSON."""
     precision: str = "float32"
-    """The daemon fills this in."""
+    """The precision of the model's base. The daemon fills this in."""
     num_examples: int = 0
     seconds: float = 0.0
 
@@ -378,23 +395,23 @@ class IncomingScored:
 
 @dataclass(frozen=True, slots=True)
 class ShardOpened:
-    """The learner has begun to read this training shard; it will want the ones after it."""
+    """The learner has begun to read this training shard, and will need the following ones next."""
 
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """The learner's precision and batching on this machine; sent after `Ready` and on a change."""
+    """Reports the learner's precision and batching. It is sent after `Ready` and on each change."""
 
     precision: str
     micro_batch_size: int
     gradient_checkpointing: bool
     reason: str
     compilation: str = ""
-    """What became of `--compile`, in words."""
+    """The outcome of `--compile` in words, or empty without that flag."""
     budget_tokens: int = 0
-    """The tokens by which micro-batches are cut; 0 if they are cut by rows."""
+    """The token budget of a micro-batch, or 0 if micro-batches have a fixed number of rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -406,7 +423,7 @@ class Remarked:
 
 @dataclass(frozen=True, slots=True)
 class Routed:
-    """The tokens routed to each expert of a mixture of experts in the `steps` up to `step`."""
+    """Reports how many tokens each expert of a mixture of experts got in the last `steps` steps."""
 
     step: int
     steps: int
@@ -415,7 +432,7 @@ class Routed:
 
     @classmethod
     def of(cls, step: int, steps: int, counts: Mapping[str, Sequence[int]]) -> "Routed":
-        """Packs the tokens by layer and expert, of as many layers as `EXPERTS_MAX` allows."""
+        """Packs the token counts by layer and expert. Layers beyond `EXPERTS_MAX` are left out."""
         totals = accumulate(map(len, counts.values()))
         kept = {
             n: counts[n] for n, total in zip(counts, totals, strict=True) if total <= EXPERTS_MAX
@@ -444,7 +461,7 @@ class Alive:
 
 @dataclass(frozen=True, slots=True)
 class Idle:
-    """The learner of an RL run is out of episodes. It is not sent again before the next step."""
+    """The learner of an RL run has run out of episodes. This is sent once for each such wait."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,12 +481,12 @@ class ShareProcessed:
     num_groups: int = 0
     num_groups_alike: int = 0
     scores: str = ""
-    """Numbers between blanks, with "None" for a missing one."""
+    """Each reward function's score, separated by spaces, with "None" for a missing score."""
 
 
 @dataclass(frozen=True, slots=True)
 class Saving:
-    """The inner checkpoint is being written between two steps, or has been."""
+    """The learner has begun or finished writing the inner checkpoint between two steps."""
 
     under_way: bool
 
@@ -484,14 +501,14 @@ class CheckpointFailed:
 
 @dataclass(frozen=True, slots=True)
 class BatchesSeen:
-    """An attached script has begun with the batches of this digest."""
+    """Reports a digest of an attached script's first batches, to detect members with equal data."""
 
     tag: int
 
 
 @dataclass(frozen=True, slots=True)
 class LoopEnded:
-    """An attached script takes no more steps; answered by `Linger`."""
+    """An attached script will take no more steps. `Linger` answers."""
 
 
 Notice = (
@@ -516,7 +533,8 @@ Notice = (
     | CheckpointFailed
 )
 Message = Notice | RoundEnded | SnapshotTaken
-"""A notice is complete in itself; the other two have a vector in shared memory."""
+"""Any message from the learner. A `Notice` is complete in itself, while the other two come with a
+vector in shared memory."""
 
 
 def pieces_of_share(step: int, episodes: Sequence[bytes]) -> Iterator[Learn]:

@@ -1,4 +1,4 @@
-"""Reports the task's score, and changes during training, to the daemon."""
+"""Evaluates the model in the learner process, and reports changes in training to the daemon."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -21,15 +21,15 @@ from p2pdiloco_daemon.learner.heartbeat import heartbeats
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 
 ROUTING_STEPS = 20
-"""The load of the experts is counted over so many steps, so that few are idle by chance. The first
-windows are shorter, so that a slow learner has something to show."""
+"""The load of the experts is counted over windows of this many steps, so that few experts look idle
+by chance. The first windows are shorter, so that a slow learner soon has something to show."""
 
 T = TypeVar("T")
 
 
 @dataclass
 class TaskEvaluator:
-    """Evaluates the local model with the run's task. What does not fit in memory is left out."""
+    """Evaluates the model with the run's task. An evaluation that lacks memory is skipped."""
 
     _control: LearnerSocket
     _task: Task
@@ -53,6 +53,7 @@ class TaskEvaluator:
             self._control.post(messages.Alive(Activity.SCORING.name))
 
     def _if_it_fits(self, name: str, evaluate: Callable[[torch.nn.Module], T]) -> T | None:
+        """Runs `evaluate` on the model. If memory runs out, it warns and returns None."""
         try:
             with heartbeats(self._beat):
                 return evaluate(self._model)
@@ -65,7 +66,7 @@ class TaskEvaluator:
 
 @dataclass
 class ChangeReporter:
-    """Tells the daemon the trainer's fit and remarks, its shard, and its experts' load."""
+    """Tells the daemon of changes in the trainer's fit, remarks, data shard and expert load."""
 
     _control: LearnerSocket
     _task: Task
@@ -82,6 +83,7 @@ class ChangeReporter:
         self._remarks: set[str] = set()
 
     def report(self) -> None:
+        """Sends whatever has changed since the last call. It is called after every step."""
         self._report_routing()
         self._report_remarks()
         fit, shard = self._trainer.fit, self._task.shard
@@ -110,6 +112,7 @@ class ChangeReporter:
         return "compiled" if problem is None else f"without --compile, which failed: {problem}"
 
     def _reason_for(self, fit: Fit) -> str:
+        """Returns why the trainer has changed to this fit, in words."""
         if (last := self._fit) is None:
             return self._why_fit
         has_shrunk = (
@@ -126,6 +129,7 @@ class ChangeReporter:
                 self._remarks.add(text)
 
     def _report_routing(self) -> None:
+        """Sends the experts' token counts once a window is full, and lengthens the next window."""
         step = self._trainer.num_steps
         if (steps := step - self._counted_from) < self._window:
             return

@@ -5,9 +5,10 @@ from p2pdiloco.models.accelerators import is_out_of_memory
 
 
 def lacks_memory(error: BaseException | None) -> bool:
-    """Whether the error, or one that has caused it, says that memory has run out.
+    """Returns whether this error, or an error that caused it, means that memory ran out.
 
-    Our own errors count by their type, since their text may quote a file's name or a user's data.
+    Our own errors are judged by their type only, because their text may quote a file name or a
+    user's data.
     """
     if not isinstance(error, Exception):
         return False

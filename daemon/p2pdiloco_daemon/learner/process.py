@@ -1,7 +1,7 @@
-"""The learner process, which builds the trainer and runs `learner.loop`.
+"""The entry point of the learner process, which builds the trainer and runs `learner.loop`.
 
-It exits on `Stop` or when the control socket closes. Its arguments are CONTROL_FD MEMORY_FD, and
-its first message is `Start`.
+Its arguments are CONTROL_FD MEMORY_FD, and the first message that it receives is `Start`. It exits
+on `Stop`, or when the control socket closes.
 """
 
 import math
@@ -55,8 +55,8 @@ from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 
 CHECKPOINT_NAME = "inner.safetensors"
-"""The inner checkpoint in the node's directory: Adam's moments, cursor and step count, but no
-weights."""
+"""The inner checkpoint in the node's directory. It holds Adam's moments, the position in the data
+and the step count, but no weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +70,12 @@ class _Rank:
     checkpoint_problem: str | None
     compiled: CompiledLayers | None
     overhead_s: float = math.inf
-    """Infinite with several ranks, which have divided the batch already."""
+    """The fixed cost of an update. It is infinite with several ranks, because they have divided the
+    batch already."""
 
 
 def main(control_fd: int, memory_fd: int) -> None:
-    """Runs one learner; returns when it was told to leave or the daemon is gone."""
+    """Runs one learner, and returns when it is told to stop or the daemon is gone."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for fd in (control_fd, memory_fd):
         os.set_inheritable(fd, False)
@@ -100,8 +101,10 @@ def receive_start(control: LearnerSocket) -> Start:
 
 @contextmanager
 def _as_memory_error() -> Iterator[None]:
-    """Turns an allocator's error that nothing could handle into a MemoryError that names the place.
-    The learner then exits without saving, since an optimizer's step may be half applied."""
+    """Turns an unhandled allocation failure into a MemoryError that names where it happened.
+
+    The learner then exits without saving, because an optimizer step may be half applied.
+    """
     try:
         yield
     except (MemoryError, RuntimeError) as error:
@@ -117,11 +120,13 @@ def _as_memory_error() -> Iterator[None]:
 
 @_as_memory_error()
 def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
+    """Runs a learner on a single device."""
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start, task.prefix_tokens())
     model = task.model(fit.precision, start.device)
     if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
-        raise NotFiniteError("the model overflows fp16")  # before an evaluation reports NaN
+        # This is raised now, before an evaluation can report NaN.
+        raise NotFiniteError("the model overflows fp16")
     trainer = task.trainer(model, start.node_key, start.device, fit)
     overhead_s = _warm_up(control, task, trainer)
     local = replace(_prepare(start, spec, task, trainer, why_fit), overhead_s=overhead_s)
@@ -130,8 +135,10 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
 
 
 def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
-    """Tunes the kernels, and returns the overhead of a pass if the batch follows that. These first
-    passes are short, so a hang is noticed soon."""
+    """Tunes the kernels, and returns the fixed cost of an update if the run divides its batch.
+
+    These first passes are short, so the watchdog notices a hang soon.
+    """
     is_divided = task.spec.inner.batch_steps > 1
     if not isinstance(trainer, InnerLoop):
         return math.inf if is_divided else 0.0
@@ -139,7 +146,8 @@ def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
     beat()
     overhead_s = 0.0
     with heartbeats(beat):
-        trainer.tune_kernels(time.process_time)  # other programs must not decide
+        # CPU time is used, so that the load from other programs does not sway the choice.
+        trainer.tune_kernels(time.process_time)
         if is_divided:
             overhead_s = trainer.measure_overhead_s(time.perf_counter, task.prefix_tokens())
     control.post(messages.Alive(Activity.LOADING.name))
@@ -172,18 +180,23 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
 
 
 def _open(start: Start) -> tuple[RunSpec, Task]:
-    keep_kernels_in(Path(start.directory))  # bitsandbytes compiles too
+    """Sets up this process for its device, and returns the run's spec and task."""
+    keep_kernels_in(Path(start.directory))  # bitsandbytes also compiles kernels
     quiet_libraries()
     torch.set_num_threads(start.threads)
     spec = RunSpec.model_validate_json(start.spec)
     activate(start.device, is_exact=spec.traits.rolls_out)
     if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
-        unmap_large_blocks()  # or the heap keeps most of what checkpointing frees
+        # Otherwise the heap keeps most of the memory that gradient checkpointing frees.
+        unmap_large_blocks()
     return spec, open_task(spec, RunFiles.in_directory(Path(start.directory)))
 
 
 def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_fit: str) -> _Rank:
-    torch.seed()  # forks, and GPUs that building has seeded, would drop out the same units
+    """Reseeds torch, compiles the layers if that is wanted, and loads the inner checkpoint."""
+    # Forked ranks, and GPUs that were seeded while the model was built, would otherwise all use the
+    # same dropout masks.
+    torch.seed()
     compiled = None
     if Preferences.model_validate_json(start.preferences).compiles:
         compiled = CompiledLayers(trainer.model, start.device)
@@ -191,7 +204,7 @@ def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_f
 
 
 def _restore(trainer: LocalModel, start: Start) -> str | None:
-    """Loads the inner checkpoint if there is one, and returns what is wrong with it."""
+    """Loads the inner checkpoint if there is one. Returns why that failed, or None."""
     checkpoint = Path(start.directory) / CHECKPOINT_NAME
     try:
         if checkpoint.exists():
@@ -210,6 +223,7 @@ def _lead(
     evaluator: Evaluator,
     on_settings: Callable[[messages.LearnerSettings], None],
 ) -> None:
+    """Reports `Ready` and runs the main loop, in the one process that talks to the daemon."""
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(local.spec)])
     if local.checkpoint_problem:
         control.post(messages.CheckpointFailed(local.checkpoint_problem))
@@ -232,7 +246,8 @@ def _lead(
         write_limit=start.write_limit,
         configure=on_settings,
     )
-    work_in_background()  # not before: importing torch is what everybody waits for
+    # The priority is lowered only now, because everything else waits for the learner's start.
+    work_in_background()
     process.run()
 
 
@@ -251,7 +266,10 @@ if __name__ == "__main__":
         os.write(2, f"{error}\n".encode())
         os._exit(OVERFLOW_CODE)
     except (P2PDilocoError, MemoryError) as error:
-        if not lacks_memory(error):  # which makes the next learner smaller, finally 4-bit
+        # A lack of memory has its own exit code, which makes the next learner smaller, down to 4
+        # bits.
+        if not lacks_memory(error):
             sys.exit(str(error))
         os.write(2, f"{error}\n".encode(errors="replace"))
-        os._exit(OUT_OF_MEMORY_CODE)  # the daemon would not wait for torch to unload
+        # A normal exit unloads torch, and the daemon would not wait that long.
+        os._exit(OUT_OF_MEMORY_CODE)

@@ -1,7 +1,8 @@
-"""Forks and watches the processes of a learner's other ranks.
+"""Forks and watches the processes of a learner's ranks other than rank 0.
 
-They share its process group, and the kernel kills them with it. When any rank fails, the learner
-ends at once with one line that names the rank, and the daemon restarts them all.
+They share the learner's process group, and the kernel kills them when the learner ends. If any rank
+fails, the learner exits at once with one line that names the rank, and the daemon restarts all
+ranks.
 """
 
 import faulthandler
@@ -34,8 +35,8 @@ OVERFLOW_CODE = 76
 
 POLL_S = 1.0
 STOPPED_POLLS_MAX = 30
-"""A rank that is found stopped in this many checks in a row is given up. Checks are counted, not
-seconds, so that a machine may sleep."""
+"""The learner exits once a rank has been found stopped in this many polls in a row. We count polls,
+not seconds, so that a suspended machine does not trigger it."""
 
 CAUSE_S = 1.0
 """The time that a failed rank 0 waits to see whether another rank's exit was the cause."""
@@ -45,6 +46,8 @@ _TIMED_OUT = re.compile("timed out|timeout", re.IGNORECASE)
 
 @dataclass
 class _Rank:
+    """The process of one other rank, as rank 0 sees it."""
+
     name: str
     pid: int
     stderr_fd: int
@@ -52,7 +55,7 @@ class _Rank:
     num_stopped_looks: int = 0
 
     def read(self) -> str:
-        """Returns the rank's stderr since the last call; empty once it has ended."""
+        """Returns what the rank has written to stderr since the last call, or "" if it ended."""
         data = os.read(self.stderr_fd, STDERR_TAIL_BYTES)
         self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
         return data.decode(errors="replace")
@@ -74,7 +77,7 @@ class _Rank:
 
 @contextmanager
 def running_ranks(devices: Sequence[str], run: Callable[[int], None]) -> Iterator[None]:
-    """Runs `run(rank)` in a process for each other rank, while the block runs as rank 0.
+    """Runs `run(rank)` in a new process for each other rank, while the block runs as rank 0.
 
     Enter it in the main thread, before torch has started threads or touched a GPU. An exception in
     the block ends the process.
@@ -92,13 +95,13 @@ def running_ranks(devices: Sequence[str], run: Callable[[int], None]) -> Iterato
 
 
 class _Watch(threading.Thread):
-    """Watches the ranks from a thread, since the main one may be waiting for the failed rank."""
+    """Watches the ranks from a thread, because the main thread may be blocked on a failed rank."""
 
     def __init__(self, ranks: list[_Rank]) -> None:
         super().__init__(name="ranks", daemon=True)
         self._ranks = ranks
         self._ending = threading.Lock()
-        """Taken for good by the thread that decides how the learner ends."""
+        """The thread that decides how the learner ends acquires this, and never releases it."""
 
     def run(self) -> None:
         while True:
@@ -112,14 +115,17 @@ class _Watch(threading.Thread):
                         self._report_end(rank)
 
     def fail(self, reason: str, code: int) -> NoReturn:
+        """Ends the learner because rank 0 has failed."""
         self._ending.acquire()
         self._exit(reason, code)
 
     def finish(self) -> None:
+        """Stops watching, and kills the other ranks."""
         self._ending.acquire()
         self._kill_all()
 
     def _look_at(self, rank: _Rank) -> None:
+        """Ends the learner if this rank's process has been stopped for too long."""
         status = psutil.Process(rank.pid).status()
         is_stopped = status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
         rank.num_stopped_looks = rank.num_stopped_looks + 1 if is_stopped else 0
@@ -130,14 +136,18 @@ class _Watch(threading.Thread):
             )
 
     def _report_end(self, rank: _Rank) -> NoReturn:
+        """Ends the learner because this rank has exited."""
         self._ranks.remove(rank)
         code = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])
         how = f"was killed ({signal.strsignal(-code)})" if code < 0 else "failed"
         self._exit(f"{rank.name} {how}: {rank.last_stderr_line()}", code)
 
     def _exit(self, reason: str, code: int) -> NoReturn:
-        """Ends the learner. A rank's SIGKILL is passed on, so that the daemon sees a lack of
-        memory."""
+        """Prints the reason, kills the ranks and ends the learner.
+
+        If a rank died of SIGKILL, the learner does too, so that the daemon can recognize an OOM
+        kill.
+        """
         if _TIMED_OUT.search(reason):
             reason = "; ".join([reason, *(rank.position() for rank in self._ranks)])
         with suppress(OSError):
@@ -156,10 +166,12 @@ class _Watch(threading.Thread):
 
 
 def _fork(name: str, run: Callable[[], None]) -> _Rank:
+    """Forks a rank that calls `run`, with its stderr piped to this process."""
     parent = os.getpid()
     read_end, write_end = os.pipe()
     if (pid := os.fork()) == 0:
-        enable_stack_dumps(os.dup(2))  # straight to the daemon, since rank 0 may hang too
+        # Stack dumps go straight to the daemon, because rank 0 may hang too.
+        enable_stack_dumps(os.dup(2))
         os.dup2(write_end, 2)
         run_and_exit(partial(_run_rank, name, parent, run))
     os.close(write_end)
@@ -178,6 +190,7 @@ def _run_rank(name: str, parent: int, run: Callable[[], None]) -> None:
 
 
 def _words(error: Exception) -> str:
+    """Describes an error in one line. An unexpected error also gets its type and place."""
     if failure := import_failure(error):
         return str(failure)
     if isinstance(error, P2PDilocoError | MemoryError):

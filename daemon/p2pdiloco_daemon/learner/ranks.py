@@ -1,8 +1,8 @@
-"""Makes the ranks of a torch.distributed job one learner.
+"""Lets the ranks of a torch.distributed job act as one learner.
 
-Rank 0 alone talks to the daemon. It tells the others each thing that it does to the tensors, and
-they do the same, until it sends a signal of the caller's own. All of that travels on a gloo group
-of its own, so it never waits for a GPU's queue.
+Only rank 0 talks to the daemon. It broadcasts each operation on the fragments, and the other ranks
+repeat it, until rank 0 sends a signal that the caller has defined. These broadcasts use a separate
+gloo group, so they never wait behind work that is queued on a GPU.
 """
 
 from datetime import timedelta
@@ -19,18 +19,22 @@ PATIENCE = timedelta(minutes=30)
 """The default time that rank 0 waits for the others, as in any gloo group."""
 
 _NO_LIMIT = timedelta(days=3650)
-"""The others sleep for as long as rank 0 is paused or waits for the first weights."""
+"""The other ranks have no real timeout, because they sleep for as long as rank 0 is paused or waits
+for the first weights."""
 
 
 class _Operation(IntEnum):
+    """The signals of `GroupTensors`. They are negative, so they differ from the caller's own."""
+
     READ = -1
     WRITE = -2
 
 
 class Ranks:
-    """Broadcasts from rank 0. Every rank of the default process group must create one.
+    """Broadcasts signals and data from rank 0 to the other ranks.
 
-    When a rank dies, the calls of the others raise RuntimeError.
+    Every rank of the default process group must create an instance. When a rank dies, the calls of
+    the other ranks raise RuntimeError.
     """
 
     def __init__(self, patience: timedelta = PATIENCE) -> None:
@@ -39,18 +43,18 @@ class Ranks:
         self._header = torch.zeros(3, dtype=torch.float64, device="cpu")
 
     def send(self, signal: int, index: int = 0, value: float = 0.0) -> None:
-        """Broadcasts a signal from rank 0. The caller's own signals are not negative."""
+        """Broadcasts a signal from rank 0. The caller's own signals must not be negative."""
         self._header.numpy()[:] = signal, index, value
         self.broadcast(self._header)
 
     def receive(self) -> tuple[int, int, float]:
-        """On the other ranks: returns the arguments of the next `send`."""
+        """Waits for rank 0's next `send`, and returns its arguments. The other ranks call this."""
         self.broadcast(self._header)
         signal, index, value = self._header.tolist()
         return int(signal), int(index), value
 
     def broadcast(self, tensor: torch.Tensor) -> None:
-        """Overwrites a contiguous CPU tensor with that of rank 0."""
+        """Overwrites a contiguous CPU tensor with rank 0's values."""
         dist.broadcast(tensor, 0, self._group)
 
     def shared_bytes(self, data: bytes) -> bytes:
@@ -85,7 +89,10 @@ class GroupTensors:
         self._tensors.write(p, values, share)
 
     def follow(self) -> tuple[int, int, float]:
-        """Repeats rank 0's operations, and returns the arguments of its next own `Ranks.send`."""
+        """Repeats rank 0's reads and writes, until it sends a signal that the caller defines.
+
+        Returns the arguments of that `Ranks.send`.
+        """
         while True:
             signal, p, share = self._ranks.receive()
             if signal >= 0:

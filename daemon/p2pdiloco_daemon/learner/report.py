@@ -1,4 +1,4 @@
-"""Accumulates the learner's events for the status."""
+"""Accumulates the learner's events into the figures and curves that the status shows."""
 
 import logging
 from collections import defaultdict, deque
@@ -22,18 +22,20 @@ logger = logging.getLogger(__name__)
 
 STILL_S = 60.0
 STILL_STEPS = 20
-"""A learner is stuck after both limits. The watchdog, which restarts it, has its own."""
+"""A learner is reported as stuck after `STILL_S` or the time of this many steps, whichever is
+longer. The watchdog, which restarts it, has its own limits."""
 SHARES_KEPT = 32
-"""The newest results that are kept, for the bootstrap peer to fetch after one or several merges."""
+"""The number of recent results kept for the bootstrap peer, which fetches them after one or several
+merges."""
 REWARD = "reward/training"
 
 
 @dataclass
 class ShareReport(view.Learning):
-    """The results of the shares that an RL learner has processed, or all learners together."""
+    """Accumulates the results of the RL shares that one learner, or all learners, processed."""
 
     names: Sequence[str] = ()
-    """Those of the task's reward functions."""
+    """The names of the task's reward functions."""
     rewards: Curve = field(default_factory=Curve)
     recent: deque[messages.ShareProcessed] = field(
         default_factory=partial(deque, maxlen=SHARES_KEPT)
@@ -41,13 +43,13 @@ class ShareReport(view.Learning):
     _curves: defaultdict[str, Curve] = field(default_factory=partial(defaultdict, Curve))
 
     def take(self, *shares: messages.ShareProcessed) -> dict[str, float]:
-        """Adds shares of one step, and returns their figures by TensorBoard's tags."""
+        """Adds the shares of one step, and returns the step's figures by TensorBoard tag."""
 
         def total(name: str) -> int:
             return sum(getattr(share, f"num_{name}") for share in shares)
 
         self.step = step = shares[0].step
-        while self.recent and self.recent[-1].step > step:  # a rollback has undone it
+        while self.recent and self.recent[-1].step > step:  # a rollback has undone those steps
             self.recent.pop()
         self.recent += shares
         self.drift = _mean((share.drift, share.num_learnt_from) for share in shares)
@@ -75,6 +77,7 @@ class ShareReport(view.Learning):
         return view.snapshot(view.Learning, self, curves=curves)
 
     def _add_to_curves(self, step: int) -> dict[str, float]:
+        """Adds the latest figures that are known to their curves, and returns them by tag."""
         figures = {f"rewards/{name}": score for name, score in self.scores.items()} | {
             REWARD: self.reward,
             "completions/tokens": self.answer_tokens,
@@ -88,11 +91,12 @@ class ShareReport(view.Learning):
 
 
 def scores_of(share: messages.ShareProcessed) -> dict[int, float]:
-    """Returns the known scores by their index. Raises ValueError if one is no number."""
+    """Returns the known scores by the reward function's index. Raises ValueError if malformed."""
     return {index: float(each) for index, each in enumerate(share.scores.split()) if each != "None"}
 
 
 def _mean(weighted: Iterable[tuple[float, int]]) -> float | None:
+    """Returns the weighted mean of (value, weight) pairs, or None if all weights are 0."""
     pairs = [(value, weight) for value, weight in weighted if weight]
     total = sum(weight for _, weight in pairs)
     return sum(value * (weight / total) for value, weight in pairs) if pairs else None
@@ -100,17 +104,19 @@ def _mean(weighted: Iterable[tuple[float, int]]) -> float | None:
 
 @dataclass
 class LearnerReport(view.Learner):
+    """The learner's state and statistics, as the daemon knows them from the learner's events."""
+
     paused: bool = False
     saving: bool = False
-    """Whether its process is writing the inner checkpoint."""
+    """Whether the learner is writing the inner checkpoint."""
     stepped_at: float | None = None
-    """When its process last took a step, or said that it waits or evaluates."""
+    """When the learner last took a step, or reported that it is waiting or evaluating."""
     steps_taken: int = 0
     """Steps since the daemon started, including those lost in restarts."""
     death: Death | None = None
-    """Why it died, until a new process has taken a step or waits for rollouts."""
+    """Why the learner last died. It is cleared once a new process steps or waits for rollouts."""
     save_error: SaveFailure | None = None
-    """Why its last save failed, until one succeeds."""
+    """Why the last save of the inner checkpoint failed. It is cleared by a successful save."""
     _has_save_failed: bool = False
     losses: Curve = field(default_factory=Curve)
     held_out: Curve = field(default_factory=Curve)
@@ -121,6 +127,7 @@ class LearnerReport(view.Learner):
     shares: ShareReport = field(default_factory=ShareReport)
 
     def take(self, event: learners.LearnerEvent, now: float) -> None:
+        """Updates the report with one event of the learner."""
         match event:
             case messages.Ready():
                 self.state, self.step = view.LearnerState.WAITING, event.step
@@ -210,7 +217,7 @@ class LearnerReport(view.Learner):
             self.experts = view.Experts.of(counts, event.num_layers, event.step, event.steps)
 
     def stands_still(self, now: float, step_s: float) -> bool:
-        """Whether the learner should be training but is stuck, as a hung or stopped process is."""
+        """Returns whether the learner should be training, but has been silent for too long."""
         return (
             self.state is view.LearnerState.TRAINING
             and not self.paused
@@ -220,7 +227,7 @@ class LearnerReport(view.Learner):
 
 
 def _smoothed(before: float | None, sample: float) -> float:
-    """Returns the moving average. It restarts after a non-finite loss, as of a skipped step."""
+    """Returns the moving average of the loss. It restarts after a loss that was not finite."""
     if before is None or not isfinite(before):
         return sample
     return 0.9 * before + 0.1 * sample

@@ -1,23 +1,26 @@
-"""Measures the speed of a learner that waits for rollouts.
+"""Measures the speed of an RL learner, which spends part of its time waiting for rollouts.
 
-It uses elapsed time: steps come in bursts, and one without any advantage takes microseconds.
+It uses elapsed time and not step times, because steps come in bursts, and a step in which no
+episode has an advantage takes only microseconds.
 """
 
 from collections import deque
 
 WINDOW_S = 60.0
-"""The speed is taken from the newest sample that is at least this old."""
+"""The speed is measured since the newest sample that is at least this old."""
 KNOWN_AFTER_S = 5.0
 
 
 class RolloutSpeed:
+    """Measures the tokens per second over a sliding window."""
+
     def __init__(self, now: float) -> None:
         self._tokens = 0
         self._samples = deque([(now, 0)])
-        """(when, tokens so far), at most one for each second."""
+        """Pairs of a time and the total tokens at that time, at most one for each second."""
 
     def after(self, tokens: int, now: float) -> float:
-        """Counts these tokens. Returns the tokens per second, or 0 while they are not known."""
+        """Adds these tokens, and returns the tokens per second, or 0 if it is too early to tell."""
         self._tokens += tokens
         if int(now) == int(self._samples[-1][0]) and len(self._samples) > 1:
             self._samples.pop()

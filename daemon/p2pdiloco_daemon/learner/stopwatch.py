@@ -19,6 +19,7 @@ class Stopwatch:
 
     @contextmanager
     def running(self) -> Iterator[None]:
+        """Adds the duration of the block to the sums."""
         started, queued = self._clock(), self._queued()
         try:
             yield
@@ -33,7 +34,10 @@ class Stopwatch:
 
 
 def queued_clock() -> Clock:
-    """Returns a clock of the calling thread's time in the run queue. Only Linux reports it."""
+    """Returns a clock of the time that the calling thread has waited for a core.
+
+    Only Linux reports that time. Elsewhere, the clock always reads 0.
+    """
     try:
         fd = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
