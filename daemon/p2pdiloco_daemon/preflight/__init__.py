@@ -1,6 +1,7 @@
-"""Builds, tries and describes a run before it is signed.
+"""The preflight check, which builds, tests and describes a run before the owner signs it.
 
 `signing.py` turns a draft into a run. It has `launch.py` start a child process, in which `trial.py`
-calls `build.py` for the run's files and takes a training step. `assessment.py` turns the result
-into a `report.py`.
+calls `build.py` to write the run's files, and then takes a test step. `assessment.py` turns the
+results into the report that `report.py` defines. In this package's names, "trial" means the
+preflight check.
 """

@@ -1,4 +1,4 @@
-"""Turns a built run and its trial into the report: what members need, and what they gain."""
+"""Turns a built run and its test step into the report on what members need and gain."""
 
 import math
 import sys
@@ -27,12 +27,12 @@ from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.workload.code_facts import CodeFacts
 
 BALANCING_WARNED = 0.1
-"""The usual weights of a balancing loss are 0.001 to 0.02."""
+"""A balancing loss with at least this weight gets a warning. Usual weights are 0.001 to 0.02."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tried:
-    """What the trial has measured on the rebuilt model."""
+    """What the preflight check has measured on the model, rebuilt as a node would build it."""
 
     logit_difference: float
     step: report.StepFacts
@@ -50,7 +50,9 @@ def assess(
     gguf: report.GgufFacts | None,
 ) -> report.Report:
     """Returns the report on a run for which the owner expects `num_members`.
-    `tried` is None if this machine cannot hold the model."""
+
+    `tried` is None if this machine cannot hold the model.
+    """
     step = tried.step if tried else None
     model_facts = _model_facts(spec, built, inputs, tried)
     needs = _needs(spec, step.precision if step else "float32")
@@ -92,12 +94,12 @@ def assess(
 
 
 def has_foreseeable_end(spec: RunSpec) -> bool:
-    """Whether the time of a step tells how long the run will take."""
+    """Returns whether the run's duration can be predicted from the time of a step."""
     return bool(spec.end_tokens) and not spec.traits.rolls_out
 
 
 def _warnings(spec: RunSpec, built: Built, inputs: Inputs, tried: Tried | None) -> list[str | None]:
-    """Returns the warnings about data, model and settings. One that does not apply is None."""
+    """Returns the warnings about data, model and settings, with None for any that do not apply."""
     warnings: list[str | None] = list(inputs.warnings)
     if tried and tried.balancing_weight >= BALANCING_WARNED and inputs.workload.has_examples:
         warnings.append(
@@ -110,7 +112,7 @@ def _warnings(spec: RunSpec, built: Built, inputs: Inputs, tried: Tried | None) 
 
 
 def step_tokens_of(spec: RunSpec, built: Built) -> float:
-    """Returns the tokens that a step counts towards the end; of conversations, only answers."""
+    """Returns the tokens of a batch that count towards the run's end. In chats, only answers do."""
     if spec.traits.marks_answers and built.data:
         return spec.inner.batch_size * built.data.num_targets / built.data.num_examples
     return spec.inner.batch_steps * spec.step_tokens_max
@@ -119,8 +121,10 @@ def step_tokens_of(spec: RunSpec, built: Built) -> float:
 def _step_times(
     spec: RunSpec, built: Built, model: report.ModelFacts, step: report.StepFacts | None
 ) -> dict[str, tuple[float, float]]:
-    """Returns the time of a step and the overhead in it, by the kind of member: like this machine,
-    and a gaming GPU."""
+    """Returns the time of a step and its fixed overhead for each kind of member.
+
+    The first kind is this machine, if it took a test step. The last is an assumed gaming GPU.
+    """
     passed = step_tokens_of(spec, built)
     if built.images:
         passed *= built.images.height * built.images.width / prospects.PIXELS_PER_TOKEN
@@ -151,8 +155,11 @@ def _model_facts(
 
 
 def _needs(spec: RunSpec, precision: Precision) -> report.NodeNeeds:
-    """The usual memory is that of a node which computes in the precision of the trial, or in
-    16 bits if that has fallen back to 4."""
+    """Estimates the memory, disk and download that a node needs.
+
+    The usual memory assumes the precision of the test step, or 16 bits if that step had to fall
+    back to 4 bits.
+    """
     fastest = "bf16" if precision == "4bit" else precision
     roomy = plan_fit(spec, Device(sys.maxsize, fastest, cpu_threads=1), Preferences())
     file_bytes = sum(file.num_bytes for file in listed(spec))

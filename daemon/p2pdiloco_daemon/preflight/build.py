@@ -1,4 +1,4 @@
-"""Writes a run's genesis states and the files of its manifest."""
+"""Builds a run from a draft: writes its genesis states and the files of its manifest."""
 
 import json
 import re
@@ -68,7 +68,10 @@ _REPEATED_TOKEN = re.compile(r"(<[^<>]+>|\[[A-Z_]+])\1{3,}")
 
 
 def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
-    """Builds the run in `directory`. If it `is_kept`, it no longer needs the owner's files."""
+    """Builds the run in `directory`.
+
+    With `is_kept`, the run will be served from there, so it must not depend on the owner's files.
+    """
     draft = inputs.draft
     if draft.traits.classifies_images:
         return build_vision_run(inputs, directory, is_kept)
@@ -94,6 +97,7 @@ def _advice_on_pictures(inputs: Inputs) -> str | None:
 
 
 def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
+    """Builds the run of a language model: its first weights, data, tokenizer and manifest."""
     draft, files = inputs.draft, RunFiles.in_directory(directory)
     inputs.workload.write_files(files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
@@ -101,7 +105,8 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     room = None
     if not draft.adapter:
         room = require_room(_num_parameters(inputs, architecture), draft, inputs.device)
-    data_set = inputs.data if _has_shards(inputs) else None  # refused before weights are fetched
+    # The data is listed first, so that bad paths are refused before any weights are downloaded.
+    data_set = inputs.data if _has_shards(inputs) else None
     model = _model(inputs)
     kind = type(model).__name__
     original = Original(probes.probe_logits(model), room) if room else None
@@ -135,8 +140,12 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
 def _measured(
     footprint: Footprint, inputs: Inputs, model: PreTrainedModel, task: TaskName, is_new: bool
 ) -> Footprint:
-    """Adds experts and passes. Older nodes would refuse those keys, and the passes of RL are trees.
-    Such runs get better bytes per token instead, where a short probe misleads."""
+    """Adds the size of the experts and the measured memory of passes to the footprint.
+
+    Older nodes would refuse those keys, so only a run that `is_new` gets them. RL gets no passes
+    either, because its passes are over trees. A run without passes gets corrected bytes per token
+    instead, if its model is of a kind for which a short probe misleads.
+    """
     if is_new and not footprint.base_is_4bit:
         experts = num_packable_values(model)
         footprint = footprint.model_copy(update={"num_expert_parameters": experts})
@@ -170,6 +179,7 @@ def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:
 
 
 def _unused_towers(model: PreTrainedModel) -> Iterator[str]:
+    """Yields a warning if the checkpoint has parts, such as a vision tower, that text ignores."""
     if towers := dropped_towers(model):
         names = ", ".join(name.rpartition(".")[2] for name in towers)
         yield f"only the text model is trained; what text does not use stays as it is: {names}"
@@ -178,7 +188,7 @@ def _unused_towers(model: PreTrainedModel) -> Iterator[str]:
 def _surprises(
     model: PreTrainedModel, adapter: AdapterSpec | None, comes_4bit: bool
 ) -> Iterator[str]:
-    """Warns of changes to this checkpoint that the spec does not state."""
+    """Yields warnings about changes to this checkpoint that the spec does not state."""
     if adapter is None:
         if comes_4bit:
             yield (
@@ -197,11 +207,15 @@ def _surprises(
 
 
 def _model(inputs: Inputs) -> PreTrainedModel:
-    """Returns the model in float32 on the CPU, so that what is signed does not depend on the
-    owner's machine. Nothing that an adapter's run signs needs the values of its base."""
+    """Returns the model in float32 on the CPU, so the signed run does not depend on this machine.
+
+    For an adapter, only the base's skeleton is loaded, because nothing that is signed needs the
+    base's values.
+    """
     source = inputs.model.checkpoint
     if source and inputs.draft.traits.takes_pictures:
-        processor = inputs.processor  # A text model is refused before its weights are fetched.
+        # This refuses a text-only model before its weights are fetched.
+        processor = inputs.processor
         whole = load_skeleton(source, warn=inputs.warnings.append, keeps_towers=True)
         split_off_tower(whole, processor)
         return whole
@@ -214,6 +228,7 @@ def _model(inputs: Inputs) -> PreTrainedModel:
 
 
 def _require_room_for_tokens(inputs: Inputs, model: PreTrainedModel) -> None:
+    """Raises UserError if the tokenizer has more tokens than the model has embeddings."""
     num_tokens, num_rows = len(inputs.tokenizer), probes.num_embeddings(model)
     # Some checkpoints have added tokens without an embedding, which the data must then avoid.
     if (inputs.tokenizer.vocab_size if inputs.model.checkpoint else num_tokens) <= num_rows:
@@ -228,6 +243,7 @@ def _require_room_for_tokens(inputs: Inputs, model: PreTrainedModel) -> None:
 
 
 def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
+    """Returns the example, or raises UserError if one of its tokens has no embedding."""
     if (token := int(example.tokens.max(initial=0))) >= num_rows:
         raise UserError(
             f"the data has the token {inputs.tokenizer.decode([token])!r}, for which the model has "
@@ -237,6 +253,7 @@ def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
 
 
 def _has_shards(inputs: Inputs) -> bool:
+    """Returns whether the owner has examples to write as shards, if only as a private sample."""
     draft = inputs.draft
     has_data = draft.data.source != "own" or bool(draft.data.paths)
     return draft.needs_manifest and has_data and inputs.workload.has_examples
@@ -245,7 +262,11 @@ def _has_shards(inputs: Inputs) -> bool:
 def _write_data(
     inputs: Inputs, data_set: Preparation | None, files: RunFiles, model: PreTrainedModel
 ) -> tuple[TaskName, DataFacts | None, int]:
-    """Writes the shards. Returns the task, facts about them, and the longest example's length."""
+    """Tokenizes the data and writes the shards.
+
+    Returns the task, the facts about the data (None without data), and the tokens of the longest
+    example.
+    """
     draft, tokenizer = inputs.draft, inputs.tokenizer
     length, is_own = draft.data.sequence_length, draft.data.source == "own"
     if not inputs.workload.has_examples:
@@ -278,7 +299,8 @@ def _write_data(
         inputs.warnings += _out_of_reach(inputs, model, judge.key_tokens())
     first, *rejected = first.sequences(draft.traits.num_sequences)
     facts = DataFacts(
-        files=replace(inputs.report, answers=Answers()),  # Only those that are classes matter.
+        # The report needs only the answers that are classes, which are listed separately.
+        files=replace(inputs.report, answers=Answers()),
         classes=classes_among(inputs.report.answers),
         num_examples=written.num_examples,
         num_held_out=written.num_held_out,
@@ -297,7 +319,7 @@ def _write_data(
 
 
 def _shown(tokens: Tokens, inputs: Inputs) -> str:
-    """Decodes tokens for the report, which counts the slots of a picture and does not list them."""
+    """Decodes tokens for the report. A picture's repeated slots are shown as `token*count`."""
     text = str(inputs.tokenizer.decode(tokens))
     if not inputs.draft.traits.takes_pictures:
         return text
@@ -305,7 +327,7 @@ def _shown(tokens: Tokens, inputs: Inputs) -> str:
 
 
 def _out_of_reach(inputs: Inputs, model: PreTrainedModel, tokens: list[int]) -> Iterator[str]:
-    """Warns of targets that the adapter cannot learn below its frozen head."""
+    """Yields a warning about target tokens that an adapter cannot learn with a frozen head."""
     tokenizer, folder = inputs.tokenizer, checkpoint_folder(str(inputs.model.checkpoint))
     if untrained := untrained_tokens(model, folder, tokens, tokenizer.added_tokens_decoder):
         ends = end_of_turn_ids(tokenizer)
@@ -319,6 +341,7 @@ def _out_of_reach(inputs: Inputs, model: PreTrainedModel, tokens: list[int]) -> 
 
 
 def _task_without_data(inputs: Inputs) -> TaskName:
+    """Returns the draft's task, or guesses it from whether the tokenizer has a chat template."""
     has_template = bool(inputs.tokenizer.chat_template)
     if inputs.draft.traits.imitates_answers and not has_template:
         raise UserError("the tokenizer has no chat template; name one in data.chat_template")
@@ -329,6 +352,7 @@ def _task_without_data(inputs: Inputs) -> TaskName:
 
 
 def _write_tokenizer(inputs: Inputs, files: RunFiles) -> None:
+    """Saves the tokenizer, with any picture processor and SentencePiece model, to the files."""
     save_tokenizer(inputs.tokenizer, files.tokenizer)
     if inputs.draft.traits.takes_pictures:
         data = inputs.draft.data
@@ -340,6 +364,6 @@ def _write_tokenizer(inputs: Inputs, files: RunFiles) -> None:
             inputs.tokenizer.name_or_path, SENTENCEPIECE_FILE, local_files_only=True
         )
     except (OSError, ValueError):
-        return  # most tokenizers have none
+        return  # most tokenizers have no SentencePiece model
     if pieces:
         shutil.copyfile(pieces, files.tokenizer / SENTENCEPIECE_FILE)

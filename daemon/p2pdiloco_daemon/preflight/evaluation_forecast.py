@@ -1,5 +1,7 @@
-"""Keeps what the trial step says about a run's length and the time of an evaluation, so that the
-bootstrap peer can warn before the run starts."""
+"""Stores what the test step predicts about the duration of the run and of an evaluation.
+
+The bootstrap peer reads this forecast, so that it can warn before the run starts.
+"""
 
 from pathlib import Path
 
@@ -19,7 +21,7 @@ class EvaluationForecast(BaseModel, frozen=True):
 
 
 def keep_forecast(spec: RunSpec, directory: Path, token_s: float, sample_tokens: int) -> None:
-    """Notes the forecast of a run with an end, given the time that training takes per token."""
+    """Writes the forecast for a run with an end. `token_s` is the training time per token."""
     assert spec.end_tokens
     forecast = EvaluationForecast(
         run_s=spec.end_tokens * token_s / max(1, spec.sync.wait_for),
@@ -29,7 +31,10 @@ def keep_forecast(spec: RunSpec, directory: Path, token_s: float, sample_tokens:
 
 
 def read_forecast(directory: Path) -> EvaluationForecast | None:
-    """Returns None if the run has no end, took no trial step, or is of an earlier release."""
+    """Returns the stored forecast, or None if it is damaged or missing.
+
+    It is missing if the run has no end, took no test step, or was built by an earlier release.
+    """
     path = directory / _FILE
     content = read_small(path) if path.exists() else None
     try:

@@ -1,4 +1,4 @@
-"""Writes and describes the files of a genesis, without model code."""
+"""Writes a run's genesis states and lists its files, without importing any model code."""
 
 import os
 from collections.abc import Collection, Mapping, Sequence
@@ -38,7 +38,7 @@ def write_first_states(
 
 
 def describe_files(paths: Sequence[Path], files: RunFiles) -> tuple[RunFile, ...]:
-    """Returns their entries in the manifest, once they are safely on disk."""
+    """Flushes the files to disk, and returns their entries for the manifest."""
     entries, sizes, done_bytes = [], [path.stat().st_size for path in paths], 0
     with progress_bar("reading the run's files") as progress:
 

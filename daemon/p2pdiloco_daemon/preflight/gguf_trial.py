@@ -1,4 +1,4 @@
-"""Finds out before the training what `export --gguf` will need, and whether this machine has it."""
+"""Checks before training what `export --gguf` will need, and whether this machine has it."""
 
 import json
 from copy import deepcopy
@@ -28,7 +28,10 @@ _GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
 
 
 def try_gguf(task: Task) -> GgufFacts:
-    """Converts the model's settings and tokenizer, without its weights."""
+    """Returns how a GGUF file would be written, and why that would fail here, if it would.
+
+    If llama.cpp's converter is needed, it is tried on the settings and tokenizer, without weights.
+    """
     why, problem = None, None
     try:
         require_tools(why := why_converter(task))
@@ -44,8 +47,10 @@ def try_gguf(task: Task) -> GgufFacts:
 
 
 def why_converter(task: Task) -> str | None:
-    """Returns why the model needs llama.cpp's converter, as far as the spec tells. Raises UserError
-    if that would not help."""
+    """Returns why the model needs llama.cpp's converter, or None if the spec shows no reason.
+
+    Raises UserError if the run cannot be exported as GGUF at all.
+    """
     if not task.spec.traits.has_sequences:
         raise UserError("--gguf is for language models, and this run's classifies images")
     if task.spec.traits.takes_pictures:
@@ -68,8 +73,11 @@ def why_converter(task: Task) -> str | None:
 
 
 def use_older_names(origin: Origin, source: Path) -> None:
-    """Adapts an export to the converter, which is written for transformers 4. It would misread
-    Granite's layers, and tells Phi-4 from Phi-3 by the published class of the tokenizer."""
+    """Adapts the export in `source` to llama.cpp's converter, which expects transformers 4.
+
+    The converter would misread the new names of Granite's layers. It also tells Phi-4 from Phi-3 by
+    the tokenizer class that the original checkpoint names.
+    """
     with editing(source / "config.json") as table:
         if table.get("model_type") == "granitemoehybrid" and (layers := table.get("layer_types")):
             table["layer_types"] = [_GRANITE_LAYERS.get(each, each) for each in layers]
@@ -83,6 +91,7 @@ def _config_of(task: Task) -> PretrainedConfig:
 
 
 def _try_converter(task: Task) -> None:
+    """Runs llama.cpp's converter on the model's settings and tokenizer in a temporary folder."""
     with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
         source, origin = Path(scratch), Origin(task.spec, task.files)
         origin.write_files(source, but=("*.index.json",))

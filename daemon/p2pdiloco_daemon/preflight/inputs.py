@@ -1,4 +1,4 @@
-"""A draft's model, tokenizer and examples on the owner's machine."""
+"""Loads the model, tokenizer and data that a draft names, on the owner's machine."""
 
 from dataclasses import replace
 from functools import cached_property
@@ -22,8 +22,11 @@ from p2pdiloco_daemon.workload.checks import WorkloadChecks
 
 
 class Inputs:
-    """`base` is the folder of the spec file, to which its paths are relative. The folder `segments`
-    keeps what has been tokenized, for the next attempt. The run is tried on `device`."""
+    """A draft's inputs, each loaded on first use, and the warnings that arise from them.
+
+    `base` is the folder of the spec file, to which the draft's paths are relative. The folder
+    `segments` caches tokenized data for the next attempt. The test step runs on `device`.
+    """
 
     def __init__(
         self, draft: RunSpec, base: Path, segments: Path | None = None, device: str = "auto"
@@ -54,7 +57,7 @@ class Inputs:
 
     @cached_property
     def tokenizer(self) -> PreTrainedTokenizerBase:
-        """The run's tokenizer, whose template has the system message that the run begins with."""
+        """The run's tokenizer. Its chat template adds the run's default system message."""
         tokenizer = self._load_tokenizer()
         if self.draft.traits.takes_pictures:
             is_named = self.draft.data.chat_template is not None
@@ -68,7 +71,11 @@ class Inputs:
         return PictureProcessor(self.tokenizer, self.draft.data.image_size)
 
     def _default_system_message(self, tokenizer: PreTrainedTokenizerBase) -> str | None:
-        """Returns the system message that the template is to add."""
+        """Returns the system message that the chat template should add to a chat without one.
+
+        That is `data.system` if it is set, and otherwise the message that the starting adapter or
+        the checkpoint was trained with.
+        """
         given = self.draft.data.system
         if given:
             return self.workload.template_system_message(given, tokenizer)
@@ -86,7 +93,7 @@ class Inputs:
         return system
 
     def _load_tokenizer(self) -> PreTrainedTokenizerBase:
-        """Loads the tokenizer that the spec names, else the checkpoint's own, else bytes."""
+        """Loads the tokenizer that the spec names, or else the checkpoint's, or else "bytes"."""
         named, checkpoint = self.draft.data.tokenizer, self.model.checkpoint
         template = self._template()
         if named != "bytes":
@@ -114,14 +121,17 @@ class Inputs:
     def load_start(self, model: PreTrainedModel) -> None:
         """Gives the model's adapter the weights of `adapter.start`, if the draft has that key."""
         if start := self.draft.adapter and self.draft.adapter.start:
-            from p2pdiloco.models.earlier_weights import start_from  # peft takes a second
+            from p2pdiloco.models.earlier_weights import start_from  # importing peft takes a second
 
             folder = adapter_folder(self._folder_or_hub_name(start))
             start_from(model, folder, str(self.model.checkpoint), self.warnings.append)
 
     def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
-        """Loads the checkpoint's tokenizer. Every file of 0.1.0 has tokenizer = "bytes", so that
-        line counts only for a checkpoint that has no tokenizer."""
+        """Loads the checkpoint's tokenizer, or falls back to bytes if it has none.
+
+        Every spec file of 0.1.0 says tokenizer = "bytes", so that line counts only for a checkpoint
+        without a tokenizer.
+        """
         asks_for_bytes = "tokenizer" in self.draft.data.model_fields_set
         vocabulary = load_config(checkpoint).get_text_config().vocab_size
         try:
@@ -136,6 +146,7 @@ class Inputs:
         return own
 
     def _template(self) -> Path | None:
+        """Returns the path of the file that `data.chat_template` names, if it names one."""
         name = self.draft.data.chat_template
         path = locate(name, self.base) if name else None
         if name and path is None:
@@ -148,11 +159,14 @@ class Inputs:
 
 
 def _require_same_ids(tokenizer: PreTrainedTokenizerBase, checkpoint: str) -> None:
-    """Refuses another vocabulary. A few special tokens may differ, as in an instruct model."""
+    """Raises UserError if the tokenizer's vocabulary is not the checkpoint's.
+
+    A few special tokens may differ, as they do between a base model and its instruct model.
+    """
     try:
         own = load_tokenizer(checkpoint).get_vocab().items()
     except UserError:
-        return  # which is why the spec names one
+        return  # the checkpoint has no usable tokenizer, which is why the spec names one
     if len(own & tokenizer.get_vocab().items()) < 0.9 * len(own):
         raise UserError(
             "data.tokenizer gives tokens other ids than the checkpoint was trained with; remove "

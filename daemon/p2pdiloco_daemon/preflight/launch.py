@@ -1,4 +1,7 @@
-"""Runs `trial` in a child process, whose exit frees the model's memory."""
+"""Runs the preflight checks in child processes, whose exit frees the model's memory.
+
+It declares the requests and replies of `trial`, `survey` and `gguf_trial`.
+"""
 
 import asyncio
 import signal
@@ -70,7 +73,7 @@ class SurveyRequest(BaseModel):
     @field_validator("draft", mode="before")
     @classmethod
     def _without_recipe(cls, draft: object) -> RunSpec:
-        """The keys that are left out need not fit the others yet, since a recipe replaces them."""
+        """Validates a draft that awaits its recipe, whose omitted keys need not fit the rest."""
         return RunSpec.model_validate(draft, strict=False, context=AWAITS_RECIPE)
 
 
@@ -101,7 +104,7 @@ def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> None:
 
 
 def check_draft(request: TrialRequest, forkserver: Forkserver | None = None) -> Checked:
-    """Builds and tries the run in a child process; UserError if it cannot be trained."""
+    """Builds and tests the run in a child process. Raises UserError if it cannot be trained."""
     try:
         with interruptible(), queuing_children():
             trial = call_in_child(TRIAL, request, forkserver=forkserver, shares_stderr=True)
@@ -111,5 +114,5 @@ def check_draft(request: TrialRequest, forkserver: Forkserver | None = None) -> 
             raise UserError(f"the trial of the run was killed; probably {OUT_OF_MEMORY}") from error
         raise UserError(f"the trial of the run failed: {error}; see above") from error
     finally:
-        with suppress(OSError):  # the terminal is gone
+        with suppress(OSError):  # the terminal may be gone
             Console(stderr=True).show_cursor()  # a progress bar that was killed leaves it hidden

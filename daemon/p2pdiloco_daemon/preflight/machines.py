@@ -14,7 +14,7 @@ from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 
 CARDS_GIB, MACS_GIB = (8, 12, 16, 24), (16, 32)
 CARD_TAKEN_BYTES = 1_000_000_000
-"""What the desktop and a learner's CUDA context are assumed to take of the VRAM."""
+"""The VRAM that the desktop and a learner's CUDA context are assumed to take."""
 
 
 class Admission(BaseModel):
@@ -30,7 +30,7 @@ class Admission(BaseModel):
 
     @property
     def label(self) -> str:
-        """`machine` in prose. The JSON keeps its released value."""
+        """The machine's name for text output. `machine` keeps its released wording for JSON."""
         return self.machine.replace("card", "GPU")
 
     def words(self) -> str:
@@ -42,13 +42,14 @@ class Admission(BaseModel):
 
 
 def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
-    """The GPUs are NVIDIA's from the RTX 30 series on."""
+    """Returns how each common GPU and Mac would take part. GPUs are NVIDIA's RTX 30 or later."""
     cards = [(f"card of {n} GB", "cuda", (n << 30) - CARD_TAKEN_BYTES) for n in CARDS_GIB]
     macs = [(f"Mac of {n} GB", "mps", int(MAC_FREE_SHARE * (n << 30))) for n in MACS_GIB]
     return [_admission(spec, *each, download_bytes) for each in (*cards, *macs)]
 
 
 def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:
+    """Returns the precision and memory with which a machine with `free` bytes would train."""
     assert spec.genesis
     traits, wanted = hopeful_traits(kind), Preferences()
     needs = estimate_memory(spec, [kind], wanted, is_sharded=False)

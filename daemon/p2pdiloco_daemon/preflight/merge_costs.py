@@ -20,9 +20,10 @@ from p2pdiloco.strategies.settings import payloads_of, sync_times_of
 UPLINKS_MBIT = (5, 20, 100)
 
 MEMBERS = 4
-"""Merge times assume this many members: one upload to the synchronizer, and three from it."""
+"""The members that merge times assume. A merge is then one upload to the synchronizer, and three
+from it."""
 RELAY_MBIT = 20
-"""The uplink of a relay in a home. Its members get a part each, and a bootstrap peer keeps one."""
+"""The uplink of a relay in a home. It is divided among the members and the bootstrap peer."""
 ROUND_TRIPS_S = 0.2
 """The assumed duration of an adaptive round without its uploads."""
 
@@ -50,7 +51,7 @@ def merge_costs(
     uplinks_mbit: Sequence[int] = UPLINKS_MBIT,
     least_steps: int = 1,
 ) -> list[MergeCost]:
-    """Estimates the cost on each typical uplink. The other arguments are those of a `Pace`."""
+    """Estimates the cost on each uplink. `step_s`, `run_s` and `least_steps` come from a `Pace`."""
     if follows_links(spec):
         return [_gossip_cost(spec, step_s, mbit) for mbit in uplinks_mbit]
     if adapts(spec):
@@ -59,10 +60,12 @@ def merge_costs(
 
 
 def relayed_cost(spec: RunSpec, step_s: float, run_s: float, least_steps: int = 1) -> MergeCost:
+    """Estimates the cost if all traffic passes through a relay in a home."""
     return merge_costs(spec, step_s, run_s, [RELAY_MBIT // (MEMBERS + 1)], least_steps)[0]
 
 
 def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None) -> MergeCost:
+    """Estimates the cost of merges at a fixed density, which defaults to the spec's."""
     density = density or spec.sync.density
     payload_bytes = _payload_bytes(spec, density)
     merge_bytes = _payload_bytes(spec, max(density, merge_density(density, MEMBERS)))
@@ -78,8 +81,11 @@ def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None)
 def _adaptive_cost(
     spec: RunSpec, step_s: float, mbit: int, run_s: float, least_steps: int
 ) -> MergeCost:
-    """Derives the density from the link, and the period from the time that such merges take. A
-    plan that fills the link has allowed for that time already."""
+    """Estimates the cost of adaptive rounds.
+
+    The density follows from the link, and the period from the time that merges of this density
+    take. That needs a second plan, unless the first one fills the link and so allows for the time.
+    """
     plan = plan_for(spec, [step_s] * MEMBERS, mbit, run_s, least_steps)
     cost = _cost(spec, step_s, mbit, plan.density)
     if not (_fills_links(spec) and plan.density):
@@ -90,6 +96,7 @@ def _adaptive_cost(
 
 
 def _gossip_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
+    """Estimates the cost of adaptive gossip rounds."""
     uplink, sizes = mbit * 1e6 / 8, mix_sizes(spec)
     steps_s = [step_s / spec.inner.batch_steps]
     measured = Measurements(steps_s=steps_s, uplinks=[uplink], own_uplink=uplink, sync_s=0.0)
@@ -110,8 +117,11 @@ def plan_for(
     least_steps: int = 1,
     sync_s: float = ROUND_TRIPS_S,
 ) -> RoundPlan:
-    """Returns the plan of the fastest of members with these times for the spec's batch. `mbit` is
-    the uplink of all, or of each. The plan is for the median one."""
+    """Returns the plan that the fastest member would make.
+
+    `steps_s` has each member's time for the spec's batch. `mbit` is one uplink for all members, or
+    one for each. The planning member is assumed to have the median uplink.
+    """
     uplinks = uplinks_of(mbit, len(steps_s))
     steps_s = [each / spec.inner.batch_steps for each in steps_s]
     scale = Scale(
@@ -134,7 +144,8 @@ def plan_for(
         serving_uplinks=uplinks if spec.features.streams_merges else (),
     )
     times, payloads = sync_times_of(spec), payloads_of(spec)
-    if spec.traits.rolls_out:  # The rollouts are not timed, and would make room for more.
+    # The time of the rollouts is unknown here. It would only leave more time for the merges.
+    if spec.traits.rolls_out:
         return plan_waits(times, payloads, measured, len(steps_s), times.inner_steps * max(steps_s))
     return plan_rounds(times, payloads, measured)
 

@@ -1,4 +1,4 @@
-"""Builds the run of a script's model from the owner's weights file."""
+"""Builds a run whose members train in their own scripts, from the owner's weights file."""
 
 import shutil
 from importlib.metadata import version
@@ -57,7 +57,7 @@ class ModuleReport(BaseModel):
 def build_module_run(
     draft: RunSpec, base: Path, directory: Path
 ) -> tuple[GenesisSpec, ModuleReport]:
-    """Writes genesis states and run files. UserError if the draft cannot be trained."""
+    """Writes the genesis states and run files. Raises UserError if the draft cannot be trained."""
     _require_meaningful(draft)
     if (path := locate(str(draft.model.module), base)) is None:
         raise UserError(f"model.module: {draft.model.module!r:.100} is no file in {base}")
@@ -75,6 +75,7 @@ def build_module_run(
 
 
 def _require_meaningful(draft: RunSpec) -> None:
+    """Raises UserError if the draft has settings that a script's run cannot honour."""
     if reason := why_not_attachable(draft):
         raise UserError(f"no script could attach to this run: {reason}")
     if draft.task or dict(draft.data) != dict(DataSpec(source="own")):
@@ -96,6 +97,7 @@ def _write_states(
 
 
 def _write_files(layout: ModuleLayout, values: dict[str, Tensor], files: RunFiles) -> Manifest:
+    """Writes the module's layout and fixed tensors, and returns the manifest."""
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with disk_access(files.model):
         files.model.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Estimates the batch that equal members would choose, and how long they take with it."""
+"""Estimates the batch that identical members would choose, and how long the run then takes."""
 
 import math
 from dataclasses import dataclass
@@ -12,18 +12,20 @@ class Pace:
     """The pace of each member of a group."""
 
     step_s: float
-    """The time for as many examples as the spec's batch has."""
+    """The time that a member takes for as many examples as the spec's batch has."""
     run_s: float
     """The duration of the run; 0 if it has no end."""
     least_steps: int = 1
-    """The steps of an update."""
+    """The number of inner steps that one update of the optimizer covers."""
 
 
 def pace_of(
     spec: RunSpec, step_s: float, overhead_s: float, step_tokens: float, num_members: int
 ) -> Pace:
-    """Returns the pace of members that need `step_s` for the spec's batch of `step_tokens` tokens.
-    Of that time, `overhead_s` is the same for any batch."""
+    """Returns the pace of members that take `step_s` for the spec's batch of `step_tokens`.
+
+    `overhead_s` is the part of that time that does not depend on the size of the batch.
+    """
     num_batches = (spec.end_tokens or 0) / (num_members * step_tokens)
     batch_steps = spec.inner.batch_steps
     if not spec.inner.critical_steps:

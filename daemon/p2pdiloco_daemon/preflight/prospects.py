@@ -1,4 +1,4 @@
-"""Estimates on which uplinks a few equal members beat one of them alone, and by how much."""
+"""Estimates on which uplinks a few identical members beat a single one, and by how much."""
 
 import statistics
 from collections.abc import Sequence
@@ -25,7 +25,8 @@ CARD_PARAMETER_TOKENS_PER_S = 1e13
 CARD_STEP_MIN_S = 0.02
 """Launching the kernels of a step takes about this long, however small they are."""
 PIXELS_PER_TOKEN = 16 * 16
-"""A patch of a ViT. Convolutional models take about as much work per parameter and pixel."""
+"""The pixels that count as one token: a ViT's patch. Convolutional models take about as much work
+per parameter and pixel."""
 
 
 class Forecast(BaseModel):
@@ -51,18 +52,18 @@ class Prospect(BaseModel):
 
     @property
     def label(self) -> str:
-        """`members` in prose. The JSON keeps its released value."""
+        """The kind of members for text output. `members` keeps its released wording for JSON."""
         return self.members.replace("gaming cards", "gaming GPUs")
 
 
 def card_step_s(num_parameters: int, num_tokens: float, overhead_s: float = 0.0) -> float:
-    """Estimates the time of a step that passes so many tokens through the model."""
+    """Estimates a gaming GPU's time for a step that passes `num_tokens` through the model."""
     work_s = num_parameters * num_tokens / CARD_PARAMETER_TOKENS_PER_S
     return max(CARD_STEP_MIN_S, overhead_s + work_s)
 
 
 def card_overhead_s(spec: RunSpec) -> float:
-    """Returns the fixed cost of an update, in a run whose batch follows it."""
+    """Returns a gaming GPU's fixed cost of an update, or 0 if the run's batch ignores that cost."""
     return CARD_STEP_MIN_S if spec.inner.critical_steps else 0.0
 
 
@@ -114,7 +115,10 @@ def prospect_of(
     num_members: int = MEMBERS,
     overhead_s: float = 0.0,
 ) -> Prospect:
-    """Returns the prospect of members whose steps are as `pace_of` takes them."""
+    """Returns the prospect of a group of identical members.
+
+    `members` names their kind. `step_s`, `step_tokens` and `overhead_s` are as in `pace_of`.
+    """
     pace_for = partial(pace_of, spec, step_s, overhead_s, step_tokens)
     pace = pace_for(num_members)
     outlooks = {mbit: _estimate(spec, num_members, pace, mbit) for mbit in UPLINKS_TRIED_MBIT}
@@ -131,6 +135,7 @@ def prospect_of(
 
 
 def prospect_warning(spec: RunSpec, prospect: Prospect, num_members: int = MEMBERS) -> str | None:
+    """Returns a warning if the group is unlikely to gain on the slowest typical uplink."""
     if prospect.shortfall is None:
         return None
     advice = remedies(

@@ -1,4 +1,4 @@
-"""The report of a check, as JSON and as text."""
+"""The report of the preflight check: the models of its JSON, and its rendering as text."""
 
 import json
 from collections.abc import Iterable
@@ -25,7 +25,7 @@ from p2pdiloco_daemon.workload.code_facts import CodeFacts
 
 GOSSIP_LACKS = "no robust merges and no `rollback`: one bad member can spoil the model"
 CLASSES_SHOWN = 12
-"""`check --json` lists all."""
+"""The most classes that the text lists. `check --json` lists all of them."""
 
 
 class ModelFacts(BaseModel):
@@ -325,7 +325,7 @@ def _end_line(end: EndFacts, unit: str) -> str:
 
 
 def _method_lines(method: Method) -> list[str]:
-    density = None if method.adaptive else method.density  # the plan chooses it
+    density = None if method.adaptive else method.density  # an adaptive plan chooses the density
     share = f" ({float(f'{100 * density:.2g}'):g} % of the values)" if density else ""
     head = f"strategy {method.strategy}, optimizer {method.optimizer}"
     merge = f"codec {method.codec}{share}, merge {method.merge_rule}"
@@ -349,7 +349,7 @@ def _method_lines(method: Method) -> list[str]:
 
 
 def _grouped(rows: Iterable[tuple[str, str]]) -> list[str]:
-    """Renders (label, text) rows. Those of equal text are one, as in "GPU of 8, 12 GB: bf16"."""
+    """Renders (label, text) rows, and joins rows of equal text, as in "GPU of 8, 12 GB: bf16"."""
     labels: dict[str, list[list[str]]] = {}
     for label, text in rows:
         labels.setdefault(text, []).append(label.split())
@@ -381,7 +381,8 @@ def _outlook_lines(prospects: list[Prospect]) -> list[str]:
     head = f"a rough estimate of whether {MEMBERS} members beat one of them alone:"
     lines = []
     for each in prospects:
-        if each.uplink_mbit_min is None:  # No size of a group would help, so none is forecast.
+        # No group of any size would gain, so no forecast is shown.
+        if each.uplink_mbit_min is None:
             lines.append(f"{each.label}: {_too_short(each)}")
         else:
             lines += [_prospect_line(each), *map(_forecast_line, each.forecasts)]
@@ -511,6 +512,6 @@ def _node_lines(node: NodeNeeds) -> list[str]:
 
 
 def _quoted(text: str) -> str:
-    """Escapes the text, so that the data cannot control the terminal."""
+    """Shortens and quotes the text. It is escaped, so that data cannot control the terminal."""
     part = text if len(text) <= 600 else f"{text[:400]} ... {text[-200:]}"
     return json.dumps(part, ensure_ascii=False)

@@ -1,6 +1,7 @@
-"""Finds room for a model on this machine, and loads a run's base there as it is stored.
+"""Finds a device with enough memory for a model, and loads a run's model there.
 
-It serves each brief use of a model: `check`, a bootstrap peer's evaluation, `export` and `sample`.
+Everything that uses a model only briefly relies on it: `check`, a bootstrap peer's evaluation,
+`export` and `sample`.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,26 +28,29 @@ from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """A device, and the precision in which it holds the weights; bf16 stands for 16 bits."""
+    """A device, and the precision in which it holds the weights. bf16 stands for any 16 bits."""
 
     device: str
     precision: Precision
 
 
 class NoRoom(UserError):
-    """Its text states the memory that is needed and free."""
+    """No device has enough memory. The message states how much is needed and how much is free."""
 
 
 def find_room(
     precisions: Sequence[Precision], needed_bytes: Callable[[Room], int], wanted: str = "auto"
 ) -> Room:
-    """Returns the first precision that fits the GPU, or else the host. Raises NoRoom. 4-bit is a
-    fallback on a GPU only: a CPU would take many minutes to quantize."""
+    """Returns the first of `precisions` that fits the GPU, or else the first that fits the host.
+
+    Only a GPU falls back to 4 bits, because a CPU would take many minutes to quantize. Raises
+    NoRoom if nothing fits.
+    """
     lacks = {}
     for device in dict.fromkeys((choose_device(wanted), "cpu")):
         try:
             free = free_memory_bytes(device)
-        except RuntimeError:  # a learner has left the GPU no room even for a context
+        except RuntimeError:  # a learner may have left no room even for a context
             free = 0
         for precision in precisions:
             if device == "cpu" and precision == "4bit" != precisions[0]:
@@ -59,21 +63,30 @@ def find_room(
 
 
 def room_to_score(spec: RunSpec, device: str = "auto") -> Room:
-    """Has no fallback to fewer bits, since losses are compared with each other."""
+    """Finds room to evaluate the model in its stored precision. Raises NoRoom.
+
+    There is no fallback to fewer bits, because the losses are compared with each other.
+    """
     needed_bytes = scorer_bytes(spec) - SCORER_FIXED_BYTES
     return find_room([stored_precision(spec)], lambda _: needed_bytes, device)
 
 
 def load_to_score(task: Task, room: Room) -> PreTrainedModel:
-    """Computes in float32 on any device, so that rounding does not decide which model is best.
-    A base that is stored in 4 bits computes in bf16 where that is fast, but never in fp16."""
+    """Loads the model for an evaluation.
+
+    It computes in float32 on any device, so that rounding does not decide which model is best. A
+    base that is stored in 4 bits computes in bf16 where that is fast, but never in fp16.
+    """
     with avoiding_fp16():
         return load_model(task, room, may_round=False)[0]
 
 
 def load_model(task: Task, room: Room, may_round: bool = True) -> tuple[PreTrainedModel, Precision]:
-    """Returns the run's model, and the precision in which it computes. That is a member's if it
-    `may_round`. Otherwise a base in 16 bits keeps its own type, and computes in float32."""
+    """Returns the run's model, and the precision in which it computes.
+
+    With `may_round`, it computes in 16 bits wherever a member would. Otherwise, a 16-bit base is
+    held in its stored type and computes in float32.
+    """
     activate(room.device, is_exact=True)
     if may_round and room.precision != "4bit":
         fastest = measure_device(task.spec, room.device, threads=1).fastest
@@ -84,20 +97,25 @@ def load_model(task: Task, room: Room, may_round: bool = True) -> tuple[PreTrain
     is_fp16 = any(each.dtype == "F16" for each in stored_tensors(task.files.base).values())
     held: Precision = "fp16" if is_fp16 else "bf16"
     model = task.model(held, room.device)
-    if stack_names(model):  # on experts, peft undoes only its own conversion
+    # On stacked experts, peft undoes only its own conversion, so they stay in 16 bits.
+    if stack_names(model):
         return model, held
     _widen_on_use(model)
     return model, "float32"
 
 
 class _Float32(torch.nn.Module):
+    """A parametrization that converts a weight to float32."""
+
     def forward(self, weight: torch.Tensor) -> torch.Tensor:
         return weight.float()
 
 
 def _widen_on_use(model: PreTrainedModel) -> None:
-    """Converts each 16-bit weight whenever it is read. Autograd keeps those copies, so training
-    needs gradient checkpointing."""
+    """Makes the model convert each 16-bit weight to float32 whenever the weight is read.
+
+    Autograd keeps those copies, so training such a model needs gradient checkpointing.
+    """
     for module in list(model.modules()):
         for name, weight in list(module.named_parameters(recurse=False)):
             if weight.dtype in (torch.bfloat16, torch.float16):

@@ -38,7 +38,7 @@ from p2pdiloco_daemon.system.memory import free_host_bytes
 
 @dataclass(frozen=True, slots=True)
 class Original:
-    """What a model that was built whole computes, and where there is room to try it."""
+    """The logits of the fully loaded original model, and the device with room for its test step."""
 
     logits: torch.Tensor
     room: Room
@@ -52,14 +52,17 @@ class Built:
     architecture: str
     config: PretrainedConfig
     original: Original | None
-    """None for an adapter on a language model, which is built from a skeleton."""
+    """None for an adapter on a language model, whose run is built without the base's weights."""
     data: DataFacts | None
     images: ImageFacts | None = None
 
 
 def require_room(size: int, draft: RunSpec, device: str) -> Room:
-    """Finds room for the trial of a model that is built whole, in float32 on the host. It decides
-    from the number of parameters alone, before any weights are downloaded."""
+    """Finds room for the test step of a model of `size` parameters, or raises UserError.
+
+    The host must also hold the model in float32, because it is built there. This needs only the
+    number of parameters, so it can refuse a model before any weights are downloaded.
+    """
     weights = size * VECTOR_BYTES_PER_PARAMETER
     try:
         needed = weights if draft.adapter else size * trained_bytes_per_parameter(draft)
@@ -91,7 +94,7 @@ def finish_files(
     footprint: Footprint,
     is_kept: bool,
 ) -> Manifest:
-    """Adds what the run keeps of its checkpoint to the files, and lists them all."""
+    """Adds what the run keeps of its checkpoint to the run's files, and returns the manifest."""
     draft = inputs.draft
     if checkpoint := inputs.model.checkpoint:
         _write_origin(inputs, checkpoint, files, model)
@@ -115,7 +118,10 @@ def finish_files(
 
 
 def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
-    """Completes the draft. Older nodes refuse an epoch, so only runs with orders state one."""
+    """Returns the draft with its genesis, which makes it a complete spec.
+
+    Older nodes refuse `epoch_tokens`, so only runs that take orders and share data state it.
+    """
     if not (draft.takes_orders and draft.shares_data):
         return draft.with_genesis(genesis)
     epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
@@ -130,8 +136,11 @@ def _built_in_epoch_tokens(draft: RunSpec) -> int:
 def _other_tokens(
     inputs: Inputs, examples: Sequence[Example], files: RunFiles, model: PreTrainedModel
 ) -> Iterator[str]:
-    """Warns if the checkpoint's tokenizer.json splits the examples differently, or if AutoTokenizer
-    will do so for the export, as it does for some types of model whatever the files say."""
+    """Yields warnings if another tokenizer would split the examples differently from the run's.
+
+    It compares the checkpoint's tokenizer.json, and the tokenizer that AutoTokenizer will load from
+    the export. For some types of model, AutoTokenizer overrides what the files say.
+    """
     ours, checkpoint = inputs.tokenizer, inputs.model.checkpoint
     texts = texts_of(examples, ours)
     with suppress(UserError):  # the spec may name a tokenizer because the checkpoint's is damaged
@@ -141,8 +150,11 @@ def _other_tokens(
 
 
 def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTrainedModel) -> None:
-    """Records what export needs of the checkpoint. An adapter's base has all tensors. Data that
-    lies in the checkpoint's folder is not sent."""
+    """Copies the files of the checkpoint that an export will need.
+
+    An adapter's run needs no extra tensors, because its base has them all. Training data that lies
+    in the checkpoint's folder is left out, so that it is not sent to members.
+    """
     draft = inputs.draft
 
     @cache
@@ -164,12 +176,16 @@ def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTr
 
 
 def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | None:
-    """Files in the hub's cache never change, so a hard link will do; a person's folder may."""
+    """Puts the base's weights among the run's files, and returns their source on the hub, if any.
+
+    A run that is only checked uses symbolic links. Files in the hub's cache never change, so a hard
+    link will do for them. A user's own folder may change, so its files are copied.
+    """
     folder, is_on_hub = checkpoint_folder(checkpoint), not Path(checkpoint).is_dir()
     files.base.mkdir()
     for name in weight_files(folder):
         source, target = (folder / name).resolve(), files.base / name
-        with suppress(OSError):  # the file system has no links, or it is another one
+        with suppress(OSError):  # links may be unsupported, or cross file systems
             if not is_kept:
                 target.symlink_to(source)
             elif is_on_hub:
@@ -180,7 +196,7 @@ def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | 
 
 
 def _write_hub_weights(checkpoint: str, files: RunFiles) -> None:
-    """Tells members where the first weights are, if that is the hub."""
+    """Records where members can download the first weights, if the checkpoint is on the hub."""
     if Path(checkpoint).is_dir():
         return
     folder = checkpoint_folder(checkpoint)
@@ -196,6 +212,7 @@ def _write_hub_weights(checkpoint: str, files: RunFiles) -> None:
 
 
 def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
+    """Returns the manifest's entries. The owner's sample is left out if members bring own data."""
     paths = [path for path in sorted(files.root.rglob("*")) if path.is_file()]
     if draft.data.source == "own":
         paths = [path for path in paths if path.parent != files.data]

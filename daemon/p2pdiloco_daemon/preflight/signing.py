@@ -1,7 +1,7 @@
-"""Turns a draft into a run: builds it, tries it and signs it.
+"""Turns a draft into a run: builds it, tests it and signs it.
 
-The first weights are made once, by the owner: torch's random numbers differ between instruction
-sets, so they are data that everybody fetches, not a seed.
+The owner creates the first weights once, and everybody else fetches them. A shared seed would not
+do, because torch's random numbers differ between instruction sets.
 """
 
 from collections.abc import Callable
@@ -41,7 +41,10 @@ def prepare_run(
     num_members: int = MEMBERS,
     hardware: Hardware = ANY_HARDWARE,
 ) -> SignedSpec:
-    """Returns the run of this draft in `directory`: the one that is there, or a new one."""
+    """Returns the signed run in `directory`, after building it from the draft if there is none.
+
+    Raises UserError if the draft cannot be trained, or differs from the run that is there.
+    """
     existing = read_signed_spec(directory)
     if existing is not None:
         _require_same_run(existing, draft, owner, directory)
@@ -60,7 +63,7 @@ def prepare_run(
 def build_draft(
     request: TrialRequest, forkserver: Forkserver | None = None
 ) -> tuple[GenesisSpec, AnyReport]:
-    """Builds the run in the request's directory; UserError if it cannot be trained."""
+    """Builds the run in the request's directory. Raises UserError if it cannot be trained."""
     if request.draft.model.module:
         # imported late: torch takes seconds
         from p2pdiloco_daemon.preflight.module_run import build_module_run
@@ -71,7 +74,7 @@ def build_draft(
 
 
 def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:
-    """Returns the paths of the run's files by digest; UserError if one is gone."""
+    """Returns the paths of the run's files by digest. Raises UserError if one is missing or cut."""
     root = RunFiles.in_directory(directory).root
     for file in listed(spec):
         path = root / file.name
@@ -84,7 +87,7 @@ def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:
 
 
 def read_signed_spec(directory: Path) -> SignedSpec | None:
-    """Reads the run in a bootstrap peer's directory, verified; None if there is none yet."""
+    """Reads and verifies the run in a bootstrap peer's directory. Returns None if there is none."""
     path = directory / SIGNED_SPEC_FILE
     try:
         return SignedSpec.unpack(path.read_bytes(), verify_with_key)
@@ -97,6 +100,7 @@ def read_signed_spec(directory: Path) -> SignedSpec | None:
 
 
 def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
+    """Raises UserError if the draft or the owner's key differs from the signed run's."""
     run = with_unsigned_keys(existing.spec, path)
     problems = changes_to_signed(run, draft)
     if existing.owner != owner.public_key:

@@ -1,4 +1,4 @@
-"""The few lines of a check's report that `train` prints before the invite."""
+"""Condenses the preflight report into the few lines that `train` prints before the invite."""
 
 from pathlib import PurePath
 
@@ -10,14 +10,15 @@ from p2pdiloco_daemon.preflight.report import DataFacts, Report
 from p2pdiloco_daemon.status.figures import plural
 
 EXAMPLE_CHARACTERS_MAX = 48
-"""With its label, the start of the first example then fits about a line of 80 columns."""
+"""The length shown of the first example. With its label, it fits about a line of 80 columns."""
 
 PROMPT_CHARACTERS_MAX = 140
-"""Two such lines, since the end of a chat template alone takes half of one."""
+"""The length shown of the first prompt. It gets two lines, because the end of a chat template alone
+takes half a line."""
 
 
 def summary_rows(report: Report, draft: RunSpec, num_members: int) -> dict[str, str]:
-    """Returns what is learnt, from what, where and for how long, each under its label."""
+    """Returns the summary by label: what is learnt, from which data, where, and for how long."""
     rows = {
         "model": what_is_trained(draft),
         "data": _amount_of_data(report),
@@ -71,7 +72,7 @@ def _amount_of_data(report: Report) -> str:
 
 
 def _what_is_read(report: Report) -> str:
-    """Returns the first example's prompt as it is rendered. Its end is where the answer begins."""
+    """Describes the first example's rendered prompt. A long prompt is cut from the start."""
     if not (report.data and report.data.sample_prompt):
         return ""
     prompt = escaped(report.data.sample_prompt)
@@ -97,6 +98,7 @@ def _what_is_learnt(report: Report) -> str:
 
 
 def _learnt_part(data: DataFacts) -> str:
+    """Names the part of the data on which the loss is computed."""
     files = data.files
     if data.sample_targets == data.sample:
         used = files.columns_with("input", "answer", "text") if len(files.roles) > 1 else []
@@ -105,7 +107,7 @@ def _learnt_part(data: DataFacts) -> str:
 
 
 def _columns(names: list[str]) -> str:
-    """Returns words such as "column text,", which an example follows."""
+    """Returns a phrase such as "column text,", to be followed by an example."""
     return f"column{'s' if names[1:] else ''} {', '.join(names)}," if names else ""
 
 
@@ -131,7 +133,7 @@ def _device(report: Report) -> str:
 
 
 def _expected_time(report: Report, num_members: int) -> str:
-    """Forecasts only this machine, and the group that its owner has invited."""
+    """Estimates the run's duration on this machine alone, and with `num_members` like it."""
     if report.end.tokens is None:
         return "until you run `p2pdiloco finish`"
     if report.step is None or not report.outlook:

@@ -26,14 +26,18 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 
 SEQUENCE_LENGTH_MAX = 4096
-"""Every member needs memory for the longest example, so more than this is the owner's decision."""
+"""The longest sequence that the survey chooses. Every member needs memory for the longest example,
+so going beyond this is the owner's decision."""
 
 CHARACTERS_READ, EXAMPLES_MADE = 1 << 24, 200
-"""Each takes about a second."""
+"""The characters that are read and the examples that are tokenized. Each takes about a second."""
 
 
 def survey(request: SurveyRequest) -> Survey:
-    """Raises UserError if the model or the data cannot be read."""
+    """Returns the settings that a sample of the data calls for, with notes that explain them.
+
+    Raises UserError if the model or the data cannot be read.
+    """
     quiet_libraries()
     draft, inputs = request.draft, Inputs(request.draft, request.base)
     tokenizer, config = inputs.tokenizer, load_config(str(inputs.model.checkpoint))
@@ -53,7 +57,7 @@ def survey(request: SurveyRequest) -> Survey:
         data = data.model_copy(update={"class_names": True})
         records = _first_records(data, wanted, inputs)
         notes.append("classes are learnt by their names in the data (data.class_names)")
-    # The longest percent is not worth every member's memory.
+    # Skip the longest 1 % of the records, which are not worth memory on every member.
     sample = records[len(records) // 100 :: -(-len(records) // EXAMPLES_MADE)]
     report = inputs.report
     task, encoder, _ = choose_encoder(zip(repeat(0), sample), data, wanted, tokenizer, report)
@@ -94,7 +98,7 @@ def survey(request: SurveyRequest) -> Survey:
 
 
 def _first_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> list[Record]:
-    """Returns the start of the data, from its longest record to its shortest."""
+    """Returns the first records of the data, sorted from the longest to the shortest."""
     records, num_left = [], CHARACTERS_READ
     reader = reader_for(task, data, inputs.tokenizer)
     numbered = reader.records(reader.sources(inputs.base, inputs.report), inputs.report)
@@ -106,8 +110,11 @@ def _first_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> l
 
 
 def _untrained(inputs: Inputs, config: PretrainedConfig, tokens: list[int]) -> list[int]:
-    """Weights are not downloaded for this. Without them, an end of turn at which the model does not
-    stop is taken to be untrained, as it is in most base models."""
+    """Returns those of `tokens` that the model seems never to have been trained on.
+
+    This downloads no weights. If they are not here yet, it returns the end-of-turn tokens at which
+    the model does not stop, because those are untrained in most base models.
+    """
     source, tokenizer = str(inputs.model.checkpoint), inputs.tokenizer
     with loading(source):
         model, added = meta_model(config), tokenizer.added_tokens_decoder

@@ -1,4 +1,8 @@
-"""Tries a draft as a node would run it: same logits, and one training step."""
+"""The child process of the preflight check, which tests a draft as a node would run it.
+
+It builds the run, rebuilds the model from the run's files, checks that the logits are unchanged,
+and takes a test step.
+"""
 
 import gc
 import shutil
@@ -62,7 +66,8 @@ from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.workload.checks import WorkloadChecks
 
 TRIAL_IMAGES = 8
-"""A step on one image says little about the time of a batch, and skips batch normalization."""
+"""The images in a test step on the CPU. A single image would say little about the time of a batch,
+and would skip batch normalization."""
 
 _UNCHECKED = (
     "The names and shapes of its tensors are right, but it was not checked that its weights are "
@@ -80,7 +85,7 @@ _NOT_FINITE_IN_FP16 = (
 
 
 def try_draft(request: TrialRequest) -> report.Checked:
-    """Builds the run in the request's directory and tries it; UserError if it cannot be trained."""
+    """Builds and tests the run in the request's directory. Raises UserError if it cannot train."""
     segments, files = _segments_folder(request), RunFiles.in_directory(request.directory)
     inputs = Inputs(request.draft, request.base, segments, request.hardware.device)
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
@@ -106,14 +111,18 @@ def try_draft(request: TrialRequest) -> report.Checked:
 def _forecast_evaluations(
     spec: RunSpec, built: Built, directory: Path, step: report.StepFacts
 ) -> None:
+    """Stores the forecast of evaluation times, if the run carries held-out data."""
     if spec.traits.has_held_out and spec.data.source != "own":
         sample_tokens = open_task(spec, RunFiles.in_directory(directory)).score_tokens()
         keep_forecast(spec, directory, step.step_s / step_tokens_of(spec, built), sample_tokens)
 
 
 def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialRequest) -> Tried | None:
-    """Rebuilds the model as a node would, and takes a step; None if there is no room for a base.
-    Like a node, it tries again without fp16 after an overflow."""
+    """Rebuilds the model as a node would, and takes a test step.
+
+    Returns None if this machine has no room for the base. Like a node, it tries again without fp16
+    after an overflow.
+    """
     wanted = _usable_precision(spec, built, request.hardware.precision)
     try:
         if built.original:
@@ -137,7 +146,7 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialReques
 
 
 def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> Precision | None:
-    """Returns the owner's precision, unless the owner's node will overrule or refuse it."""
+    """Returns the precision that the owner asked for, or None if a node would not use it."""
     can_quantize = not built.original and find_spec("bitsandbytes")
     if spec.rolls_out_exactly or (wanted == "4bit" and not can_quantize):
         return None
@@ -152,9 +161,12 @@ def _try_in_room(
     room: Room,
     precision: Precision | None,
 ) -> Tried:
-    """Tries the model in `precision`, or without one in that which a member would choose."""
+    """Compares the rebuilt model's logits with the original's, and takes a test step.
+
+    If `precision` is None, it uses the precision that a member would choose.
+    """
     task = open_task(spec, RunFiles.in_directory(directory))
-    if built.original:  # compared on the CPU, where the original was
+    if built.original:  # the original's logits came from the CPU, so these must too
         model, expected = task.model(), built.original.logits
     else:
         if precision:
@@ -174,7 +186,7 @@ def _try_in_room(
     if workload.generates:
         held = precision if precision in HALVES else room.precision
         if held != "float32":
-            del model  # It has no room beside the other.
+            del model  # there is no room for two models
             gc.collect()
             model = task.policy(held, room.device)
         workload.try_generating(spec, model, room.device)
@@ -182,7 +194,11 @@ def _try_in_room(
 
 
 def _room_for_base(spec: RunSpec, device: str, wanted: Precision | None) -> Room:
-    """Tries the `wanted` precision, or else the stored one and then a member's fallbacks."""
+    """Finds room to train an adapter's base. Raises NoRoom.
+
+    It tries only the `wanted` precision if there is one. Otherwise it tries the stored precision,
+    and then the smaller ones to which a member would fall back.
+    """
     precisions: list[Precision] = ["float32", "bf16", "4bit"]
     stored = stored_precision(spec)
     precisions = precisions[precisions.index(stored) : 3 if find_spec("bitsandbytes") else 2]
@@ -194,14 +210,18 @@ def _room_for_base(spec: RunSpec, device: str, wanted: Precision | None) -> Room
     if wanted:
         return find_room(["bf16" if wanted in HALVES else wanted], needed_bytes, device)
     room = find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes, device)
-    if room == Room("cpu", "bf16"):  # widening it on each use would slow the step that is timed
+    # Converting the weights on each use would slow the timed step, so float32 is preferred.
+    if room == Room("cpu", "bf16"):
         with suppress(NoRoom):
             return find_room(["float32"], lambda room: 2 * needed_bytes(room), "cpu")
     return room
 
 
 def _segments_folder(request: TrialRequest) -> Path | None:
-    """Returns a place that outlives an interruption, as the directory of a mere check does not."""
+    """Returns the folder that caches tokenized data across interrupted attempts, if there is one.
+
+    A run that is only checked has a temporary directory, so it uses the user's cache instead.
+    """
     if request.is_kept:
         return request.directory / "genesis" / "tokenized"
     with suppress(RuntimeError):  # the user has no home
@@ -212,7 +232,7 @@ def _segments_folder(request: TrialRequest) -> Path | None:
 
 @contextmanager
 def _as_user_errors(directory: Path) -> Iterator[None]:
-    """Converts the many exception types with which model code reports an invalid configuration."""
+    """Converts write errors, and the many errors of a misconfigured model, into UserError."""
     try:
         yield
     except (OSError, SafetensorError) as error:
@@ -240,7 +260,7 @@ def _as_user_errors(directory: Path) -> Iterator[None]:
 
 
 class _CountingStream:
-    """Stands in for data that the owner does not have: rollouts, or the members' own."""
+    """Supplies dummy tokens in place of data that the owner lacks: rollouts, or members' data."""
 
     cursor = 0
 
@@ -259,8 +279,11 @@ def _take_step(
     room: Room,
     precision: Precision | None,
 ) -> report.StepFacts:
-    """Times a sample of a batch on a CPU, and on a GPU, which is slow at first, a second batch.
-    The fit is a member's, in the `precision` of the base if that is settled."""
+    """Takes the test step, and returns its loss and its time, scaled to a whole batch.
+
+    On a CPU it times a small part of a batch. On a GPU it times the second whole batch, because the
+    first is slow. The fit is planned as a member would, in `precision` if that is given.
+    """
     activate(room.device, is_exact=built.spec.rolls_out_exactly)
     inner, on_cpu = built.spec.inner, room.device == "cpu"
     size = (
@@ -270,7 +293,7 @@ def _take_step(
     is_lean = room.precision != "float32" and (on_cpu or precision == "float32")
     wanted = Preferences(precision=precision, gradient_checkpointing=is_lean or None)
     device = measure_device(spec, room.device, threads=1)
-    if model.device.type != "cpu":  # a member plans before it loads
+    if model.device.type != "cpu":  # a member plans its fit before it loads the model
         device = replace(device, free_bytes=device.free_bytes + model.get_memory_footprint())
     fit = plan_fit(built.spec, device, wanted)
     task = open_task(spec, files)
@@ -281,7 +304,7 @@ def _take_step(
     else:
         trainer = task.trainer(model, "check", room.device, fit)
     if spec.traits.has_sequences:
-        head_of(model)  # its first call makes a pass, which is no part of a step
+        head_of(model)  # its first call runs a pass, which must not be timed as part of the step
     clock, losses = time.process_time if on_cpu else time.perf_counter, list[float]()
     overhead_s = 0.0
     if inner.critical_steps and isinstance(trainer, InnerLoop):

@@ -1,6 +1,6 @@
-"""Keeps `data.eval_paths` in the bootstrap peer's directory, so that a later change is noticed.
+"""Stores `data.eval_paths` in the bootstrap peer's directory, so that a later change is noticed.
 
-The key is not signed, which lets members of earlier releases join.
+That key is left out of the signed spec, so that members of earlier releases can still join.
 """
 
 from pathlib import Path
@@ -16,12 +16,12 @@ _PATHS = TypeAdapter(tuple[str, ...])
 
 
 def keep_unsigned_keys(draft: RunSpec, directory: Path) -> None:
-    """Notes the keys of a draft that has been built in `directory`."""
+    """Stores the unsigned keys of a draft that has been built in `directory`."""
     write_whole(directory / _FILE, _PATHS.dump_json(draft.data.eval_paths), ())
 
 
 def with_unsigned_keys(run: RunSpec, directory: Path) -> RunSpec:
-    """Returns the run with the keys that its draft had. Earlier releases noted none."""
+    """Returns the run with the unsigned keys of its draft. Earlier releases stored none."""
     path = directory / _FILE
     try:
         paths = _PATHS.validate_json(path.read_bytes()) if path.exists() else ()

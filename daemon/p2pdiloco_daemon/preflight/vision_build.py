@@ -1,4 +1,4 @@
-"""Builds a vision run, whose classes and head follow from its images."""
+"""Builds the run of an image classifier, whose classes and head are derived from its images."""
 
 from pathlib import Path
 
@@ -72,6 +72,7 @@ def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
 
 
 def _check_architecture(inputs: Inputs, config: PretrainedConfig) -> Room:
+    """Checks the model's configuration without any weights, and finds room for its test step."""
     draft = inputs.draft
     with torch.device("meta"):
         model = vision.new_classifier(config, draft.seed)
@@ -82,6 +83,7 @@ def _check_architecture(inputs: Inputs, config: PretrainedConfig) -> Room:
 
 
 def _require_merged_buffers(draft: RunSpec, model_type: str) -> None:
+    """Raises UserError if the draft's settings do not suit a model with batch normalization."""
     if draft.adapter:
         raise UserError(
             f"an adapter cannot be used with this {model_type} model, because its batch "
@@ -108,6 +110,8 @@ def _require_merged_buffers(draft: RunSpec, model_type: str) -> None:
 def _write_images(
     inputs: Inputs, processing: ImageProcessing, own_classes: list[str], files: RunFiles
 ) -> ImageSummary:
+    """Writes the image shards. If the classes are the checkpoint's, they keep its order."""
+
     def as_in_checkpoint(found: list[str]) -> list[str]:
         return own_classes if sorted(found) == sorted(own_classes) else found
 
@@ -120,6 +124,7 @@ def _write_images(
 
 
 def _original(inputs: Inputs, config: PretrainedConfig) -> PreTrainedModel:
+    """Returns the classifier with its first weights: the checkpoint's, or random ones."""
     seed, warn = inputs.draft.seed, inputs.warnings.append
     if checkpoint := inputs.model.checkpoint:
         return vision.pretrained_classifier(checkpoint, config, seed, warn=warn)
