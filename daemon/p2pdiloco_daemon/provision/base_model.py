@@ -1,4 +1,4 @@
-"""Gets the frozen base from a folder, the hub's cache, the hub, or peers."""
+"""Fetches an adapter's frozen base from a local folder, the hub's cache, the hub, or peers."""
 
 import asyncio
 from pathlib import Path
@@ -16,13 +16,16 @@ from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
 
 HOME_UPLINK_MBIT_S = 20
-"""For an estimate before any peer has sent a byte."""
+"""The uplink that is assumed of a peer, to estimate a download that has not begun."""
 
 _NO_HUB = "the run names no repository on the hub"
 
 
 class BaseFetcher:
-    """The page names the source of the weights; small files may come from another."""
+    """Fetches the files of the base model.
+
+    The status page names the source of the weights. The small files may come from another source.
+    """
 
     def __init__(
         self,
@@ -40,7 +43,7 @@ class BaseFetcher:
         self._report = report
 
     async def take_from(self, folder: Path) -> None:
-        """Links the files of `join --base`. UserError if its weights are not the run's."""
+        """Links or copies the files of `join --base`. Raises UserError if the weights differ."""
         for file in self._store.missing(self._files):
             named = folder / name_of(file)
             others = await asyncio.to_thread(matching, folder, f"*{named.suffix}")
@@ -55,7 +58,10 @@ class BaseFetcher:
                 )
 
     async def fetch(self) -> None:
-        """Gets what is still missing; raises as `PeerFetcher.fetch` does."""
+        """Fetches the missing files from the hub, or else from peers.
+
+        Raises the same errors as `PeerFetcher.fetch`.
+        """
         missing = self._store.missing(self._files)
         for file in missing:
             obstacle = await self._hub.fetch(file) if self._hub else _NO_HUB
@@ -68,11 +74,13 @@ class BaseFetcher:
             self._report.set_base_source("already in this node's directory")
 
     def _tell(self, file: RunFile, source: str) -> None:
+        """Reports the source of the base model, if this file holds weights."""
         if is_weights(file):
             self._report.set_base_source(source)
 
 
 def _why_log_in(num_bytes: int) -> str:
+    """Explains how long peers would take, for a user whom a gated repository has refused."""
     wait = rough_duration(8e-6 * num_bytes / HOME_UPLINK_MBIT_S)
     return (
         f"A peer with an uplink of {HOME_UPLINK_MBIT_S} Mbit/s needs {wait} for the "

@@ -16,20 +16,24 @@ from p2pdiloco_daemon.system.processes.call import ChildFunction
 
 PROGRESS_EVERY_S = 0.2
 PROGRESS_EVERY_BYTES = 1 << 19
-"""A download waits for the upload cap at each report. The acknowledgements of this many bytes take
-at most half a second of the lowest cap."""
+"""A download reports its progress after at most this many bytes, and waits for the upload cap at
+each report. Acknowledging this many bytes takes at most half a second of the lowest cap."""
 
 
 @dataclass(frozen=True, slots=True)
 class ByteCount:
+    """A child's report of its progress, in bytes."""
+
     done: int
     total: int | None
     new: int
-    """Since the last report, without the bytes of an earlier attempt."""
+    """The bytes since the last report. Those of an earlier attempt are not counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadRequest:
+    """Asks a child to download the rest of one file from the hub."""
+
     hub: HubSource
     name: str
     num_bytes: int
@@ -47,11 +51,13 @@ class Refusal:
     is_final: bool = False
     """Whether another attempt would end the same way."""
     disk_errno: int | None = None
-    """It is set if the cause is not the hub, but a full disk."""
+    """The error number if the cause is a full disk and not the hub, and otherwise None."""
 
 
 @dataclass(frozen=True, slots=True)
 class FirstStatesRequest:
+    """Asks a child to build version 0 of the fragments from a downloaded checkpoint."""
+
     spec: RunSpec
     root: Path
     """The folder of the run's files, with the checkpoint in `base/`."""
@@ -59,6 +65,8 @@ class FirstStatesRequest:
 
 @dataclass(frozen=True, slots=True)
 class TokenizeRequest:
+    """Asks a child to turn a member's own data into shards."""
+
     data: DataSpec
     data_format: DataFormat
     root: Path
@@ -81,13 +89,14 @@ TOKENIZE = ChildFunction(
 
 @contextmanager
 def batched_progress(report: Callable[[ByteCount], None]) -> Iterator[Progress]:
-    """Yields a callback that calls `report` at intervals, and reports the rest at the end."""
+    """Yields a progress callback that calls `report` only at intervals, and once at the end."""
     count: ByteCount | None = None
     due_at = -inf
 
     def progress(done: int, total: int | None) -> None:
         nonlocal count, due_at
-        done, total = int(done), int(total or 0) or None  # they may be numpy's
+        # These may be numpy integers.
+        done, total = int(done), int(total or 0) or None
         count = ByteCount(done, total, count.new + done - count.done if count else 0)
         if count.new >= PROGRESS_EVERY_BYTES or time.monotonic() >= due_at:
             report(count)

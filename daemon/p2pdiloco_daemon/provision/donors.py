@@ -1,4 +1,4 @@
-"""Finds the peers that have a file, by asking a sample for its first byte."""
+"""Finds the peers that have a file, by asking a sample of the peers for its first byte."""
 
 import asyncio
 import random
@@ -17,18 +17,22 @@ SAMPLE_KEPT_S = 30.0
 """After this time the members are looked up again, and unreachable ones get another chance."""
 
 ANSWER_S = 20.0
-"""A peer whose uplink is full may take seconds to send one byte."""
+"""The time that a peer gets to answer. With a full uplink, even one byte may take seconds."""
 
 GRACE_S = 0.5
-"""Once one peer has the file, the others are waited for only this long."""
+"""Once one peer has said that it has the file, the others get only this much longer to answer."""
 
 BAN_S = 600.0
-"""A peer that sent a wrong file is not asked for it meanwhile; a restart repairs its copy."""
+"""A peer that sent a corrupt file is not asked for that file for this long. The ban ends because a
+restart of the peer repairs its copy."""
 
 
 class Donors:
-    """`find_members` returns the other members that are known now, alive or not.
-    `may_send_bulk` says whether a peer is reached without a free relay."""
+    """Keeps a sample of the peers, and finds those among them that can serve a file.
+
+    `first_peers` are the bootstrap peers. `find_members` returns the other members that are known
+    now, alive or not. `may_send_bulk` returns whether a peer is reached without a free relay.
+    """
 
     def __init__(
         self,
@@ -47,9 +51,11 @@ class Donors:
         self._now = asyncio.get_running_loop().time
 
     async def of(self, file: RunFile, *, patient: bool = False) -> list[str]:
-        """Members that have it, then bootstrap peers that do, then peers that are slow to answer.
+        """Returns the peers to fetch the file from, or an empty list if none is known to have it.
 
-        A `patient` call waits for every answer instead, and returns only peers that have it.
+        Members that have it come first, then bootstrap peers that have it, and then peers that have
+        not answered yet. A `patient` call waits for every answer, and returns only peers that have
+        it.
         """
         await self._renew_sample()
         asked = [peer for peer in self._sample if (peer, file) not in self._banned_until]
@@ -64,11 +70,15 @@ class Donors:
         return sorted(self._sample, key=lambda peer: peer not in self.first_peers)
 
     def may_send(self, peer: str, file: RunFile) -> bool:
-        """The weights of a base model take gigabytes, and never pass a free relay."""
+        """Returns whether the file may be fetched from this peer.
+
+        The weights of a base model take gigabytes, so they must never pass through a free relay.
+        """
         is_base = file.name.startswith("base/") and file.name.endswith(".safetensors")
         return not is_base or self._may_send_bulk(peer)
 
     def why_none(self, file: RunFile) -> str:
+        """Returns in words why no donor was found for the file."""
         if any(banned == file for _, banned in self._banned_until):
             return "the peers that have it sent wrong bytes"
         return "no reachable peer has it" if self._sample else "no peer can be reached"
@@ -77,6 +87,7 @@ class Donors:
         self._banned_until[peer, file] = self._now() + BAN_S
 
     def look_again(self) -> None:
+        """Makes the next call draw a new sample of the peers."""
         self._sampled_at = -inf
 
     async def _renew_sample(self) -> None:
@@ -91,6 +102,10 @@ class Donors:
     async def _ask_all(
         self, peers: Sequence[str], file: RunFile, grace_s: float
     ) -> dict[str, bool]:
+        """Asks the peers at once, and returns for each that answered whether it has the file.
+
+        After the first yes, the other peers get `grace_s` to answer.
+        """
         answers: dict[str, bool] = {}
 
         async def ask(peer: str) -> None:
@@ -106,7 +121,10 @@ class Donors:
         return answers
 
     async def has(self, peer: str, path: str, num_bytes: int) -> bool:
-        """Returns whether the peer serves a body of that size."""
+        """Returns whether the peer serves a body of this size at `path`.
+
+        A busy peer is assumed to have it. An unreachable peer is dropped from the sample.
+        """
         place = memoryview(bytearray(1))
         chunk = Chunk(path, 0, num_bytes, place, ANSWER_S, lambda _: None)
         try:

@@ -1,8 +1,8 @@
-"""Builds version 0 of a whole model from the hub's files, to spare the peers.
+"""Builds version 0 of a run without an adapter from the hub, to spare the uplinks of peers.
 
-The node's first catch-up takes it for its snapshot, and replays all merges. That pays only while
-they are smaller than a state and peers still have them: at the start of a run, when most members
-come and the bootstrap peer is the only donor.
+The node's first catch-up uses that version as its snapshot, and replays all merges on it. This pays
+only while the merges are smaller than a state and peers still have them. That is the case at the
+start of a run, when most members join and the bootstrap peer is the only donor.
 """
 
 import asyncio
@@ -30,14 +30,18 @@ from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_i
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 PEERS_ASKED_MAX = 4
-"""The bootstrap peer has the longest log, and members tell of a run that it does not follow."""
+"""The peers that are asked how far the run has come. The bootstrap peer has the longest log, and
+members are asked too, in case it does not follow the run."""
 
 BUILD_S = 1800.0
-"""Enough to read 8 B parameters from a hard disk, and write them again."""
+"""The time limit for the build. It is enough to read and write 8 B parameters on a hard disk."""
 
 
 class FirstStates:
-    """Whatever fails here, peers serve the states, and the page says why."""
+    """Builds version 0 from the hub's files.
+
+    If anything fails, the states come from peers as usual, and the status page says why.
+    """
 
     def __init__(
         self,
@@ -52,8 +56,10 @@ class FirstStates:
         self._exchange, self._donors, self._report = exchange, donors, report
 
     async def build(self, forkserver: Forkserver | None) -> None:
-        """Writes version 0 of the fragments, unless the node has begun to get a state. The hub's
-        files stay only if this is cancelled."""
+        """Writes version 0 of the fragments, unless the node has already begun to get a state.
+
+        The downloaded files are removed afterwards, unless this call is cancelled.
+        """
         weights = None
         try:
             weights = await asyncio.to_thread(_read_weights, self._store.root / HUB_WEIGHTS_FILE)
@@ -69,6 +75,7 @@ class FirstStates:
                 await self._store.discard(file)
 
     def _has_begun(self) -> bool:
+        """Returns whether version 0 is built already, or any state is stored or arriving."""
         storage = self._storage
         fragments = range(len(storage.replica.fragments))
         if all(built_path(storage.store.directory, p).exists() for p in fragments):
@@ -76,7 +83,11 @@ class FirstStates:
         return any(storage.store.snapshots(p) or storage.arrivals.begun(p) for p in fragments)
 
     async def _why_no_replay(self) -> str | None:
-        """Judges by the largest fragment. Nothing is verified: a lie can only cost a download."""
+        """Returns why replaying the merges from version 0 would not pay, or None if it would.
+
+        It judges by the largest fragment. The peers' answers are not verified, because a lie can
+        only cost a download.
+        """
         replica, peers = self._storage.replica, (await self._donors.known())[:PEERS_ASKED_MAX]
         p = max(replica.fragments, key=lambda fragment: fragment.size).index
         versions: list[int] = []
@@ -102,7 +113,7 @@ class FirstStates:
         return f"the run has moved too far from the hub's weights (version {max(versions)})"
 
     async def _from_hub(self, weights: HubWeights, forkserver: Forkserver | None) -> str | None:
-        """Returns why the hub's files did not give all fragments, or None if they did."""
+        """Downloads the checkpoint and builds the fragments. Returns why that failed, or None."""
         hub = HubFetcher(weights.source, self._store, self._report, self._exchange.throttle)
         await self._store.scan(weights.files)
         for file in self._store.missing(weights.files):

@@ -1,4 +1,4 @@
-"""The child that turns a checkpoint into version 0 of the run's fragments."""
+"""The child process that turns a checkpoint into version 0 of the run's fragments."""
 
 import numpy as np
 from torch import Tensor
@@ -17,8 +17,10 @@ from p2pdiloco_daemon.system.processes.priority import work_in_background
 
 
 def write_first_states(request: FirstStatesRequest) -> list[int]:
-    """Writes those that have the signed digest, and returns the other fragments. A new head, or
-    weights that are unpacked from 4 bits, may differ between machines."""
+    """Writes each fragment that matches its signed digest, and returns the indices of the others.
+
+    A new head, or weights that are unpacked from 4 bits, may differ between machines.
+    """
     spec, files, differing = request.spec, RunFiles(request.root), []
     assert spec.genesis
     tensors = FragmentTensors(_tensors(spec, files), fragments_of(spec))

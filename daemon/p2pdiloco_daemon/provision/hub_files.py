@@ -18,25 +18,30 @@ from p2pdiloco_daemon.provision.store import FileStore
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 
 HUB_ANSWER_S = 8.0
-"""From the name lookup to the first byte, whatever the hub client's own timeouts are."""
+"""The time limit from the name lookup to the first byte, whatever the hub client's timeouts are."""
 
 HUB_SILENCE_S = 20.0
 
 HUB_PATIENCE_S = 330.0
-"""The hub is waited for so long after it has stopped sending. Its rate limits last five minutes."""
+"""How long a hub that has stopped sending is retried. Its rate limits last five minutes."""
 
 UNREACHED_PATIENCE_S = 20.0
-"""A hub that has never answered is waited for only so long: this network may not reach it."""
+"""How long a hub that has never answered is retried. It may be unreachable from this network."""
 
 HUB_RETRY_S = (2.0, 30.0)
-"""The first and the longest pause, unless the hub names a longer one; it doubles."""
+"""The first and the longest pause between attempts. The pause doubles after each failure, and the
+hub may ask for a longer one."""
 
 HUB_PROGRESS_BYTES = 1 << 20
-"""A download that broke after at least this much renews the patience."""
+"""An attempt that brings at least this many bytes restarts the time limit for retries."""
 
 
 class HubFetcher:
-    """The files share one patience. Once it is used up, each still gets one attempt."""
+    """Fetches the files of one repository on the hub into the store.
+
+    All files share one time limit for retries. Once it is used up, each file still gets one
+    attempt.
+    """
 
     def __init__(
         self, hub: HubSource, store: FileStore, report: ProvisionReport, throttle: Throttle
@@ -48,11 +53,11 @@ class HubFetcher:
         self._failing_since: float | None = None
         self._has_answered = False
         self._barred_until = -inf
-        """The end of the hub's last `Retry-After`."""
+        """The time at which the pause of the hub's last `Retry-After` ends."""
         self._differing: set[RunFile] = set()
 
     async def fetch(self, file: RunFile) -> str | None:
-        """Returns why the store lacks the file, or None if it has it now. Raises StoreError."""
+        """Fetches a file. Returns None on success, and otherwise the reason. Raises StoreError."""
         name, source = self._hub.repository, "from this machine's hub cache"
         if not await self._store.adopt(file, await asyncio.to_thread(_cached, self._hub, file)):
             if hub_settings.HF_HUB_OFFLINE:
@@ -69,7 +74,7 @@ class HubFetcher:
         return None
 
     async def _download(self, file: RunFile) -> str | None:
-        """Completes the partial file, or returns why it has given up."""
+        """Completes the partial file, with retries. Returns why it gave up, or None on success."""
         name, (pause_s, longest_s) = self._hub.repository, HUB_RETRY_S
         if self._now() < self._barred_until:
             return f"the hub has asked for a pause of {self._barred_until - self._now():.0f} s"
@@ -98,11 +103,13 @@ class HubFetcher:
         return None
 
     def _patience_left_s(self) -> float:
+        """Returns the time left for retries, counted from the first failure since any progress."""
         self._failing_since = self._failing_since or self._now()
         patience_s = HUB_PATIENCE_S if self._has_answered else UNREACHED_PATIENCE_S
         return self._failing_since + patience_s - self._now()
 
     async def _attempt(self, file: RunFile, offset: int) -> Refusal | None:
+        """Makes one attempt to download the rest of a file. Raises StoreError on a full disk."""
         try:
             with self._report.working(f"Downloading {name_of(file)}", is_transfer=True) as progress:
                 progress(offset, file.num_bytes)
@@ -137,7 +144,7 @@ async def download(
 
 
 def name_of(file: RunFile) -> str:
-    """Returns the name in the checkpoint."""
+    """Returns the name that a run's file has in the checkpoint."""
     return file.name.removeprefix("base/")
 
 
@@ -154,6 +161,9 @@ def matching(folder: Path, pattern: str) -> list[Path]:
 
 
 def _cached(hub: HubSource, file: RunFile) -> list[Path]:
-    """The file in every cached revision: the digest decides, and revisions often share weights."""
+    """Returns the file's paths in all cached revisions of the repository.
+
+    Revisions often share their weights, and the digest decides whether a path is the right file.
+    """
     repository = Path(hub_settings.HF_HUB_CACHE, f"models--{hub.repository.replace('/', '--')}")
     return matching(repository, f"snapshots/*/{name_of(file)}")

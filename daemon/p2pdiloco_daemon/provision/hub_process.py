@@ -1,7 +1,7 @@
-"""The child that downloads the rest of one file from the Hugging Face hub.
+"""The child process that downloads the rest of one file from the Hugging Face hub.
 
-It uses the hub client's session, with its endpoint, token and proxies, but not `hf_hub_download`,
-which cannot resume after a kill and writes outside the node's directory.
+It uses the hub client's session, with its endpoint, token and proxies. It avoids `hf_hub_download`,
+which cannot resume after a kill, and writes outside the node's directory.
 """
 
 import time
@@ -46,7 +46,7 @@ def download(url: str, partial: Path, num_bytes: int, progress: Progress) -> Ref
                 file.write(piece[file.tell() - offset :])  # a mirror may ignore the range
                 offset += len(piece)
                 progress(offset, num_bytes)
-    is_short = offset < num_bytes  # a connection that breaks raises an error instead
+    is_short = offset < num_bytes  # a broken connection would have raised an error instead
     return Refusal("its file is smaller than the run's", is_final=True) if is_short else None
 
 
@@ -66,7 +66,7 @@ def _work(request: DownloadRequest, report: Callable[[ByteCount], None]) -> Refu
         try:
             url = hf_hub_url(request.hub.repository, request.name, revision=request.hub.revision)
             return download(url, request.partial, request.num_bytes, progress)
-        except Exception as error:  # whichever HTTP library the hub client uses
+        except Exception as error:  # the types depend on the hub client's HTTP library
             if isinstance(error, OSError) and is_disk_full(error):
                 return Refusal(str(error), disk_errno=error.errno)
             raise NetworkError(str(error) or type(error).__name__) from error

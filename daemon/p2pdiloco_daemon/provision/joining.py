@@ -1,4 +1,4 @@
-"""Finds members and serves files while a node is still getting its own."""
+"""Finds members and serves files while a node is still fetching its own files."""
 
 import asyncio
 from contextlib import suppress
@@ -14,7 +14,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 
 async def find_members(network: Network, run_id: str, storage: NodeStorage) -> list[str]:
-    """The other members: those in the DHT, and those remembered on disk."""
+    """Returns the other members: those in the DHT, and then those remembered on disk."""
     remembered = await storage.disk.run(storage.load_peers)
     if (host := network.host) is None:
         return []
@@ -29,7 +29,10 @@ async def find_members(network: Network, run_id: str, storage: NodeStorage) -> l
 async def prepare_while_serving(
     provisioner: Provisioner, network: Network, run_id: str, traffic: Traffic, storage: NodeStorage
 ) -> None:
-    """Serves what is here already: two restarted nodes may each lack a file that the other has."""
+    """Provisions the node, and meanwhile serves the files that it already has.
+
+    Otherwise, two restarted nodes that each lack a file of the other could wait for ever.
+    """
     is_serving = asyncio.Event()
 
     async def serve(host: Host) -> None:

@@ -1,6 +1,6 @@
-"""The data of `join --data`, in a run whose members each bring their own.
+"""Prepares the data of `join --data`, in a run whose members each bring their own.
 
-Its shards never enter the `FileStore`, so they cannot be served.
+The shards of that data never enter the `FileStore`, so they cannot be served to peers.
 """
 
 import asyncio
@@ -16,11 +16,12 @@ from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_i
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 TIMEOUTS = Timeouts(first_progress_s=1800.0, next_progress_s=1800.0)
-"""Listing a huge folder and writing the last shards report no progress."""
+"""These limits are long, because listing a huge folder or writing the last shards reports no
+progress."""
 
 
 def own_paths(files: RunFiles, given: Sequence[str]) -> list[str]:
-    """Returns the given paths, or else those that are remembered. Blocks."""
+    """Returns the given paths, or else the remembered ones, or raises UserError. It blocks."""
     if paths := list(given) or remembered_paths(files):
         return paths
     raise UserError(
@@ -36,7 +37,7 @@ async def tokenize(
     report: ProvisionReport,
     forkserver: Forkserver | None,
 ) -> None:
-    """Brings the shards in `files.data` up to date. UserError if the data cannot be used."""
+    """Brings the shards in `files.data` up to date. Raises UserError if the data is unusable."""
     assert spec.data_format, "a script reads its own data"
     request = TokenizeRequest(files.localized(spec).data, spec.data_format, files.root, (*paths,))
     doing = "Tokenizing" if spec.traits.has_sequences else "Reading"

@@ -1,7 +1,7 @@
 """Fetches a file from several peers at once, one segment after the other.
 
-Only the whole file has a digest. If a file from several sources is wrong, it is fetched again from
-one donor at a time, which shows who sends wrong bytes.
+Only the whole file has a digest. If a file from several sources turns out to be corrupt, it is
+fetched again from one donor at a time, which reveals who sends wrong bytes.
 """
 
 import asyncio
@@ -24,7 +24,8 @@ SEGMENT_BYTES = 32 << 20
 WRITE_EVERY_S = 0.5
 
 ATTEMPTS_MAX = 3
-"""One from all donors, then from single ones; the next `fetch` continues with the rest."""
+"""The attempts in one `fetch`. The first uses all donors, and each later one a single donor. The
+next `fetch` continues with the donors that are left."""
 
 ONLY_BY_FREE_RELAY = (
     "the peers that have it are reached only through a free relay, which is not meant for a base "
@@ -36,14 +37,14 @@ logger = logging.getLogger(__name__)
 
 
 class Unavailable(Exception):
-    """A file cannot be had from peers just now."""
+    """A file cannot be fetched from peers at the moment."""
 
     def __init__(self, file: RunFile, reason: str) -> None:
         super().__init__(f"Cannot get {file.name}: {reason}.")
 
 
 class PeerFetcher:
-    """Fetches one file at a time."""
+    """Fetches the run's files from peers into the store, one file at a time."""
 
     def __init__(
         self, exchange: Exchange, donors: Donors, store: FileStore, report: ProvisionReport
@@ -55,7 +56,10 @@ class PeerFetcher:
         self._was_wrong: set[RunFile] = set()
 
     async def fetch(self, file: RunFile) -> None:
-        """Returns when the store has the file. After Unavailable or StoreError it can resume."""
+        """Fetches a file, unless the store has it or another file with the same digest.
+
+        Raises Unavailable or StoreError. A later call resumes where this one stopped.
+        """
         twin = self._store.served.get(file.sha256)
         if self._store.has(file) or (twin and await self._store.adopt(file, [twin])):
             return
@@ -87,6 +91,11 @@ class PeerFetcher:
         return sources
 
     async def _choose_donors(self, file: RunFile, sources: set[str]) -> list[str]:
+        """Returns the donors of the next segment, or raises Unavailable.
+
+        A file that has arrived corrupt before gets a single donor: preferably one that is among its
+        `sources` already, and otherwise a bootstrap peer.
+        """
         is_suspect = file in self._was_wrong
         donors = await self.donors.of(file, patient=is_suspect)
         if not donors:
@@ -101,7 +110,10 @@ class PeerFetcher:
     async def _segment(
         self, file: RunFile, start: int, donors: Sequence[str], progress: Progress
     ) -> set[str]:
-        """Appends each chunk to the partial file soon after all chunks before it have arrived."""
+        """Fetches the segment that begins at `start`, and returns the donors that sent its chunks.
+
+        Each chunk is appended to the partial file soon after all chunks before it have arrived.
+        """
         body, path = Download(min(SEGMENT_BYTES, file.num_bytes - start)), file_path(file.sha256)
 
         async def fetch(
@@ -128,6 +140,10 @@ class PeerFetcher:
             gathering.cancel()
             await asyncio.wait((gathering,))
             if not gathering.cancelled():
-                gathering.exception()  # not logged as forgotten if the disk failed at the same time
-            body.data = bytearray()  # cancelled tasks hold `body` until the next garbage collection
+                # Retrieve any exception, or asyncio would log it if the disk failed at the same
+                # time.
+                gathering.exception()
+            # Free the buffer now, because cancelled tasks hold `body` until the next garbage
+            # collection.
+            body.data = bytearray()
         return set(body.donors.values())

@@ -1,4 +1,4 @@
-"""Gets all that the learner's first step needs, and checks before it fetches."""
+"""Fetches everything that the learner's first step needs, after checking what is on disk."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -23,7 +23,7 @@ from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 RETRY_S = (2.0, 30.0)
-"""The first and the longest pause after a failure; it doubles."""
+"""The first and the longest pause after a failure. The pause doubles each time."""
 
 FETCHING_FILES = "Fetching the files that the first step needs."
 
@@ -32,7 +32,11 @@ Fetch = Callable[[str], Awaitable[None]]
 
 
 class Provisioner:
-    """`store` has what this node serves; `shards` is None unless the run carries its data."""
+    """Prepares a node's files in the right order.
+
+    `store` holds the files that this node serves. `shards` is None unless the learner reads data
+    that the run carries.
+    """
 
     def __init__(
         self,
@@ -60,7 +64,11 @@ class Provisioner:
             self.shards = ShardKeeper(shards, first, self.store, self._peers, report)
 
     async def prepare(self) -> None:
-        """Tries for ever, and says what is in the way. UserError for what waiting cannot mend."""
+        """Fetches the tokenizer, the base model and the first data.
+
+        It retries for ever, and reports what is in the way. It raises UserError for a problem that
+        waiting cannot solve.
+        """
         spec, options, stage = self._spec, self._options, self._report.in_stage
         self._require_tokenizer()
         paths = await self._choose_data()
@@ -85,19 +93,25 @@ class Provisioner:
                 await self._retry(self.shards.fetch_first)
 
     async def build_first_states(self, storage: NodeStorage) -> None:
-        """After `prepare`, takes the weights of a whole model from the hub, where that pays."""
+        """Builds the first weights of a run without an adapter from the hub, where that pays.
+
+        Call it after `prepare`.
+        """
         if self._spec.adapter is None and listed(self._spec, HUB_WEIGHTS_FILE):
             parts = self.store, self._exchange, self._peers.donors, self._report
             with self._report.in_stage(Cause.FETCHING_BASE, "Fetching the first weights."):
                 await FirstStates(self._spec, storage, *parts).build(self._options.forkserver)
 
     def _require_tokenizer(self) -> None:
-        """Refuses a tokenizer given as a path, which is the owner's and must not be opened here."""
+        """Refuses a run that names a tokenizer but does not carry it.
+
+        That name may be a path on the owner's machine, which must not be opened here.
+        """
         if self._spec.data.tokenizer != "bytes" and not listed(self._spec, "tokenizer/"):
             raise UserError("this run does not carry its tokenizer; its owner must make it anew")
 
     async def _choose_data(self) -> list[str]:
-        """Says where the data comes from, and returns the member's own paths, if any."""
+        """Reports where the data comes from, and returns the member's own paths, if any."""
         if self._is_own:
             paths = await asyncio.to_thread(own_paths, self._files, self._options.data)
             self._report.set_data_source(f"{', '.join(paths)}, which never leaves this machine")
@@ -116,6 +130,7 @@ class Provisioner:
                 await self._retry(partial(self._peers.fetch, file))
 
     async def _retry(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Repeats `step` until it succeeds, and reports each failure as the current problem."""
         pause_s, longest_s = RETRY_S
         while True:
             try:

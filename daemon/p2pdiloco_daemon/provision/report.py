@@ -16,23 +16,28 @@ logger = logging.getLogger(__name__)
 
 
 class ProvisionReport:
-    """It may name the member's own files, so nothing in it is ever sent to a peer."""
+    """The state of provisioning, as the log, the terminal and the status page show it.
+
+    It may name the member's own files, so nothing in it is ever sent to a peer.
+    """
 
     def __init__(self) -> None:
         self.files = view.Files()
         self.lacks_room = False
         """Whether a full disk is the cause of the problem in `files`."""
         self.stage: tuple[Cause, str] | None = None
-        """The current stage of getting the files of the first step."""
+        """The cause and headline of the current stage of provisioning, if one is under way."""
         self._meters: dict[Meter, bool] = {}
-        """The work under way, and whether its bytes come over the network."""
+        """The meter of each job under way, and whether its bytes come over the network."""
 
     @property
     def is_receiving(self) -> bool:
+        """Whether any file or state is arriving over the network now."""
         return any(is_transfer and m.bytes_per_s for m, is_transfer in self._meters.items())
 
     @contextmanager
     def in_stage(self, cause: Cause, headline: str) -> Iterator[None]:
+        """Sets the current stage for the duration of the block."""
         self.stage = cause, headline
         try:
             yield
@@ -54,6 +59,7 @@ class ProvisionReport:
         return [view.snapshot(view.Progress, meter, words=str(meter)) for meter in self._meters]
 
     def set_problem(self, problem: str | None, cause: Exception | None = None) -> None:
+        """Sets the problem that holds up provisioning, or clears it. A new problem is logged."""
         self.lacks_room = is_disk_full(cause)
         if problem and problem != self.files.problem:
             logger.warning("%s", problem, extra={REPORTED_CAUSE: Cause.FILE_UNAVAILABLE.name})

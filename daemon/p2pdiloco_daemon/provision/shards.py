@@ -14,17 +14,20 @@ from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 
 BUDGET_BYTES = 2_000_000_000
-"""Of training shards. The one being read and those ahead of it are kept in any case."""
+"""The disk space for training shards. The current shard and the next few are kept in any case."""
 
 FREE_BYTES_MIN = 1_000_000_000
-"""Shards make way for checkpoints when less than this is free."""
+"""Shards are evicted to make room for checkpoints when less disk space than this is free."""
 
 RETRY_S = 30.0
 
 
 class ShardKeeper:
-    """The learner reads the shards that are on disk, in a circle that begins at `first`. Where the
-    data is assigned it also jumps, and names the missing shard that it is about to jump to."""
+    """Fetches the shards ahead of the learner, and evicts those that it needs last.
+
+    The learner cycles through the shards that are on disk, beginning at `first`. In a run with data
+    assignment it also jumps, and first reports the missing shard that it is about to jump to.
+    """
 
     def __init__(
         self,
@@ -42,11 +45,12 @@ class ShardKeeper:
         self._moved = asyncio.Event()
 
     def on_opened(self, index: int) -> None:
+        """Notes the shard that the learner has opened, or wants next."""
         self._current = index
         self._moved.set()
 
     async def fetch_first(self) -> None:
-        """Makes sure of one shard; raises as `PeerFetcher.fetch` does."""
+        """Ensures that at least one shard is on disk. Raises the errors of `PeerFetcher.fetch`."""
         if not self._held():
             failure = await self._fetch(self._circle(), 1)
             if failure and not self._held():
@@ -54,7 +58,7 @@ class ShardKeeper:
         self._report.set_shards(len(self._held()), len(self._shards))
 
     async def run(self) -> None:
-        """Follows the learner for ever."""
+        """Fetches ahead whenever the learner moves to another shard. Runs for ever."""
         while True:
             await self._moved.wait()
             self._moved.clear()
@@ -63,7 +67,7 @@ class ShardKeeper:
                 self._moved.set()
 
     async def fetch_ahead(self) -> bool:
-        """Gets the next shards that can be had. Returns whether none had to be skipped."""
+        """Fetches the next available shards and evicts others. Returns whether none was skipped."""
         failure: Exception | None
         try:
             failure = await self._fetch(self._circle(), 1 + SHARDS_AHEAD)
@@ -79,7 +83,7 @@ class ShardKeeper:
         return failure is None
 
     async def _fetch(self, shards: Sequence[RunFile], num_wanted: int) -> Unavailable | None:
-        """Gets the first `num_wanted` of `shards` that can be had, and returns the first miss."""
+        """Fetches the first `num_wanted` available `shards`, and returns the first failure."""
         failure = None
         for shard in shards:
             try:
@@ -92,7 +96,7 @@ class ShardKeeper:
         return failure
 
     async def _evict(self) -> None:
-        """Removes the shards whose next turn is furthest away."""
+        """Removes the shards whose turn is furthest away, until there is enough disk space."""
         while len(self._held()) > 1 + SHARDS_AHEAD:
             with disk_access(self._store.root):
                 free = await asyncio.to_thread(free_disk_bytes, self._store.root)
@@ -102,6 +106,7 @@ class ShardKeeper:
             await self._store.remove(held[-1])
 
     def _circle(self) -> list[RunFile]:
+        """Returns all shards in reading order, beginning with the current one."""
         return [*self._shards[self._current :], *self._shards[: self._current]]
 
     def _held(self) -> list[RunFile]:

@@ -1,4 +1,4 @@
-"""Shows the progress of fetching the model, at first and when catching up."""
+"""Shows the progress of fetching the model's states, both at the start and when catching up."""
 
 import asyncio
 
@@ -23,7 +23,10 @@ async def show_fetches(replica: Replica, exchange: Exchange, report: ProvisionRe
 async def _show(
     what: str, missing: set[int], replica: Replica, exchange: Exchange, report: ProvisionReport
 ) -> None:
-    """Shows one bar: of all fragments if one is missing, else of those that were asked for."""
+    """Shows one progress bar until no state is missing or arriving.
+
+    The bar covers all fragments if any is missing, and otherwise only those being fetched.
+    """
     counted = range(len(replica.fragments)) if missing else ()
     sizes = {p: replica.state_bytes(p) for p in counted}
     done: dict[int, int] = {}
@@ -41,5 +44,6 @@ def _missing(replica: Replica) -> set[int]:
 
 
 def _arriving(exchange: Exchange) -> dict[int, Download]:
+    """Returns the downloads of states that are under way, by fragment."""
     bodies = exchange.arriving.items()
     return {int(path.split("/")[3]): body for path, body in bodies if path.startswith("/v1/state/")}

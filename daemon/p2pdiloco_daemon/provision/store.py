@@ -1,8 +1,9 @@
-"""Stores the run's files, each under its name only once its digest is right.
+"""Stores the run's files. A file gets its name only once its digest has been verified.
 
 An unfinished file is `partial/SHA256` and holds the file's first bytes, so any source can resume
-it. A finished one may be a link to a person's own file: it is replaced or unlinked, never written.
-The disk is used in threads and in small blocks, so that every call can be cancelled.
+it. A finished file may be a link to a user's own file, so it is only ever replaced or unlinked, and
+never written to. All disk access happens in threads and in small blocks, so that every call can be
+cancelled.
 """
 
 import asyncio
@@ -27,12 +28,12 @@ logger = logging.getLogger(__name__)
 
 
 class FileStore:
-    """Methods that write raise StoreError where the disk refuses."""
+    """The run's files in a node's directory. Methods that write raise StoreError if that fails."""
 
     def __init__(self, root: Path, report: ProvisionReport) -> None:
         self.root = root
         self.served: dict[str, Path] = {}
-        """The checked files by SHA-256. Peers get these and no others."""
+        """The paths of the verified files by SHA-256. Only these are served to peers."""
         self._held: set[RunFile] = set()
         self._report = report
 
@@ -43,7 +44,7 @@ class FileStore:
         return [file for file in files if not self.has(file)]
 
     async def scan(self, files: Iterable[RunFile]) -> None:
-        """Takes those of the files that are on disk and intact, and removes the damaged ones."""
+        """Registers those of `files` that are on disk and intact, and removes the damaged ones."""
         found = await asyncio.to_thread(
             lambda: [file for file in files if os.path.lexists(self.root / file.name)]
         )
@@ -55,7 +56,10 @@ class FileStore:
                 await self.remove(file)
 
     async def adopt(self, file: RunFile, sources: Iterable[Path]) -> bool:
-        """Links, or else copies, the first of `sources` that has the file's digest."""
+        """Links or copies the first of `sources` that has the file's digest.
+
+        Returns whether the store now has the file.
+        """
         for source in sources:
             if await self._matches(file, source):
                 return await self._link_or_copy(file, source)
@@ -68,7 +72,7 @@ class FileStore:
         await _on_disk(self.root / file.name, _unlink)
 
     async def discard(self, file: RunFile) -> None:
-        """Removes a file, and also what has arrived of it."""
+        """Removes a file, and also its partial download."""
         await self.remove(file)
         await _on_disk(self.partial(file), _unlink)
 
@@ -83,12 +87,13 @@ class FileStore:
         await _on_disk(self.partial(file), lambda path: _append(path, data))
 
     async def finish(self, file: RunFile) -> bool:
-        """Gives what has arrived its name, or discards it and returns False if it is wrong."""
+        """Verifies the partial file and gives it its name, or discards it and returns False."""
         partial = self.partial(file)
         if not await self._matches(file, partial):
             await _on_disk(partial, _unlink)
             return False
-        await _on_disk(self.root / file.name, partial.replace)  # `scan` catches a power cut
+        # No fsync is needed, because `scan` detects a file that a power cut has damaged.
+        await _on_disk(self.root / file.name, partial.replace)
         self._hold(file)
         return True
 
@@ -109,6 +114,7 @@ class FileStore:
         return await self.finish(file)
 
     async def _matches(self, file: RunFile, path: Path) -> bool:
+        """Returns whether `path` can be read, and has the size and digest of `file`."""
         digest = hashlib.sha256()
         with suppress(OSError):
             if (await asyncio.to_thread(path.stat)).st_size == file.num_bytes:
@@ -128,7 +134,7 @@ async def _on_disk(path: Path, action: Callable[[Path], T]) -> T:
 
 
 async def _blocks(path: Path, num_bytes: int) -> AsyncIterator[tuple[int, bytes]]:
-    """Yields each block after the offset of its end."""
+    """Yields a pair for each block of the file: the offset of the block's end, and its bytes."""
     for offset in range(0, num_bytes, BLOCK_BYTES):
         block = await asyncio.to_thread(_read, path, offset)
         yield offset + len(block), block
@@ -150,7 +156,7 @@ def _unlink(path: Path) -> None:
 
 
 def _link(source: Path, path: Path) -> None:
-    """Makes a hard link, which outlives its source, or across file systems a symbolic one."""
+    """Makes a hard link, which outlives its source, or a symbolic link if that is impossible."""
     try:
         path.hardlink_to(source)
     except OSError:

@@ -1,4 +1,4 @@
-"""The child that turns a member's files into shards, unless it has already."""
+"""The child process that turns a member's own files into shards, unless those are up to date."""
 
 import hashlib
 import json
@@ -28,13 +28,16 @@ from p2pdiloco_daemon.system.processes.call import displayable, serve
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 
 RECEIPT_FILE = "own-shards.json"
-"""Says which files the shards were made of. It is written last."""
+"""Records which files the shards were made from. It is written after the shards."""
 
 
 def update_shards(
     data: DataSpec, kind: DataFormat, files: RunFiles, progress: Progress
 ) -> list[str]:
-    """Returns the report for the member. `data.paths` are absolute."""
+    """Rebuilds the shards if the data has changed, and returns the report's lines for the member.
+
+    `data.paths` must be absolute.
+    """
     receipt_path, inputs = files.root / RECEIPT_FILE, _fingerprint(data, files.root)
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
@@ -56,6 +59,7 @@ def update_shards(
 def _write_tokens(
     data: DataSpec, kind: DataFormat, files: RunFiles, report: DataReport, progress: Progress
 ) -> str:
+    """Tokenizes the data into new shards, and returns a line with the counts."""
     tokenizer, segments = load_tokenizer(data.tokenizer), files.root / "tokenized"
     _, examples = Preparation(data, kind, tokenizer, files.root, report, segments).examples(
         progress
@@ -70,7 +74,7 @@ def _write_tokens(
 
 
 def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress: Progress) -> str:
-    """The classes and the image processor are the run's."""
+    """Writes image shards with the run's classes and processor, and returns a line of counts."""
     # imported late: a run of text needs neither torch nor Pillow here
     from p2pdiloco.data.images.reader import open_images, prepare_images
     from p2pdiloco.data.images.shards import Classes, write_image_shards
@@ -93,7 +97,7 @@ def _emptied(folder: Path) -> Path:
 
 
 def _fingerprint(data: DataSpec, directory: Path) -> str:
-    """Changes when a file is added, removed or written."""
+    """Returns a digest that changes whenever a data file is added, removed or modified."""
     digest = hashlib.sha256()
     for path in find_files(data.paths, directory, DataReport()):
         with disk_access(path):
@@ -111,7 +115,8 @@ def _digests(folder: Path) -> dict[str, str]:
 
 
 def _work(request: TokenizeRequest, report: Callable[[ByteCount], None]) -> list[str]:
-    local = {"paths": request.paths, "chat_template": None}  # the spec's are the owner's paths
+    # The paths in the spec refer to the owner's machine.
+    local = {"paths": request.paths, "chat_template": None}
     data = request.data.model_copy(update=local)
     with batched_progress(report) as progress:
         lines = update_shards(data, request.data_format, RunFiles(request.root), progress)
