@@ -1,6 +1,6 @@
-"""Exports a node's model as a Hugging Face checkpoint.
+"""Exports the model in a node's directory as a Hugging Face checkpoint.
 
-It is too slow for the daemon's event loop.
+Its functions block for a long time, so they must not run on the daemon's event loop.
 """
 
 import math
@@ -55,26 +55,29 @@ from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import progress_bar
 
 SCORED_PARAMETERS_MAX = 500_000_000
-"""A CPU takes minutes to evaluate a larger model: one thread needs about six for 1.7 B."""
+"""The largest model that an export evaluates. A CPU takes minutes for a larger model: one thread
+needs about six for 1.7 B parameters."""
 
 _UNSCORED = "not measured"
 
 
 @dataclass(frozen=True, slots=True)
 class Exported:
+    """Describes the model that an export has written."""
+
     versions: tuple[int, ...]
     """The version of each fragment."""
     scored: ScoredModel | None = None
-    """Set for the best model."""
+    """The bootstrap peer's evaluation, if its best model was exported."""
     is_state_dict: bool = False
     """Whether only a member's script can build the model."""
     averages: tuple[Average, ...] = ()
     """Each fragment's average of recent models, if that is what was written."""
     tokens: int | None = None
-    """The tokens merged into every fragment; None in gossip, whose states have no records."""
+    """The tokens merged into every fragment. It is None in gossip, which has no merge records."""
     warnings: tuple[str, ...] = ()
     held_out: str = _UNSCORED
-    """The loss in words, or why there is none."""
+    """The held-out loss in words, or the reason why there is none."""
     scale: Scale = field(default_factory=Scale)
     digests: tuple[str, ...] = ()
     """Each fragment's state digest, unless an average was written."""
@@ -93,12 +96,16 @@ def export_checkpoint(
     device: str = "auto",
     tell: Callable[[str], None] = lambda _: None,
 ) -> Exported:
-    """Writes the model of a node or bootstrap peer to `directory`: its average of recent models, if
-    any, or else the `newest` anchors; or the bootstrap peer's `best`. The node may be running.
-    With `gguf`, a type such as "f16", it writes that file and a Modelfile in place of a checkpoint.
-    It `evaluates` the model on `device` last, so that the export outlasts whatever that ends in.
+    """Writes the model of a node or bootstrap peer to `directory`. The node may be running.
 
-    Raises UserError if the node has nothing yet, or `directory` exists and is not empty.
+    By default this is the node's average of recent models, if it has one. `newest` selects the
+    newest anchors instead, and `best` the bootstrap peer's best model. With `gguf`, a type such as
+    "f16", a GGUF file and a Modelfile are written in place of a checkpoint.
+
+    With `evaluates`, the model is then evaluated on `device`. That comes last, so that the export
+    survives if the evaluation crashes.
+
+    Raises UserError if the node has no model yet, or if `directory` exists and is not empty.
     """
     require_free_directory(directory)
     spec, files = _spec_in(node_directory), RunFiles.in_directory(node_directory)
@@ -124,7 +131,8 @@ def export_checkpoint(
             show(done_bytes, total_bytes)
 
         task.on_export = progress
-        if adapter_only or not spec.adapter:  # a merged base tells its size by `progress`
+        # The size of a merged base is checked in `progress` instead.
+        if adapter_only or not spec.adapter:
             value_bytes = dtype_of(precision).itemsize + {None: 0, "q8_0": 1}.get(gguf, 2)
             _require_space(folder, directory, value_bytes * sum(map(len, anchors)))
         if gguf:
@@ -151,15 +159,18 @@ def export_checkpoint(
 def current_model(
     spec: RunSpec, node_directory: Path, *, newest: bool = False
 ) -> tuple[Exported, list[Vector]]:
-    """Returns what a plain export writes: the stored average with the newest state added, or the
-    `newest` anchors, as in a directory without an average."""
+    """Returns the description and the values of the model that a plain export writes.
+
+    That is the stored average with the newest state added. With `newest`, or if the directory has
+    no average, it is the newest anchors.
+    """
     fragments = fragments_of(spec)
     replica, versions, averaged, has_average = replica_of(spec, fragments), [], [], False
     tokens, digests = [], []
     with Store(node_directory, len(fragments), read_only=True) as store:
         files = AverageFiles(node_directory, store.scratch)
         for fragment in fragments:
-            # read first, or a running node could move it beyond the state
+            # The average is read first, or a running node could advance it beyond the state.
             before = None if newest else files.read(fragment.index)
             state, records = _newest_state(replica, store, fragment.index)
             position = Position(state.version, state.digest, _linked(records) if before else ())
@@ -186,6 +197,7 @@ def newest_states(
 
 
 def _spec_in(directory: Path) -> RunSpec:
+    """Returns the spec of the run in the directory of a node or a bootstrap peer."""
     refuse_relay(directory)
     of_first_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
     signed = of_first_peer or open_directory(directory, None).spec()
@@ -195,7 +207,7 @@ def _spec_in(directory: Path) -> RunSpec:
 
 
 def _system_message(task: Task) -> tuple[str | None, list[str]]:
-    """Returns the one for the export, and a warning if the data has another that is private."""
+    """Returns the export's system message, and a warning if the data has a private one."""
     system = defaults_in(task.asking_tokenizer).system
     private = private_system_message(task.spec, task.lessons)
     if private is None:
@@ -208,7 +220,10 @@ def _system_message(task: Task) -> tuple[str | None, list[str]]:
 
 
 def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
-    """Checks the base model's files: it may be a link to a folder that has changed since."""
+    """Raises UserError unless all of the run's files except the data match their digests.
+
+    The base may be linked to a folder that has changed since the node checked it.
+    """
     wanted = [file for file in listed(spec) if (files.root / file.name).parent != files.data]
     done, total = 0, sum(file.num_bytes for file in wanted)
 
@@ -237,19 +252,24 @@ def _require_space(folder: Path, directory: Path, needed: int) -> None:
 
 @contextmanager
 def _atomic_directory(directory: Path) -> Iterator[Path]:
-    """An empty folder that becomes `directory` if the block succeeds. One that exists is filled
-    and not replaced, since it may be a mount point."""
+    """Yields an empty folder that becomes `directory` if the block succeeds.
+
+    An existing `directory` is filled and not replaced, because it may be a mount point.
+    """
     parent = directory if directory.exists() else directory.parent
     try:
         parent.mkdir(parents=True, exist_ok=True)
         with unfinished_export(parent) as unfinished:
             yield unfinished
-            for weights in unfinished.rglob("*.safetensors"):  # written for their owner alone
+            # The safetensors library makes its files readable by their owner only.
+            for weights in unfinished.rglob("*.safetensors"):
                 with suppress(PermissionError):  # FAT and exFAT have no modes
                     weights.chmod(unfinished.stat().st_mode & 0o666)
             if parent == directory:
                 for path in sorted(unfinished.iterdir(), key=lambda each: each.stat().st_size):
-                    path.rename(directory / path.name)  # it is not whole without the largest
+                    # The largest file moves last, so that an interrupted export is visibly
+                    # incomplete.
+                    path.rename(directory / path.name)
             else:
                 unfinished.rename(directory)
     except (OSError, SafetensorError) as error:
@@ -259,7 +279,10 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
 
 
 def _linked(packed: Sequence[bytes]) -> list[Record]:
-    """The records that lead to the last one. Older ones may be of a lineage that was left."""
+    """Returns the chain of records that leads to the last one, oldest first.
+
+    Records before that chain may belong to an abandoned lineage.
+    """
     records: list[Record] = []
     for record in map(unpack_record, reversed(packed)):
         if records and records[-1].parent != record.digest:
@@ -272,12 +295,14 @@ def _newest_state(
     replica: Replica, store: Store, fragment: int
 ) -> tuple[FragmentState, list[bytes]]:
     """Returns a fragment's newest state, and the packed records up to it."""
-    with suppress(UserError, StoreError):  # a running node may replace files while they are read
+    # Try twice, because a running node may replace files while they are being read.
+    with suppress(UserError, StoreError):
         return _replayed(replica, store, fragment)
     return _replayed(replica, store, fragment)
 
 
 def _replayed(replica: Replica, store: Store, fragment: int) -> tuple[FragmentState, list[bytes]]:
+    """Loads a fragment's snapshot and applies the stored merges, checking each state's digest."""
     stored = store.load(fragment)
     if stored is None:
         raise UserError(
@@ -306,11 +331,14 @@ def _replayed(replica: Replica, store: Store, fragment: int) -> tuple[FragmentSt
 
 
 def credited_members(directory: Path) -> tuple[str, ...] | None:
-    """Returns the members with merged work who joined with --credit. None except at the bootstrap
-    peer."""
+    """Returns the names of the members who joined with --credit and have merged work.
+
+    Only a bootstrap peer knows them, so the result is None for any other directory.
+    """
     if (book := read_members(directory)) is None:
         return None
-    is_untold = not any(member.tokens_merged for member in book.members)  # as in gossip
+    # Gossip, for example, does not count merged tokens by member.
+    is_untold = not any(member.tokens_merged for member in book.members)
     return tuple(
         sorted(
             shown_name(member.peer, member.name)
@@ -323,7 +351,10 @@ def credited_members(directory: Path) -> tuple[str, ...] | None:
 def _first_peer_s_score(
     directory: Path, exported: Exported, anchors: Sequence[Vector]
 ) -> str | None:
-    """Describes its score of these very weights, if they are its best or its last."""
+    """Describes the bootstrap peer's evaluation of exactly these weights, if there is one.
+
+    Its best model and the last model that it evaluated are considered.
+    """
     known = exported.scored or describe_best(directory, anchors)
     scores = read_scores(directory)
     last = scores.newest
@@ -338,6 +369,7 @@ def _first_peer_s_score(
 
 
 def _why_unscored(task: Task) -> str | None:
+    """Returns why the export will not evaluate the model, or None if it can."""
     spec = task.spec
     assert spec.genesis
     if spec.traits.rolls_out:
@@ -353,6 +385,7 @@ def _why_unscored(task: Task) -> str | None:
 
 
 def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path, device: str) -> str:
+    """Evaluates the model, writes the result into its card, and returns the result in words."""
     try:
         held_out = describe_held_out(task, anchors, device)
         text = card.read_bytes().replace(f"** {_UNSCORED}\n".encode(), f"** {held_out}\n".encode())
@@ -363,7 +396,7 @@ def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path, device: s
 
 
 def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:
-    """Evaluates the model as the bootstrap peer does."""
+    """Evaluates the model as the bootstrap peer does, and returns the result in words."""
     try:
         model = load_to_score(task, room_to_score(task.spec, device))
         set_weights(model, task.spec, anchors)

@@ -18,7 +18,10 @@ CLASSES_SHOWN = 3
 
 
 class Classifier:
-    """Reads images as training did, so transparent and 16-bit ones are classified right too."""
+    """An exported image classifier.
+
+    It reads images exactly as training did, so transparent and 16-bit images are handled alike.
+    """
 
     def __init__(self, directory: Path) -> None:
         if (directory / "adapter_config.json").exists():

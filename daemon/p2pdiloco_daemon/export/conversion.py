@@ -1,4 +1,8 @@
-"""Exports a model as GGUF: by our own writer, which needs no copy on disk, or by llama.cpp's."""
+"""Exports a model as GGUF, for Ollama and llama.cpp.
+
+Our own writer is used where possible, because it needs no merged copy of the model on disk. Other
+models go through llama.cpp's converter.
+"""
 
 import json
 import mmap
@@ -25,19 +29,21 @@ from p2pdiloco_daemon.preflight.gguf_trial import use_older_names, why_converter
 from p2pdiloco_daemon.system.gguf_converter import convert, require_tools
 
 _HEAD = len(b"output.weight").to_bytes(8, "little") + b"output.weight"
-"""Its name as a file spells it. The library's reader takes long over a large vocabulary."""
+"""The name of the head's tensor, as a GGUF file encodes it. We search for these bytes, because the
+gguf library's reader is slow with a large vocabulary."""
 
 
 def export_gguf(
     task: Task, anchors: Sequence[Vector], folder: Path, kind: str, system: str | None = None
 ) -> list[str]:
-    """Writes the file, its Modelfiles and the base's licence. Returns warnings."""
+    """Writes the GGUF file, its Modelfiles and the base's licence. Returns the warnings."""
     require_tools(why := why_converter(task))
     if why is None:
         try:
             with _source_beside(folder) as source:
                 return _write(task, anchors, source, folder, kind, system)
-        except NotConvertibleError as error:  # a script's spec does not describe its model
+        # The spec of a script's run does not describe its model, so this shows only now.
+        except NotConvertibleError as error:
             require_tools(str(error))
     with _source_beside(folder) as source:
         return _convert(task, anchors, source, folder, kind, system)
@@ -45,7 +51,7 @@ def export_gguf(
 
 @contextmanager
 def _source_beside(folder: Path) -> Iterator[Path]:
-    """A place for the checkpoint, of which only the licence is kept."""
+    """Yields a temporary folder for the checkpoint, and moves its licence files to `folder`."""
     with TemporaryDirectory(dir=folder.parent) as scratch:
         yield Path(scratch)
         for path in Path(scratch).iterdir():
@@ -61,6 +67,7 @@ def _export(task: Task, anchors: Sequence[Vector], source: Path) -> list[str]:
 def _write(
     task: Task, anchors: Sequence[Vector], source: Path, folder: Path, kind: str, system: str | None
 ) -> list[str]:
+    """Writes the GGUF file with our own writer, and returns the warnings."""
     from p2pdiloco.export.gguf_file import write_gguf  # needs the extra
 
     origin, examples = Origin(task.spec, task.files), task.stored_examples()
@@ -87,16 +94,19 @@ def _write(
 def _convert(
     task: Task, anchors: Sequence[Vector], source: Path, folder: Path, kind: str, system: str | None
 ) -> list[str]:
+    """Exports a checkpoint, runs llama.cpp's converter on it, and returns the warnings."""
     from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export  # needs the extra
 
     warnings, origin = _export(task, anchors, source), Origin(task.spec, task.files)
-    if task.spec.model.module:  # a state dict or an adapter becomes a checkpoint
+    # A script's run exports a state dict or an adapter, and the converter needs a checkpoint.
+    if task.spec.model.module:
         model = load_export(source)
         for path in (*source.glob("*.safetensors*"), source / ADAPTER_CONFIG):
             path.unlink(missing_ok=True)
         model.save_pretrained(source)
     tokenizer = load_tokenizer(str(source))
-    with editing(source / "tokenizer_config.json") as table:  # or each program has its own default
+    # Unless these keys are set, each program applies its own default.
+    with editing(source / "tokenizer_config.json") as table:
         table |= {"add_bos_token": adds_bos(tokenizer), "add_eos_token": False}
     use_older_names(origin, source)
     (source / "README.md").write_text(f"---\n{json.dumps(lineage_of(origin))}\n---\n")
@@ -113,7 +123,10 @@ def _convert(
 
 
 def _require_head(file: Path) -> None:
-    """The converter drops it without a word where llama.cpp ties it, as in Gemma 2."""
+    """Raises UserError if the GGUF file lacks the model's head.
+
+    The converter silently drops the head in families where llama.cpp ties it, such as Gemma 2.
+    """
     with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, prot=mmap.PROT_READ) as data:
         if data.find(_HEAD) < 0:
             raise UserError(

@@ -49,12 +49,16 @@ _MODEL_FILES = ["config.json", "generation_config.json", "model*.safetensors*"]
 _LOAD_ERRORS = OSError, ValueError, KeyError, RuntimeError, SafetensorError, StrictDataclassError
 
 _SEED_STEP = 0x9E3779B97F4A7C15
-"""From one text's seed to the next one's; large, so that seeds 0 and 1 share none."""
+"""The step from one text's seed to the next. It is large, so that the sequences which begin at
+seeds 0 and 1 do not overlap."""
 
 
 class Sampler:
-    """Writes up to `num_tokens` at a time; temperature 0 takes the likeliest ones. Of the
-    model's own settings for generation, only the end tokens are used."""
+    """Generates up to `num_tokens` tokens at a time with an exported model.
+
+    Temperature 0 always takes the likeliest token. Of the model's own generation settings, only the
+    end tokens are used.
+    """
 
     def __init__(
         self,
@@ -72,7 +76,8 @@ class Sampler:
             )
         try:
             self._model = _load(directory, device, takes_pictures=takes_pictures)
-            has_own = (directory / "generation_config.json").exists()  # else an adapter's base's
+            # Without this file, an adapter uses the settings of its base.
+            has_own = (directory / "generation_config.json").exists()
             own = GenerationConfig.from_pretrained(directory) if has_own else None
         except _LOAD_ERRORS as error:
             advice = "export it again"
@@ -95,12 +100,13 @@ class Sampler:
         self.system = recorded_system_message(directory) or defaults.system
         """The system message that the model was trained with."""
         self.cut: str | None = None
-        """What has cut the last text short, if the model did not end it."""
+        """The limit that cut the last text short, in words, or None if the model ended it."""
         positions = getattr(self._model.config.get_text_config(), "max_position_embeddings", None)
         self._length: int = min(self._tokenizer.model_max_length, positions or 1 << 20)
 
     @property
     def chats(self) -> bool:
+        """Whether the model has a chat template."""
         return bool(self._tokenizer.chat_template)
 
     def continue_text(self, prompt: str) -> str:
@@ -108,11 +114,11 @@ class Sampler:
         ids = self._tokenizer.encode(prompt) or self._tokenizer.encode("\n")
         if not ids:
             raise UserError(f"the tokenizer makes nothing of {prompt!r:.80}; give another prompt")
-        # Decoded behind the prompt, since some tokenizers drop a leading space.
+        # The new tokens are decoded with the prompt, because some tokenizers drop a leading space.
         return self._decode(ids + self._generate(ids, self._num_tokens))[len(self._decode(ids)) :]
 
     def answer(self, messages: Sequence[dict[str, str]]) -> str:
-        """The assistant's next turn."""
+        """Returns the assistant's next turn in this chat."""
         try:
             ids = self._tokenizer.apply_chat_template(
                 list(messages), add_generation_prompt=True, return_dict=False
@@ -137,7 +143,7 @@ class Sampler:
     def answer_about(
         self, images: Sequence[Image.Image], messages: Sequence[dict[str, str]]
     ) -> str:
-        """The assistant's next turn in a chat whose first question begins with these pictures."""
+        """Returns the assistant's next turn, with the pictures put before the first question."""
         chat: list[Message] = [dict(message) for message in messages]
         first = next(message for message in chat if message["role"] == "user")
         first["content"] = f"{PICTURE_MARK * len(images)}{first['content']}"
@@ -167,7 +173,7 @@ class Sampler:
     def _generate(
         self, ids: list[int], num_max: int, other_inputs: Mapping[str, object] | None = None
     ) -> list[int]:
-        """Returns the tokens up to an end token, without it."""
+        """Returns up to `num_max` new tokens, without the end token, and sets `cut`."""
         new: list[int] = []
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(self._seed)
@@ -188,7 +194,7 @@ class Sampler:
         return new
 
     def _decode(self, ids: list[int]) -> str:
-        """Shows special tokens too, since the model may have learnt to write them."""
+        """Decodes tokens, including special ones, which the model may have learnt to write."""
         return str(self._tokenizer.decode(ids, clean_up_tokenization_spaces=False))
 
 
@@ -213,7 +219,7 @@ def _load(directory: Path, device: str, *, takes_pictures: bool = False) -> PreT
             auto_class(config), source, revision=revision, use_safetensors=True, **placement
         )
     if is_adapter:
-        from p2pdiloco.models.earlier_weights import with_adapter  # peft takes a second
+        from p2pdiloco.models.earlier_weights import with_adapter  # importing peft takes a second
 
         with_adapter(model, directory)
         adapt_by_tokens(model)
@@ -227,8 +233,11 @@ def _stored_precision(config: PretrainedConfig) -> Precision:
 
 
 def _room_for(config: PretrainedConfig, wanted: str) -> Room | None:
-    """Chooses device and precision in a learner's order. Without room the weights stay mapped from
-    their files, which the system pages in and out."""
+    """Chooses the device and precision, with the same fallbacks as a learner.
+
+    Returns None if nothing fits. The weights then stay mapped from their files, and the system
+    pages them in and out.
+    """
     stored, device = _stored_precision(config), choose_device(wanted)
     fewer = _PRECISIONS[_PRECISIONS.index(stored) + 1 : 3 if find_spec("bitsandbytes") else 2]
     try:
@@ -246,7 +255,7 @@ def _room_for(config: PretrainedConfig, wanted: str) -> Room | None:
 
 
 def weight_bytes(config: PretrainedConfig, room: Room) -> int:
-    """What a model's weights take of the room's device."""
+    """Returns the memory that a model's weights take on the room's device, in its precision."""
     model = meta_model(config).requires_grad_(False)
     if room.precision != "4bit":
         return int(model.num_parameters() * float_type(room.precision).itemsize)

@@ -1,4 +1,4 @@
-"""Declares `push` for an event loop, which could not cancel it in a thread."""
+"""Declares `push` as a child process, because an event loop could not cancel it in a thread."""
 
 from pathlib import Path
 from types import NoneType

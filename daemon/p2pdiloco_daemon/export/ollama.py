@@ -1,4 +1,4 @@
-"""Gives an export to Ollama, by its own command. All calls block."""
+"""Imports an export into Ollama by running the `ollama` command. All calls block."""
 
 import re
 import shlex
@@ -12,7 +12,7 @@ ANSWER_S = 60.0
 
 
 def require_ollama(name: str) -> None:
-    """Refuses before the export what Ollama would refuse after it."""
+    """Checks before the export that the name is valid and Ollama runs, or raises UserError."""
     if not re.fullmatch(r"\w[\w.-]*(/\w[\w.-]*){0,2}(:\w[\w.-]*)?", name, re.ASCII):
         raise UserError(f"--ollama takes a name such as my-model or ada/tuned:v2, not {name!r:.80}")
     if failure := _failure_of(["ollama", "list"], ANSWER_S):
@@ -20,6 +20,7 @@ def require_ollama(name: str) -> None:
 
 
 def create_model(name: str, directory: Path) -> None:
+    """Creates the Ollama model `name` from the export's Modelfile, or raises UserError."""
     command = ["ollama", "create", name, "-f", str(directory.absolute() / "Modelfile")]
     if failure := _failure_of(command, time_limit_s(directory)):
         raise UserError(
@@ -29,6 +30,7 @@ def create_model(name: str, directory: Path) -> None:
 
 
 def _failure_of(command: list[str], timeout_s: float) -> str | None:
+    """Runs the command, and returns the last line of its error, or None if it succeeds."""
     try:
         done = subprocess.run(command, input=b"", capture_output=True, timeout=timeout_s)
     except FileNotFoundError:

@@ -27,13 +27,14 @@ _ADVICE = {
     429: "too many requests were made; wait some minutes",
 }
 NOT_UPLOADED = "base/*"
-"""The base that comes with an adapter, which its owner has not put on the hub."""
+"""The base that is exported with an adapter. It is not uploaded, because its owner has not put it
+on the hub."""
 _SUPERSEDED = (
     *("model*.safetensors", "model.safetensors.index.json", "config.json"),
     *("adapter_config.json", "adapter_model.safetensors", "system_message.txt"),
 )
-"""Files of an earlier export in the repository. Readers would take them for a part of the new
-one."""
+"""The files of an earlier export that an upload deletes from the repository. A loader would mistake
+them for parts of the new export."""
 
 
 def require_account(repository: str) -> None:
@@ -49,8 +50,10 @@ def require_account(repository: str) -> None:
 
 
 def require_repository(repository: str) -> None:
-    """Creates a private repository if there is none. Raises UserError unless the token may write
-    to it."""
+    """Creates a private repository if there is none, and checks that the token may write to it.
+
+    Raises UserError otherwise.
+    """
     with _refusals("the training has not begun"):
         api = HfApi()
         made = api.create_repo(repository, private=True, exist_ok=True)
@@ -59,7 +62,10 @@ def require_repository(repository: str) -> None:
 
 
 def push(folder: Path, repository: str, num_merges: int) -> str:
-    """Uploads `folder`, to a new private repository if there is none. Returns what to tell."""
+    """Uploads `folder`, and returns a line for the user.
+
+    If the repository does not exist, it is created as a private one.
+    """
     retry = hf_command("upload", "--private", repository, str(folder), ".")
     if any(folder.glob(NOT_UPLOADED)):
         retry += f" --exclude {shlex.quote(NOT_UPLOADED)}"
@@ -79,6 +85,7 @@ def push(folder: Path, repository: str, num_merges: int) -> str:
 
 @contextmanager
 def _refusals(aftermath: str) -> Iterator[None]:
+    """Converts the hub client's errors into a UserError whose message ends with `aftermath`."""
     try:
         yield
     except (OSError, HTTPError, ValueError, RuntimeError) as error:
@@ -86,7 +93,10 @@ def _refusals(aftermath: str) -> Iterator[None]:
 
 
 def _cause(error: Exception) -> str:
-    """Returns the root cause. The client wraps the errors of uploads and of an invalid card."""
+    """Describes the root cause of an error, with advice.
+
+    The client wraps the errors of uploads and of an invalid card, so this looks at the cause.
+    """
     answer = error if isinstance(error, HfHubHTTPError) else error.__cause__
     if not isinstance(answer, HfHubHTTPError):
         cause = answer if isinstance(answer, Exception) else error
