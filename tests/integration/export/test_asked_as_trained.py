@@ -102,7 +102,7 @@ def test_all_ask_with_the_system_message_and_the_thinking_of_the_data(
     assert '{{- if $last }}{{- "<end>\\n<turn>assistant\\n[]" }}' in modelfile
 
     asked: list[str] = []
-    monkeypatch.setattr(Sampler, "_generate", lambda s, ids, _: asked.append(s._decode(ids)) or [])
+    monkeypatch.setattr(Sampler, "_generate", lambda s, ids, *_: asked.append(s._decode(ids)) or [])
     for flags in ([], ["--system", ""]):
         assert main(["sample", str(merged), "--prompt", "Day 7?", *flags]) == 0
     assert asked == [expected, expected[expected.index("<turn>user") :]]
