@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[3]
 LOADER = ROOT / "p2pdiloco/models/loader.py"
 MAKERS = {"from_pretrained", "from_config", "_from_config", "pipeline"}
 NO_MODELS = {"AutoConfig", "AutoImageProcessor", "AutoTokenizer", "GenerationConfig"}
-NO_MODELS |= {"PeftConfig", "PreTrainedTokenizerFast"}
+NO_MODELS |= {"AutoProcessor", "PeftConfig", "PreTrainedTokenizerFast"}
 
 
 def makers_in(source: str) -> Iterator[str]:
