@@ -1,7 +1,7 @@
-"""What the nodes of a run do, as it follows from the versions in its signed spec.
+"""The features of a run, which follow from the versions in its signed spec.
 
-A run keeps the behaviour of the release that signed it, so that old and new nodes train together.
-Only this module compares versions; all other code asks for a feature by name.
+A run keeps the behaviour of the release that signed it, so that old and new nodes can train
+together. Only this module compares versions. All other code asks for a feature by name.
 """
 
 from dataclasses import dataclass
@@ -9,11 +9,13 @@ from functools import cache
 from typing import Literal, TypeAlias, get_args
 
 Rules: TypeAlias = Literal["0.3", "0.4", "0.5", "0.6"]
-"""The release whose rounds a run keeps, oldest first."""
+"""The values of `sync.rules`, oldest first. Each names the release whose rounds a run keeps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Features:
+    """The behaviours that differ between releases. A field is true if it applies to the run."""
+
     deals_data: bool
     """Members shard the data, so that an epoch shows each example once."""
     merges_zeros: bool
@@ -23,54 +25,60 @@ class Features:
     saves_bandwidth: bool
     """Nodes measure their uplinks, and send less on slow ones."""
     counts_planned_steps: bool
-    """The steps of any period that a plan may choose count, however slow the others are."""
+    """A learner's steps count up to the longest period that a plan may choose, however slow the
+    other learners are."""
 
     announces_refusals: bool
-    """Heartbeats say that unwitnessed work was refused, and its maker then tries the refuser's."""
+    """Heartbeats announce that a node has refused unwitnessed work. The member that did the work
+    then puts the refusing node's lineage on trial."""
     witnesses_lapse: bool
-    """The signature of a revoked or expired member witnesses nothing."""
+    """The signature of a revoked or expired member no longer counts as a witness."""
     zero_keeps_norm_limit: bool
-    """In RL, a merge without advantage does not lower the limit on the next one's norm."""
+    """In RL, a merge without any advantage does not lower the norm limit of the next merge."""
     merges_when_resting: bool
     """Every synchronizer opens a round for learners that rest."""
     follows_trl: bool
-    """In RL, scripts, formats and the warm-up are read as by TRL, and the rate is scaled."""
+    """In RL, scripts, formats and the warm-up mean what they do in TRL, and the learning rate is
+    scaled."""
 
     plans_rl: bool
-    """The rounds of RL may follow the links."""
+    """The rounds of RL may adapt to the measured links."""
     fits_payloads: bool
-    """Dense periods fit the uplinks, and a slow merge does not raise the density."""
+    """The period of a dense codec fits the uplinks, and a slow merge does not raise the density."""
     tree_broadcast: bool
     """A large merge goes down a binomial tree, and a joiner fetches version 0 unannounced."""
     spaces_launches: bool
     """Rounds that fill the links are spread over nearly the whole period."""
     ends_sparse: bool
-    """Where the rates have decayed, only the shortest runs end with a dense merge."""
+    """If the learning rates have decayed, only the shortest runs end with a dense merge."""
 
     vouches_for_siblings: bool
     """An unwitnessed merge may show the witnesses of another merge of the same parent."""
     speeds_may_rise: bool
-    """The bound on unwitnessed work rises after ten minutes, and the owner's node has none."""
+    """The bound on unwitnessed work rises after ten minutes, and does not apply to the owner's
+    node."""
     measures_passes: bool
-    """The footprint has the costs of passes, and counts experts that are quantized."""
+    """The footprint lists the memory costs of passes, and counts quantized experts."""
     balances_on_request: bool
-    """A pretrained mixture has a balancing loss only if its config asks for the routers' logits."""
+    """A pretrained mixture of experts has a balancing loss only if its config asks for the routers'
+    logits."""
     outlasts_outages: bool
     """Nobody merges alone while the only other member is silent for a few seconds."""
     allows_for_scores: bool
-    """Nobody merges alone while the only other member evaluates, and the bootstrap peer's checks of
-    unwitnessed work keep to the budget of the learner that evaluates for it."""
+    """Nobody merges alone while the only other member evaluates. The bootstrap peer's trials of
+    unwitnessed work also keep to the time budget of the learner that evaluates for it."""
     has_one_rank: bool
-    """An adapter has its rank on fused experts too, where peft doubles it for some families."""
+    """An adapter keeps its rank on fused experts, where peft would double it for some families."""
     always_fills_links: bool
-    """Paced runs and scripts get the plan of all others, and the slack grows with the period."""
+    """Paced runs and scripts get the same plan as other runs, and their slack grows with the
+    period."""
     exports_best: bool
     """An earlier model with a clearly lower held-out loss is exported in place of the final one."""
     seeds_tasks: bool
     """In RL, tasks and sampling noise follow from the seed, and not from the run id."""
 
     knows_prompt_defaults: bool
-    """In RL, tools are listed after the template's default system message, and not in its place.
+    """In RL, tools are listed after the template's default system message instead of replacing it.
     That message is not searched for a date."""
     streams_merges: bool
     """Contributions are pulled as they are reported, good uplinks lead most rounds, and a merge is
@@ -78,7 +86,7 @@ class Features:
     keeps_fast_pace: bool
     """No round is lengthened for a slow learner or uplink, and late work is weighted by its age."""
     scales_outer_only: bool
-    """With an outer EMA, the outer step alone follows the number of members."""
+    """With an outer EMA, only the outer step is scaled with the number of members."""
     has_partner_mix2: bool
     """In adaptive rounds of `factored`, a sparse Mix2 averages a node with its partners of Mix1,
     instead of merging a few values of every member's outer gradient."""
@@ -86,6 +94,11 @@ class Features:
 
 @cache
 def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = False) -> Features:
+    """Returns the features of a run with this protocol version and this value of `sync.rules`.
+
+    `plans_rounds` is the spec's property of that name: whether its rounds adapt to the links.
+    """
+
     def since(release: Rules) -> bool:
         return get_args(Rules).index(rules) >= get_args(Rules).index(release)
 

@@ -1,8 +1,8 @@
-"""The run spec: what a run trains and how. Its tables are imported from here.
+"""The run spec, which says what a run trains and how. Other packages import its tables from here.
 
-`run.py` has the whole spec, whose tables derive from `section.py`. An owner writes it as the TOML
-that `toml.py` reads, and members get it as the bytes that `signed.py` verifies. `task.py` says
-how a task declares its own keys and rules.
+`run.py` defines the whole spec, and `section.py` the base class of its tables. An owner writes the
+spec as TOML, which `toml.py` reads. Members receive it as signed bytes, which `signed.py` verifies.
+`task.py` says how a task declares its own keys and rules.
 """
 
 from p2pdiloco.spec.data import (

@@ -8,23 +8,25 @@ from pydantic import AfterValidator, Field, model_validator
 from p2pdiloco.spec.section import Section, added
 
 CLASSES_MAX = 10_000
-"""Every node downloads at least one held-out image of each class before its first step."""
+"""The most classes of a run. Every node downloads at least one held-out image of each class before
+its first step."""
 
 IMAGE_SIZE_MAX = 1024
-"""In pixels. An image of this size takes up to 3 MB of a shard."""
+"""The longest side of an image, in pixels. An image of this size takes up to 3 MB of a shard."""
 
 TOKENS_MAX = 32_000_000_000
-"""Keeps a shard, which is assembled in memory, within about 128 MB."""
+"""The largest value of `max_tokens`. It keeps a shard, which is assembled in memory, within about
+128 MB."""
 
 IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment")
-"""The keys of [data] that the task vision reads, and tasks of text alone do not."""
+"""The keys of [data] that the task `vision` reads, and that text-only tasks do not."""
 TEXT_KEYS = (
     "header",
     *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
     *("tokenizer", "chat_template", "sequence_length", "long_rows", "max_tokens", "eval_paths"),
     *("system", "labelled", "class_names", "chosen_column", "rejected_column"),
 )
-"""The keys of [data] that it does not read."""
+"""The keys of [data] that the task `vision` does not read."""
 
 Augmentation = Literal["none", "shift", "shift-and-flip"]
 
@@ -127,6 +129,7 @@ class DataSpec(Section):
 
     @model_validator(mode="after")
     def _columns_make_a_row(self) -> Self:
+        """Checks that the named columns describe one complete kind of row."""
         if self.chosen_column is None and self.rejected_column is None:
             has_prompt = self.prompt_column not in (None, ())
             answers_a_picture = bool(self.image_column and self.completion_column)

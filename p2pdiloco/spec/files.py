@@ -1,14 +1,15 @@
 """The paths of a run's files in the directory of a node or the bootstrap peer.
 
     DIR/run-files/base/        the frozen checkpoint under an adapter, as on the hub;
-                               without one, the hub's files until the first states are built
+                               without an adapter, the hub's files until the first states are built
     DIR/run-files/model/       generation settings, and tensors that are neither trained nor base
     DIR/run-files/tokenizer/   the tokenizer with its chat template, and any processor of pictures
     DIR/run-files/data/        the held-out shard and the training shards
     DIR/run-files/task/        the code and the prompts of an RL run with a task of its own
 
-The manifest lists each with its digest, and a file has its name only once it is whole and checked.
-With `data.source = "own"`, `data/` holds the member's own shards: not listed, and never served.
+The manifest lists each file with its digest. A file gets its name only once it is complete and
+verified. With `data.source = "own"`, `data/` holds the member's own shards, which the manifest does
+not list and the node never serves.
 """
 
 from collections.abc import Callable
@@ -21,17 +22,18 @@ from p2pdiloco.spec.genesis import CODE_FILE, RunFile
 from p2pdiloco.spec.run import RunSpec
 
 SHARDS_AHEAD = 2
-"""A node needs the shard that it reads and so many after it; it keeps more only if they fit."""
+"""How many shards a node needs beyond the one that it is reading. It keeps more only if they fit.
+"""
 
 HELD_OUT_SHARD = "held-out.shard"
 PICTURE_RECORD_FILE = "picture_config.json"
-"""The picture settings of a run. They lie beside its tokenizer, also in its exports."""
+"""The file with a run's picture settings. It is stored beside the tokenizer, also in exports."""
 _TRAINING_PREFIX = "train-"
 
 
 @dataclass(frozen=True, slots=True)
 class RunFiles:
-    """The paths under `root`; a `RunFile` lies at `root / name`."""
+    """The paths of a run's files on one peer. A `RunFile` is stored at `root / name`."""
 
     root: Path
 
@@ -79,7 +81,10 @@ def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
 
 
 def sha256_of(path: Path, on_read: Callable[[int], None] = lambda _: None) -> str:
-    """Returns the digest of a file, as a manifest states it. `on_read` hears the bytes read."""
+    """Returns the digest of a file in the form that a manifest uses.
+
+    `on_read` is called with the size in bytes of each piece that has been read.
+    """
     digest = sha256()
     with path.open("rb") as file:
         while piece := file.read(1 << 20):
@@ -105,10 +110,10 @@ def shards_in(folder: Path) -> list[int]:
 
 
 def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
-    """Returns the order in which members share the data. The built-in text counts as one shard.
+    """Returns the order in which the members share out the data, or None if they do not.
 
-    None where each member reads in an order of its own: before protocol 6, and in a run without
-    epochs, whose data is the members' own.
+    The built-in text counts as one shard. Each member reads in an order of its own before protocol
+    6, and in a run whose data is the members' own and so has no epochs.
     """
     epoch_tokens = spec.genesis and spec.genesis.epoch_tokens
     if not (spec.features.deals_data and epoch_tokens):
@@ -118,6 +123,9 @@ def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
 
 
 def first_shard(seed: int, node_key: str, num_shards: int) -> int:
-    """Returns a node's first shard. It continues with the next index that it holds, in a circle."""
+    """Returns the index of the shard that a node reads first.
+
+    The node continues with the next index that it holds, and wraps around after the last.
+    """
     digest = blake2b(f"{seed}/{node_key}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little") % num_shards

@@ -1,4 +1,4 @@
-"""The table that `bootstrap` writes: first weights, files and footprint."""
+"""The table [genesis], which `bootstrap` writes: the initial weights, files and memory needs."""
 
 import math
 from typing import Annotated, Self
@@ -11,10 +11,11 @@ from p2pdiloco.spec.task import KnownTaskName
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
 CODE_FILE = "task/code.py"
-"""The name of `rl.code` in a manifest."""
+"""The name under which a manifest lists the file of `rl.code`."""
 
 HUB_WEIGHTS_FILE = "model/hub-weights.json"
-"""The name of `HubWeights` in a manifest. As a file, it means nothing to older nodes."""
+"""The name under which a manifest lists `HubWeights`. Older nodes ignore it, as it is only a file.
+"""
 
 
 class TensorLayout(Section):
@@ -61,6 +62,7 @@ class Cost(Section):
     per_pair: int = Field(ge=0)
 
     def of(self, num_tokens: int, row_tokens: int) -> int:
+        """Returns the bytes for a pass of `num_tokens` tokens, in rows of length `row_tokens`."""
         return self.fixed + num_tokens * (self.per_token + row_tokens * self.per_pair)
 
 

@@ -51,16 +51,18 @@ class InnerSpec(Section):
 
     @property
     def batch_steps(self) -> int:
-        """The steps that an update of `batch_size` examples counts as."""
+        """The number of inner steps that one update on `batch_size` examples counts as."""
         return math.gcd(self.batch_size, self.batch_divisor)
 
     @property
     def step_examples(self) -> int:
+        """The number of examples in one inner step, the smallest part of a divided batch."""
         return self.batch_size // self.batch_steps
 
     @property
     def critical_steps(self) -> int:
-        """The critical batch in steps; 0 if there is none, or if the batch is not divided."""
+        """The critical batch size in inner steps. It is 0 if none is set or the batch is not
+        divided."""
         is_divided = self.batch_steps > 1
         return math.ceil(self.critical_batch_size / self.step_examples) if is_divided else 0
 

@@ -1,7 +1,8 @@
-"""The whole run spec, and the rules that span its tables.
+"""The whole run spec, and the validation rules that span several of its tables.
 
-`toml.py` reads a spec from TOML, and `signed.py` has the bytes that travel. A spec is a draft until
-it has the genesis weights, and then a run. The rules of a single task are in its definition.
+`toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange. A
+spec is a *draft* until it has the table [genesis], which describes the initial weights. From then
+on it is a *run*. The rules of a single task are in that task's definition.
 """
 
 import math
@@ -36,17 +37,21 @@ KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", DEFAULTS)
 """The values that the key `defaults` may have."""
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
-"""A packed trajectory, up to 12 bytes per token, must fit one message of 1 MiB."""
+"""The most tokens of an RL trajectory. At up to 12 bytes each, they must fit a message of 1 MiB."""
 
 MANIFEST_PROTOCOL_VERSION = 2
-"""The protocol of a run with a manifest. A run asks for the lowest protocol that has all it uses,
-so that older nodes join it if they can, and else tell their users to update."""
+"""The protocol of a run with a manifest.
+
+A run asks for the lowest protocol that supports everything it uses. Older nodes therefore join if
+they can, and otherwise tell their users to update.
+"""
 
 ADAPTIVE_PROTOCOL_VERSION = 3
 """The protocol of a run with sparse payloads, adaptive rounds, kept steps or Muon."""
 
 ORDERS_PROTOCOL_VERSION = 4
-"""The protocol of a run with admission, robust merges or an end. Older ones take no orders."""
+"""The protocol of a run with admission, robust merges or an end. Earlier protocols have no orders.
+"""
 
 POLICY_PROTOCOL_VERSION = 5
 """The protocol of an RL run that knows end tokens, or has an adapter or a task of its own."""
@@ -164,7 +169,7 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _gossip_needs_no_synchronizer(self) -> Self:
-        """Screening contributions and averaging buffers are both the work of a synchronizer."""
+        """Refuses screening and the averaging of buffers in gossip, as both need a synchronizer."""
         if not self.sync.gossips:
             return self
         if self.security.robust:
@@ -223,7 +228,8 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _rollouts_have_one_fragment(self, info: ValidationInfo) -> Self:
-        """A draft may leave the key to its recipe, which then chooses 1."""
+        """Requires a single fragment in RL. A draft may leave the key to its recipe, which chooses
+        1."""
         has_several = self.sync.num_fragments != 1 and self.sync.is_final(info, "num_fragments")
         if self.traits.rolls_out and has_several:
             raise ValueError(
@@ -234,7 +240,10 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _mix2_wait_has_adaptive_rounds(self) -> Self:
-        """Only adaptive rounds of gossip can leave out a Mix2, and so keep to a share of time."""
+        """Refuses `sync.mix2_wait_share` in fixed rounds.
+
+        Only adaptive rounds of gossip can skip a Mix2, and so keep to a share of the time.
+        """
         awaits_recipe = self.defaults not in (None, "0.2")
         if awaits_recipe or not self.sync.tunes_mix2:
             return self
@@ -263,18 +272,21 @@ class RunSpec(Section):
 
     @property
     def architecture(self) -> ModelSpec:
-        """The model that a node builds. It is never a checkpoint, whose weights are the genesis."""
+        """The model that a node builds.
+
+        In a run, the checkpoint's config replaces the checkpoint, whose weights became the genesis.
+        """
         config = self.genesis.config if self.genesis else None
         return ModelSpec(config=config) if config is not None else self.model
 
     @property
     def manifest(self) -> Manifest | None:
-        """None in a draft, and in a run of protocol 1."""
+        """The run's files and needs. It is None in a draft, and in a run of protocol 1."""
         return self.genesis.manifest if self.genesis else None
 
     @property
     def code_digest(self) -> str | None:
-        """The SHA-256 of rl.code, to which members agree. None in a draft, and without code."""
+        """The SHA-256 of `rl.code`, to which members agree; None in a draft or without code."""
         return next((file.sha256 for file in self._code_files()), None)
 
     @property
@@ -283,7 +295,7 @@ class RunSpec(Section):
 
     @property
     def needs_manifest(self) -> bool:
-        """Whether the draft needs more than the text and the models that every node has."""
+        """Whether the draft needs more than the built-in text and models, which every node has."""
         built_in_data = DataSpec(sequence_length=self.data.sequence_length)
         has_other_data = dict(self.data) != dict(built_in_data)
         has_own_rl = self.rl is not None and bool(self.rl.format or self.rl.code)
@@ -302,7 +314,7 @@ class RunSpec(Section):
 
     @property
     def data_format(self) -> DataFormat | None:
-        """The format of the task's shards. None where a node reads no data."""
+        """The format of the task's shards, or None if the task's nodes read no data."""
         return data_format_of(self.task_name)
 
     @property
@@ -314,7 +326,10 @@ class RunSpec(Section):
         return self.task_definition.traits
 
     def options_as(self, declared: type[_Options]) -> _Options:
-        """Returns [task_options] with its defaults. `declared` is the definition's `options`."""
+        """Returns the table [task_options] with its defaults filled in.
+
+        `declared` must be the class that the task's definition names as its `options`.
+        """
         options = self.task_definition.read_options(self.task_options or {})
         assert isinstance(options, declared), f"{self.task_name} declares other options"
         return options
@@ -331,18 +346,19 @@ class RunSpec(Section):
 
     @property
     def overlaps_merges(self) -> bool:
-        """Whether learners train on while a quorum merges."""
+        """Whether learners keep training while a quorum merges."""
         return self.sync.strategy == "quorum" and not self.traits.rolls_out
 
     @property
     def plans_rounds(self) -> bool:
-        """Whether the rounds of a quorum follow the links. In RL they do since the rules of 0.4."""
+        """Whether a quorum's rounds adapt to the links. In RL, that needs the rules of 0.4 or
+        later."""
         is_new_rl = self.traits.rolls_out and features_of(rules=self.sync.rules).plans_rl
         return self.sync.adaptive and (self.overlaps_merges or is_new_rl)
 
     @property
     def step_tokens_max(self) -> int:
-        """The most tokens that one inner step of an honest learner has."""
+        """The most tokens that an honest learner can have in one inner step."""
         if self.limits.max_step_tokens:
             return self.limits.max_step_tokens
         if self.rl:
@@ -371,11 +387,14 @@ class RunSpec(Section):
 
     @property
     def rounds_protocol_version(self) -> int:
-        """The protocol that the task, rules, batch, start, Mix2 and outer EMA need."""
+        """The protocol version that the task and the settings of the rounds need.
+
+        Those settings are the rules, the batch, the common start, Mix2 and the outer EMA.
+        """
         return max(self.task_definition.least_protocol, self._settings_protocol_version())
 
     def _settings_protocol_version(self) -> int:
-        """Returns the protocol that the rounds need, whatever the task."""
+        """Returns the protocol version that the settings of the rounds need, whatever the task."""
         if self.inner.critical_batch_size:
             return CRITICAL_BATCH_PROTOCOL_VERSION
         if self.sync.tunes_mix2:
@@ -394,7 +413,7 @@ class RunSpec(Section):
 
     @property
     def can_autoscale(self) -> bool:
-        """Whether the periods are free to follow the links, and the learners are ours to steer."""
+        """Whether the period is free to adapt to the links, and the node may steer its learner."""
         sync = self.sync
         is_free = self.features.always_fills_links or not sync.slack_steps
         return sync.strategy == "quorum" and is_free and self.traits.is_steered
@@ -406,18 +425,18 @@ class RunSpec(Section):
 
     @property
     def scales_outer_only(self) -> bool:
-        """Whether the inner rates stay those of one machine, however many members there are."""
+        """Whether the inner learning rates stay the same however many members there are."""
         return self.features.scales_outer_only and self.outer.trend_decay > 0
 
     @property
     def has_forecast(self) -> bool:
-        """Whether the run is of the kind to which the forecast of a speed-up is fitted."""
+        """Whether the run is of the kind for which the forecast of its speed-up was calibrated."""
         is_thin = self.sync.is_sparse and self.features.fits_payloads
         return self.autoscales and is_thin and bool(self.adapter and self.outer.trend_decay)
 
     @property
     def rolls_out_exactly(self) -> bool:
-        """Whether tokens are verified to the bit, so that all nodes compute in float32."""
+        """Whether rollouts are verified token for token, so that all nodes compute in float32."""
         return self.rl is not None and not self.rl.is_tolerant
 
     @property
@@ -430,7 +449,7 @@ class RunSpec(Section):
 
     @property
     def stores_momentum(self) -> bool:
-        """Whether states have an outer momentum. Before protocol 3 all do, used or not."""
+        """Whether fragment states include an outer momentum. Before protocol 3 they always do."""
         has_momentum = self.outer.momentum > 0 or self.outer.trend_decay > 0
         return has_momentum or self.sync.gossips or not self.needs_protocol_3
 
@@ -442,13 +461,13 @@ class RunSpec(Section):
 
     @property
     def end_tokens(self) -> int | None:
-        """The merged tokens after which the run ends, unless it is amended."""
+        """The number of merged tokens at which the run ends, unless the owner amends it."""
         if self.end.epochs and self.genesis and self.genesis.epoch_tokens:
             return math.ceil(self.end.epochs * self.genesis.epoch_tokens)
         return self.end.tokens
 
     def protocol_version_with(self, genesis: GenesisSpec) -> int:
-        """Returns the lowest protocol that the completed draft needs."""
+        """Returns the lowest protocol version that the draft needs once it has this genesis."""
         version = MANIFEST_PROTOCOL_VERSION if genesis.manifest else self.protocol_version
         if self.needs_protocol_3:
             version = ADAPTIVE_PROTOCOL_VERSION
@@ -470,11 +489,11 @@ class RunSpec(Section):
         return max(version, self.rounds_protocol_version)
 
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
-        """Returns the run that this draft becomes with these first weights."""
+        """Returns the run that this draft becomes with these initial weights."""
         version = self.protocol_version_with(genesis)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)
         if not self.data.eval_paths:
             return run
-        # Members need only the held-out shard, and those of 0.3.0 would refuse the key.
+        # Members need only the held-out shard, and nodes of 0.3.0 would refuse the key.
         return run.model_copy(update={"data": self.data.model_copy(update={"eval_paths": ()})})

@@ -17,7 +17,7 @@ OptimizerName = Annotated[str, AfterValidator(OPTIMIZERS.checked), Field(example
 
 
 def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
-    """Checks the nested numbers, which pydantic's `allow_inf_nan` does not reach."""
+    """Rejects NaN and infinity in nested values, which pydantic's `allow_inf_nan` misses."""
     try:
         json.dumps(table, allow_nan=False)
     except ValueError:
@@ -29,8 +29,11 @@ ModelConfig: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)
 
 
 def added(default: object, **bounds: Any) -> Any:
-    """Declares a key that 0.1.0 does not know. It is written only where it differs from its
-    default, so that older nodes can join a run that does not use it."""
+    """Declares a key that was added after 0.1.0.
+
+    The key is serialized only if it differs from its default, so that older nodes can join a run
+    that does not use it.
+    """
     return Field(default=default, exclude_if=lambda value: value == default, **bounds)
 
 
@@ -46,5 +49,5 @@ class Section(BaseModel):
     )
 
     def is_final(self, info: ValidationInfo, *keys: str) -> bool:
-        """Returns whether no recipe will change these keys, so that a rule can check them."""
+        """Returns whether no recipe will change these keys, so that a validator may check them."""
         return info.context != AWAITS_RECIPE or self.model_fields_set.issuperset(keys)

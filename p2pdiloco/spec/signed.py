@@ -1,13 +1,14 @@
-"""The signed spec: the bytes that travel, and their verification.
+"""The signed spec that peers exchange, and its verification.
 
-`p2pdiloco bootstrap` completes a draft with the genesis weights' digests and signs its canonical
-bytes (`canonical_bytes`); their digest with the owner's key is the run id. A node takes part only
-in a run whose signed spec it has verified (`SignedSpec.unpack`).
+`p2pdiloco bootstrap` completes a draft with the digests of the initial weights, and signs its
+`canonical_bytes`. The run id is the digest of those bytes and the owner's public key. A node takes
+part in a run only after it has verified the signed spec with `SignedSpec.unpack`.
 
-A run outlives a release, so the signed bytes count as they are. A missing key has its default,
-which never changes; a key is never removed; an unknown key is refused by name.
+A run outlives a release, so the signed bytes must keep their meaning. A missing key has its
+default, which never changes. No key is ever removed, and an unknown key is refused by name.
 
-Nothing here signs: the caller passes a `Verify` function, the keys live in the bootstrap package.
+This module has no cryptographic keys, which belong to the bootstrap package. The caller passes a
+`Verify` function instead.
 """
 
 import json
@@ -26,18 +27,22 @@ from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.toml import describe_errors, protocol_problem
 
 MAX_SPEC_BYTES = 512 * 1024
-"""The digests of 400 fragments take 30 KB, 1,024 shards 130 KB, 2,000 tensors 250 KB."""
+"""The largest spec.
+
+The digests of 400 fragments take 30 KB, 1,024 shards take 130 KB, and 2,000 tensors take 250 KB.
+"""
 
 _SIGNED_DOMAIN = b"p2pdiloco run spec\0"
-"""Prefix of what the owner signs, so that the signature fits nothing else the key ever signs."""
+"""The prefix of the signed message, so that the signature is valid for nothing but a spec."""
 
 Verify = Callable[[str, bytes, bytes], bool]
-"""(owner's public key in hex, signed bytes, signature) -> whether the signature is the owner's."""
+"""Takes the owner's public key in hex, the signed bytes and a signature, and returns whether the
+signature is the owner's."""
 
 
 @dataclass(frozen=True, slots=True)
 class SignedSpec:
-    """A run's spec as it travels and is kept: the signed bytes, never re-encoded."""
+    """A run's spec as peers send and store it. The signed bytes are never encoded again."""
 
     spec_bytes: bytes
     owner: str
@@ -46,12 +51,12 @@ class SignedSpec:
 
     @property
     def run_id(self) -> str:
-        """32 hex digits: blake2b-128 over the spec's bytes and the owner's public key."""
+        """The blake2b-128 digest of the spec's bytes and the owner's key, as 32 hex digits."""
         return run_id(self.spec_bytes, self.owner)
 
     @property
     def spec(self) -> RunSpec:
-        """The parsed spec; PeerError if the bytes are not a canonical, complete spec."""
+        """The parsed spec. Raises PeerError unless the bytes are a complete, canonical spec."""
         return spec_from_bytes(self.spec_bytes)
 
     def pack(self) -> bytes:
@@ -61,7 +66,11 @@ class SignedSpec:
 
     @classmethod
     def unpack(cls, buffer: bytes, verify: Verify, expected_run_id: str | None = None) -> Self:
-        """Verifies size, form, signature, content and, where given, the run id; else PeerError."""
+        """Decodes and verifies the result of `pack`.
+
+        Raises PeerError if the size, form, signature or content is invalid, or if the run id
+        differs from a given `expected_run_id`.
+        """
         signed = cls._parse(buffer)
         if expected_run_id is not None and signed.run_id != expected_run_id:
             raise PeerError(
@@ -106,7 +115,7 @@ def canonical_bytes(spec: RunSpec) -> bytes:
 
 
 def spec_from_bytes(spec_bytes: bytes) -> RunSpec:
-    """Parses a spec that any release up to this one has signed; else PeerError."""
+    """Parses a spec that this release or an earlier one has signed, or raises PeerError."""
     if len(spec_bytes) > MAX_SPEC_BYTES:
         raise PeerError(f"a spec has at most {MAX_SPEC_BYTES} bytes, got {len(spec_bytes)}")
     try:
@@ -134,7 +143,10 @@ def _compact(values: JsonValue) -> bytes:
 
 
 def _why_refused(error: ValidationError, values: JsonValue) -> str:
-    """Names a missing extension first, since no update of p2pdiloco would bring it."""
+    """Explains why a signed spec is invalid here.
+
+    A missing extension takes precedence, since updating p2pdiloco would not install it.
+    """
     for item in error.errors():
         cause = item.get("ctx", {}).get("error")
         if isinstance(cause, NotInstalledError):

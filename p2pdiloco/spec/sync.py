@@ -9,13 +9,15 @@ from p2pdiloco.protocol.wire import FRAGMENTS_MAX
 from p2pdiloco.spec.section import CodecName, MergeRuleName, Section, added
 
 WAIT_FOR_MAX = 64
-"""A node counts the ready ones by their own heartbeats, which are rare in a larger swarm."""
+"""The largest value of `wait_for`. A node counts ready members by the heartbeats that they send to
+it, and those become rare in a larger swarm."""
 
 MIX2_WAIT_SHARE = 0.02
-"""The share of every run that was signed before the key `mix2_wait_share` existed."""
+"""The default of `mix2_wait_share`, which also holds for runs signed before that key existed."""
 
 MIX2_WAIT_SHARE_MIN = 0.001
-"""With a smaller share, thousands of rounds would pass without a Mix2, as they do with 0."""
+"""The smallest `mix2_wait_share` above 0. With less, thousands of rounds would pass without a Mix2,
+much as with 0."""
 
 
 class SyncSpec(Section):
@@ -112,7 +114,7 @@ class SyncSpec(Section):
 
     @property
     def names_mix2(self) -> bool:
-        """Whether the strategy or the topology is one in which learners wait for a Mix2."""
+        """Whether the strategy or the topology makes learners wait for outer gradients (Mix2)."""
         return self.strategy == "factored" or (self.gossips and self.mix == "GlobalM1LocalM2")
 
     @property

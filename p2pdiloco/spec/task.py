@@ -42,14 +42,15 @@ class TaskTraits:
     encoder: str | None = None
     """The "module:name" of the `data.examples.Encoder` that turns records into its examples."""
     marks_answers: bool = False
-    """Whether examples stay whole and have a mask of targets. Else they are joined into windows."""
+    """Whether examples stay whole and have a mask of targets. Otherwise they are joined and cut
+    into windows."""
     num_sequences: int = 1
     """The sequences in one example, of up to `data.sequence_length` tokens each."""
     has_reference: bool = False
     """Whether the loss compares the model with the one that the run began with. That reference is
     the base below an adapter, so such a task needs an adapter."""
     rate_divisor: int = 1
-    """How many times lower the usual learning rate is than that of other fine-tuning."""
+    """The factor by which the task's usual learning rate is lower than in other fine-tuning."""
     unit: Literal["token", "image"] = "token"
     """The unit in which the run counts its work."""
     has_sequences: bool = True
@@ -59,11 +60,11 @@ class TaskTraits:
     pipeline_tag: str | None = "text-generation"
     """The model's use, as the Hugging Face hub names it."""
     loss_per: str = "token"
-    """The loss is in nats per this."""
+    """The unit of the loss, as in "nats per token"."""
     accuracy_name: str = "exact match"
     """What the result and the page call `Score.accuracy`, if an evaluation has one."""
     accuracy_meaning: str = "answers that the model gives word for word"
-    """Completes "the share of the"."""
+    """Explains the accuracy to users, by completing the phrase "the share of the ..."."""
     is_steered: bool = True
     """Whether the node may scale batch and rates, decay them, and average the merged models."""
     directions_agree: bool = True
@@ -76,7 +77,7 @@ class TaskTraits:
     grace_least_s: float = 0.0
     """The shortest time for which a round waits for stragglers."""
     why_unscored: str | None = None
-    """The reason why no bootstrap peer can compute a held-out loss, if there is one."""
+    """The reason why no bootstrap peer can evaluate the model, or None if it can."""
 
     @property
     def has_held_out(self) -> bool:
@@ -108,7 +109,7 @@ class TaskTraits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskDefinition:
-    """One task: its rows, keys, rates, validation and least protocol, and where its class is.
+    """Declares one task: its rows, keys, rates, validation, lowest protocol version and class.
 
     To vary a built-in task, pass its definition to `dataclasses.replace`.
     """
@@ -157,7 +158,7 @@ class TaskDefinition:
             if key not in known:
                 has = f"has the keys {', '.join(known)}" if known else "has no keys in this table"
                 raise ValueError(f"unknown key {json.dumps(key[:60])}; the run's task {has}")
-        # By way of JSON, because strict mode takes a list for a tuple only from there.
+        # Strict mode accepts a list in place of a tuple only when it validates JSON.
         return self.options.model_validate_json(json.dumps(values))
 
 
@@ -178,7 +179,7 @@ def task_definition(name: str) -> TaskDefinition:
         )
     if name in TASK_DEFINITIONS:
         return definition
-    # It may have been copied from a built-in task that older nodes know.
+    # A package may have copied its definition from a built-in task that older nodes know.
     least_protocol = max(definition.least_protocol, PACKAGE_TASKS_PROTOCOL_VERSION)
     return replace(definition, least_protocol=least_protocol)
 
@@ -194,7 +195,7 @@ def tasks_with_key(key: str) -> list[str]:
 
 
 def checked_data_task(name: str) -> str:
-    """Returns `name` if the key `task` may have this value. Raises ValueError."""
+    """Returns `name` if it is a valid value of the key `task`, and otherwise raises ValueError."""
     may_exist = name in TASK_DEFINITIONS or TASK_DEFINITIONS.is_extension(name)
     if may_exist and task_definition(name).rows:
         return name

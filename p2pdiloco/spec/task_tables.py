@@ -25,6 +25,6 @@ TASKS: Mapping[str, TaskEntry] = MappingProxyType(
         for name in TASK_DEFINITIONS
     }
 )
-"""It is read-only, because an entry that was added here would register nothing."""
+"""The built-in tasks by name. The table is read-only, as adding an entry would register nothing."""
 
 DATA_TASKS = data_task_names()

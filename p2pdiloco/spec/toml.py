@@ -22,13 +22,13 @@ from p2pdiloco.spec.toml_lines import BACKSLASHES, key_line, syntax_advice
 from p2pdiloco.spec.traits import task_traits
 
 SPEC_BYTES_MAX = 1 << 20
-"""A signed spec must fit one message of this size."""
+"""The largest spec file. The signed spec must fit one message of this size."""
 
 SPEC_NESTING_MAX = 32
-"""Levels of tables and lists. The config of a model has about four."""
+"""The deepest nesting of tables and lists. The config of a model has about four levels."""
 
 LINES_SHOWN_MAX = 20
-"""Mistakes whose line is shown. Each takes a pass over the file."""
+"""The most mistakes whose line is quoted, because finding each line takes a pass over the file."""
 
 _PATH_KEYS = (
     "model.checkpoint",
@@ -45,15 +45,19 @@ _OTHER_NAMES = {
     **dict.fromkeys(("max_length", "max_seq_length", "cutoff_len"), "data.sequence_length"),
     **dict.fromkeys(("base_model", "model_name", "model_name_or_path"), "model.checkpoint"),
 }
-"""Other trainers' names for our keys."""
+"""The names that other trainers use for our keys, so that an error can suggest ours."""
 _DEEP_KEY = re.compile(
     rf"""(\.[ \t]*+([\w-]++|"(\\.|[^"\\\n])*+"|'[^'\n]*+')[ \t]*+){{{SPEC_NESTING_MAX}}}"""
 )
-"""It is refused before parsing, which takes quadratic time and memory for a dotted key."""
+"""Matches a dotted key with too many parts. Such a key is refused before parsing, which would take
+quadratic time and memory."""
 
 
 def read_spec_file(path: Path) -> RunSpec:
-    """Reads a draft from TOML; a UserError names file, key, what was expected and what was got."""
+    """Reads a draft from a TOML file.
+
+    Raises a UserError that names the file, the key, what was expected and what was found.
+    """
     try:
         with path.open("rb") as file:
             content = file.read(SPEC_BYTES_MAX + 1)
@@ -79,12 +83,15 @@ def read_spec_file(path: Path) -> RunSpec:
 
 
 def parse_spec(text: str, source: str) -> RunSpec:
-    """Parses a draft in TOML; `source` names it in errors."""
+    """Parses a draft from TOML text. `source` is the name of that text in error messages."""
     return _draft_of(_parse_toml(text, source), source, text)
 
 
 def with_keys(draft: RunSpec, keys: Mapping[str, Any], source: str) -> RunSpec:
-    """Returns the draft as if its file had each `table.key`, or lacked those that are None."""
+    """Returns the draft as if its file also had these keys, which are given as `table.key`.
+
+    A value of None removes the key.
+    """
     values = _given_values(draft)
     for key, value in keys.items():
         table, (*path, name) = values, key.split(".")
@@ -98,7 +105,10 @@ def with_keys(draft: RunSpec, keys: Mapping[str, Any], source: str) -> RunSpec:
 
 
 def _given_values(section: BaseModel) -> dict[str, Any]:
-    """Unlike `model_dump`, it keeps a key that is set to its default, which overrides a recipe."""
+    """Returns the keys that a table sets explicitly, as nested dictionaries.
+
+    Unlike `model_dump`, this keeps a key that is set to its default, which overrides a recipe.
+    """
     return {
         key: _given_values(value) if isinstance(value, BaseModel) else deepcopy(value)
         for key, value in section
@@ -107,6 +117,7 @@ def _given_values(section: BaseModel) -> dict[str, Any]:
 
 
 def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
+    """Validates parsed values as a draft. `text` is their TOML, from which errors quote lines."""
     _check_paths(values, source, text)
     if isinstance(data := values.get("data"), dict):
         _complete_data(data)
@@ -120,16 +131,17 @@ def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
     version = values.get("protocol_version", PROTOCOL_VERSION)
     if isinstance(version, int) and (problem := protocol_problem(version)):
         raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
-    # Only the recipes from 0.3 on make the keys that are left out fit those that are given.
+    # Recipes from 0.3 on adjust the missing keys to fit the given ones, so some checks must wait.
     context = None if values.get("defaults") in (None, "0.2") else AWAITS_RECIPE
     try:
-        # By way of JSON, because strict mode takes a list for a tuple only from there.
+        # Strict mode accepts a list in place of a tuple only when it validates JSON.
         return RunSpec.model_validate_json(json.dumps(values, default=str), context=context)
     except ValidationError as error:
         raise UserError(describe_errors(error, source, text)) from error
 
 
 def _parse_toml(text: str, source: str) -> dict[str, Any]:
+    """Parses TOML of bounded depth. Raises UserError with advice on the likely mistake."""
     try:
         values = None if _DEEP_KEY.search(text) else tomllib.loads(text)
         json.dumps(values, default=str)  # Raises for an integer with thousands of digits.
@@ -167,7 +179,7 @@ def _check_paths(values: Mapping[str, Any], source: str, text: str) -> None:
 
 
 def _complete_data(data: dict[str, Any]) -> None:
-    """Accepts one path without brackets, and derives a source that is left out."""
+    """Wraps a single path in a list, and derives `source` if it is left out, both in place."""
     if isinstance(data.get("paths"), str):
         data["paths"] = [data["paths"]]
     if data.get("paths"):
@@ -200,8 +212,10 @@ def differences(
 
 
 def describe_errors(error: ValidationError, source: str, text: str = "") -> str:
-    """Returns one line per mistake: the key, what was expected and got, and the likely cause. Below
-    each of the first stands its line of the TOML `text`."""
+    """Describes each mistake on one line: the key, what was expected and found, and a likely cause.
+
+    The first `LINES_SHOWN_MAX` mistakes are each followed by their line of the TOML `text`.
+    """
     lines = []
     for index, item in enumerate(error.errors()):
         about = item["msg"] if item["type"] == "value_error" else ""
@@ -231,6 +245,7 @@ def _describe_error(item: Mapping[str, Any]) -> str:
 
 
 def _likely_cause(item: Mapping[str, Any]) -> str:
+    """Returns advice for a value of the wrong type, to append to a message, or an empty string."""
     match item["type"], item["input"]:
         case "int_type" | "float_type", str(text) if re.fullmatch(r"[-+]?[\d_.]+(e-?\d+)?", text):
             return "; write it without quotes"
@@ -249,7 +264,7 @@ def _likely_cause(item: Mapping[str, Any]) -> str:
 
 
 def _nearest_keys(location: tuple[str | int, ...]) -> str:
-    """Suggests, for an unknown key, a near one in its table, or its right table, or all keys."""
+    """Returns advice on an unknown key: a similar key, the right table, or else all known keys."""
     table, name = location[:-1], str(location[-1])
     known = sorted(_section_at(table).model_fields)
     if table and name in RunSpec.model_fields and not _section_type(RunSpec, name):
@@ -290,7 +305,7 @@ def _all_keys() -> list[str]:
 
 
 def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Turns nested tables into one: `table.key` -> value."""
+    """Turns nested tables into one dictionary whose keys have the form `table.key`."""
     flat: dict[str, Any] = {}
     for key, value in values.items():
         if isinstance(value, dict):

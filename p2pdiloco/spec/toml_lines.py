@@ -1,7 +1,7 @@
 """Finds the line and the likely cause of a mistake in a TOML file.
 
-Neither tomllib nor tomlkit tells where a key stands, so the lines are scanned. The result only ever
-adds to a message.
+Neither tomllib nor tomlkit reports the position of a key, so this module scans the lines. Its
+results only add detail to error messages.
 """
 
 import re
@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from p2pdiloco.display import escaped
 
 LINE_CHARACTERS_MAX = 160
-"""Of a line that is shown, or searched for a cause."""
+"""The most characters of a line that are quoted in a message or searched for a cause."""
 
 BACKSLASHES = "in double quotes a backslash begins an escape; write paths with / in its place"
 
@@ -25,6 +25,7 @@ _CAUSES_IN_ERROR = {
     "Cannot declare": "the table is begun twice; put its keys under one heading",
     "Unescaped|Invalid hex|Escaped character": BACKSLASHES,
 }
+"""Likely causes, by a pattern for the start of tomllib's error message."""
 _CAUSES_IN_LINE = {
     "^\\s*```": "remove the lines with ``` around the spec",
     "[\u2018-\u201f\xab\xbb]": 'replace the typographic quotes with straight ones (")',
@@ -45,12 +46,17 @@ _CAUSES_IN_LINE = {
     r"=\s*§\s*,": "put several values in [ ], and no comma after a single one",
     r"=[\s\[§,]*+(?!true|false)([^\W\d]|[/~]|\.[./])": 'put text in quotes, as in key = "text"',
 }
-"""The first that matches counts. In the line, § stands for a string, and comments are left out."""
+"""Likely causes, by a pattern for the faulty line. The first match counts.
+
+Before matching, each string in the line is replaced by §, and comments are removed.
+"""
 
 
 def key_line(text: str, location: Sequence[str | int], about: str = "") -> str:
-    """Returns the line of a key, to follow a message, or "". For a table it is that of the first of
-    its keys that `about` names."""
+    """Quotes the line of the key at `location`, to append to a message, or returns an empty string.
+
+    If `location` is a table, this quotes the first of its keys that the message `about` mentions.
+    """
     lines, path = text.split("\n"), tuple(map(str, location))
     numbers = dict(reversed(list(_keys(lines))))
     named = [(*path, *name.split(".")) for name in re.findall(r"\w+(?:\.\w+)*", about)]
@@ -60,7 +66,7 @@ def key_line(text: str, location: Sequence[str | int], about: str = "") -> str:
 
 
 def syntax_advice(text: str, error: str) -> str:
-    """Returns the likely cause of tomllib's error and its line, to follow a message."""
+    """Returns the likely cause of tomllib's error and the faulty line, to append to a message."""
     lines = text.rstrip().split("\n")
     if not (place := re.search(r"\(at (?:line (\d+), column \d+|end of document)\)$", error)):
         return ""
@@ -89,7 +95,7 @@ def _keys(lines: Sequence[str]) -> Iterator[tuple[tuple[str, ...], int]]:
 
 
 def _statement_start(lines: Sequence[str], index: int) -> int:
-    """Returns the line on which the value begins that is still open at the start of this line."""
+    """Returns the index of the line that begins the value which is still open at line `index`."""
     starts = [i for i in range(index) if _STATEMENT.match(lines[i])] + [index]
 
     def follows_mistake(start: int) -> bool:

@@ -28,7 +28,7 @@ def definition_of_format(data_format: DataFormat) -> TaskDefinition:
 
 
 def task_traits(name: str | None) -> TaskTraits:
-    """Returns the traits of the task that a user has named; of text if there is no such task."""
+    """Returns the traits of the named task, or those of `text` if the name is unknown."""
     try:
         return task_definition(name or "text").traits
     except ValueError:  # Validating the spec reports it.
@@ -36,7 +36,7 @@ def task_traits(name: str | None) -> TaskTraits:
 
 
 class _TraitsByFormat(Mapping[str, TaskTraits]):
-    """Lists the built-in tasks, and also finds those of installed packages."""
+    """A mapping that lists only the built-in tasks, but also finds those of installed packages."""
 
     def __getitem__(self, data_format: str) -> TaskTraits:
         try:
