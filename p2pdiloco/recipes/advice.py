@@ -1,4 +1,4 @@
-"""Warns of settings that do not belong together, or are an earlier release's."""
+"""Warns about settings that do not belong together, or that come from an earlier release."""
 
 import json
 
@@ -10,10 +10,10 @@ from p2pdiloco.spec import DEFAULTS, RunSpec, SyncSpec
 from p2pdiloco.strategies.gossip.settings import follows_links, has_partner_mix2
 
 HARMFUL_RATE_FACTOR = 3
-"""Full fine-tuning is clearly worse at this multiple of its rate."""
+"""The multiple of the usual learning rate at which full fine-tuning is clearly worse."""
 
 DIFFERENCES_SHOWN_MAX = 5
-"""More would not be read."""
+"""The most differences that one warning lists, because nobody would read more."""
 
 _WEIGHTIEST = (
     "sync.wire",
@@ -22,7 +22,7 @@ _WEIGHTIEST = (
     "inner.schedule",
     "inner.autoscale",
 )
-"""The differences between two releases that are named first."""
+"""The keys that matter most, which a list of differences between two releases names first."""
 
 _FEATURES = {
     ("sync.wire", "sparse"): "sparse payloads",
@@ -32,6 +32,7 @@ _FEATURES = {
     ("inner.optimizer", "muon"): "Muon",
     ("inner.schedule", "linear"): "the linear schedule",
 }
+"""The names that warnings use for parts of the algorithm, by the key and value that select each."""
 
 
 def draft_warnings(draft: RunSpec) -> list[str]:
@@ -43,7 +44,7 @@ def draft_warnings(draft: RunSpec) -> list[str]:
 
 
 def release_warning(draft: RunSpec) -> str | None:
-    """Returns a sentence if a draft without `defaults` had other settings in 0.2.0."""
+    """Returns a warning if a draft without `defaults` would have got other settings in 0.2.0."""
     if draft.defaults or not release_0_2.could_read(draft):
         return None
     now, then = (
@@ -63,7 +64,7 @@ def release_warning(draft: RunSpec) -> str | None:
 
 
 def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None:
-    """Returns a sentence if the learning rate is likely to make a pretrained model worse."""
+    """Returns a warning if the learning rate is likely to make a pretrained model worse."""
     usual = fine_tuning_rate(None if spec.rl else width, has_adapter=spec.adapter is not None)
     usual /= spec.traits.rate_divisor
     if spec.model.checkpoint is None or spec.inner.learning_rate < HARMFUL_RATE_FACTOR * usual:
@@ -75,7 +76,7 @@ def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None
 
 
 def merge_rule_warning(spec: RunSpec) -> str | None:
-    """Returns a sentence if the merge rule does not suit the codec or autoscale."""
+    """Returns a warning if the merge rule does not suit the codec or autoscale."""
     sync = spec.sync
     if spec.autoscales and sync.merge not in ("mean", "normalized"):
         return (
@@ -94,7 +95,7 @@ def merge_rule_warning(spec: RunSpec) -> str | None:
 
 
 def _fallback_warning(draft: RunSpec) -> str | None:
-    """Names the keys for which a draft without `defaults` loses parts of today's algorithm."""
+    """Warns of keys that make a draft without `defaults` lose parts of today's algorithm."""
     got, given, recipe = settings_of(with_defaults(draft)), given_in(draft), recipe_for(draft)
     lost = [
         name
@@ -113,7 +114,7 @@ def _fallback_warning(draft: RunSpec) -> str | None:
 
 
 def _optimizer_warning(draft: RunSpec) -> str | None:
-    """Names the settings that suit the owner's optimizer, or the owner's batch."""
+    """Suggests settings if a new model's recipe does not suit the owner's optimizer or batch."""
     if draft.model.checkpoint or not draft.traits.encoder:
         return None
     spec, given, width = with_defaults(draft), given_in(draft), width_of(draft.model)
@@ -131,7 +132,7 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
 
 
 def _idle_warning(draft: RunSpec) -> str | None:
-    """Names a key that would miss its purpose, and shut out older nodes."""
+    """Warns of a key that would not have its intended effect, but would shut out older nodes."""
     divides = draft.inner.batch_divisor > 1 and not draft.sync.gossips
     applies = {
         "outer.trend_decay has no effect": draft.outer.trend_decay > 0,
@@ -148,11 +149,12 @@ def _idle_warning(draft: RunSpec) -> str | None:
 
 
 def _follows_rules(spec: RunSpec) -> bool:
-    """Whether the rounds of the run depend on `sync.rules`."""
+    """Returns whether the rounds of the run depend on `sync.rules`."""
     return spec.plans_rounds or has_partner_mix2(spec)
 
 
 def _momentum_warning(draft: RunSpec) -> str | None:
+    """Warns if the draft's outer momentum at least doubles the step at the recipe's outer rate."""
     given = given_in(draft)
     factor = (1 - recipe_for(draft).get("outer.momentum", 1)) / (1 - draft.outer.momentum)
     if factor < 2 or "outer.learning_rate" in given:

@@ -1,6 +1,7 @@
-"""Renders a draft as TOML, in a short form and in one with every key.
+"""Renders a draft as TOML, either in a short form or in a long form that has every key.
 
-Both set the draft's own keys. Any other key is a comment with the value that the run gets.
+Both forms set the draft's own keys. Any other key appears as a comment with the value that the run
+gets.
 """
 
 import textwrap
@@ -24,7 +25,7 @@ _TABLES = ("model", "adapter", "data", "inner", "outer", "sync", "rl", "limits",
 _NOT_KEYS = (*_TABLES, "task_options", "genesis")
 """The fields of a spec that are not written among its top-level keys."""
 _OPTIONAL_TABLES: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec()}
-"""The long form shows them as comments in a draft without them."""
+"""The tables that a draft may lack. The long form then shows them as comments."""
 
 _HINTS = {
     "defaults": "the release whose recipe fills in the keys that are left out",
@@ -50,11 +51,14 @@ _HINTS = {
     "end.tokens": "merged tokens or images; without an end, run `p2pdiloco finish`",
     "end.epochs": "passes over the data; the learning rate decays towards the end",
 }
-"""The keys that an owner is likely to change. The short form shows those that the run uses."""
+"""Short comments on the keys that an owner is likely to change. The short form shows those that the
+run uses."""
 _EXAMPLES = {"data.paths": ["texts/"], "data.max_tokens": 100_000_000, "end.tokens": 50_000_000}
+"""The values that the short form shows for keys that have none."""
 
 _IMPLIED = (("tokenizer", "bytes"), ("source", "kjv"))
-"""They are not written, so that they follow a checkpoint or paths that the owner adds."""
+"""Keys and values that are never written, so that they follow a checkpoint or paths that the owner
+adds later."""
 
 _REGISTERED = {
     "task": data_task_names(),
@@ -63,10 +67,12 @@ _REGISTERED = {
     "mix_wire": CODECS,
     "environment": ENVIRONMENTS,
 }
+"""The registered names that the long form lists as the choices for each of these keys."""
 
 
 def draft_text(draft: RunSpec, *, all_keys: bool = False) -> str:
-    """Returns a file with the key `defaults` that resolves to `with_defaults(draft)`."""
+    """Returns the text of a file that has the key `defaults` and resolves to
+    `with_defaults(draft)`."""
     draft = upgraded(draft)
     run = with_defaults(draft)
     render = _long_table if all_keys else _short_table
@@ -88,7 +94,8 @@ def draft_text(draft: RunSpec, *, all_keys: bool = False) -> str:
 
 
 def _options_table(draft: RunSpec) -> Iterator[str]:
-    """Shows all of the task's own keys in both forms, because our reference cannot list them."""
+    """Yields the table [task_options]. Both forms show all its keys, as the manual cannot list
+    them."""
     declared = draft.task_definition.options
     defaults = declared().model_dump(mode="json")
     given = draft.task_options or {}
@@ -99,6 +106,10 @@ def _options_table(draft: RunSpec) -> Iterator[str]:
 
 
 def _short_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -> Iterator[str]:
+    """Yields the lines of one table in the short form.
+
+    `own` is the table in the draft, and `run` is the same table with the recipe applied.
+    """
     if isinstance(run, DataSpec) and run.source == "kjv" and "data.paths" not in unused:
         yield "# Without paths, the data is the King James Bible."
     for key, value in run:
@@ -113,6 +124,7 @@ def _short_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) 
 
 
 def _long_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -> Iterator[str]:
+    """Yields the lines of one table in the long form, with each key below its description."""
     if prefix:
         yield from _comment((type(run).__doc__ or "").split("\n\n")[0])
     for key, field in type(run).model_fields.items():
@@ -160,6 +172,7 @@ def _idle(run: RunSpec) -> set[str]:
 
 
 def _is_set(section: BaseModel, key: str) -> bool:
+    """Returns whether the draft gives this key a value that is neither empty nor implied."""
     value = getattr(section, key)
     is_empty = value in (None, ()) or (key, value) in _IMPLIED
     return key in section.model_fields_set and not is_empty

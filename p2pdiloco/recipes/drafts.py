@@ -1,6 +1,6 @@
 """The drafts that commands start from, with the keys that no recipe can know.
 
-These follow from a checkpoint's config or a script's tensors, or are for the owner to choose.
+Those keys follow from a checkpoint's config or a script's tensors, or are the owner's choice.
 """
 
 import math
@@ -24,22 +24,30 @@ from p2pdiloco.spec import (
 from p2pdiloco.spec.traits import task_traits
 
 FINE_TUNING_EPOCHS = 3
-"""As in the trainers of transformers and TRL."""
+"""The usual number of epochs, as in the trainers of transformers and TRL."""
 
 CHATS_SEEN_MIN, EPOCHS_MAX = 300, 20
-"""Three epochs of a few chats are a few steps, most of them in the warm-up, and teach no fact."""
+"""Small data gets more epochs, up to `EPOCHS_MAX`, until the model has seen `CHATS_SEEN_MIN` chats.
+
+Three epochs of a few chats would be a few steps, mostly in the warm-up, and would teach no fact.
+"""
 
 SEQUENCE_LENGTH = 1024
-"""Most chats fit, and even GPT-2 knows that many positions."""
+"""The default length for fine-tuning. Most chats fit, and even GPT-2 has that many positions."""
 
 SCRIPT_STEP_TOKENS_MAX = 1 << 20
+"""The value of `limits.max_step_tokens` in a script's run, whose batch size the spec cannot know.
+"""
 
 SPARSE_PARAMETERS_MIN = 500_000
-"""A smaller model is sent whole in under a second at 5 Mbit/s."""
+"""The smallest model of a script that is sent sparsely. A smaller one is sent whole in under a
+second at 5 Mbit/s."""
 
 SPARSE_FRAGMENT_VALUES, DENSE_FRAGMENT_VALUES = 1_000_000, 200_000
-"""Either makes at most 200 kB. Smaller fragments would hardly be merged sooner, and each round
-costs the script a millisecond."""
+"""The values in one fragment of a script's model, which make a payload of at most 200 kB.
+
+Smaller fragments would hardly be merged sooner, and each round costs the script a millisecond.
+"""
 
 
 def new_model(name: str, preset: Preset | None, data: DataSpec, task: str | None) -> RunSpec:
@@ -57,8 +65,10 @@ def fine_tuning(
     sequence_length: int = SEQUENCE_LENGTH,
     width: int | None = None,
 ) -> RunSpec:
-    """Returns a draft without an end that fine-tunes the checkpoint on the data. Without the
-    checkpoint's `width`, the learning rate is a small model's."""
+    """Returns a draft without an end that fine-tunes the checkpoint on the data.
+
+    The learning rate suits the checkpoint's `width`, or a small model if that is not given.
+    """
     return RunSpec(
         name=name,
         defaults=DEFAULTS,
@@ -70,12 +80,15 @@ def fine_tuning(
 
 
 def epochs_for(num_chats: int) -> int:
-    """Returns the epochs of a fine-tuning whose owner names no end."""
+    """Returns the number of epochs for a fine-tuning run whose owner has set no end."""
     return min(EPOCHS_MAX, max(FINE_TUNING_EPOCHS, math.ceil(CHATS_SEEN_MIN / num_chats)))
 
 
 def sequence_length_for(config: Mapping[str, object]) -> int:
-    """Caps the sequence length at the model's limit. `check` reports an invalid config."""
+    """Returns the default sequence length, capped at the model's number of positions.
+
+    An invalid config is ignored here, because `check` reports it.
+    """
     text_config = config.get("text_config")
     match text_config if isinstance(text_config, Mapping) else config:
         case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:
@@ -84,7 +97,7 @@ def sequence_length_for(config: Mapping[str, object]) -> int:
 
 
 def for_task(draft: RunSpec, task: str | None) -> RunSpec:
-    """Gives a draft of `fine_tuning` the learning rate of this task."""
+    """Returns a draft of `fine_tuning` with this task and the learning rate that suits it."""
     rate = float(f"{draft.inner.learning_rate / task_traits(task).rate_divisor:g}")
     inner = draft.inner.model_copy(update={"learning_rate": rate})
     return draft.model_copy(update={"task": task, "inner": inner})
@@ -108,8 +121,11 @@ def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
 def script_draft(
     name: str, module: str, sizes: Sequence[int], num_special: int, *, is_dense: bool
 ) -> RunSpec:
-    """Returns a draft for a script's model. Embeddings and buffers take `num_special` fragments;
-    the other tensors, of these sizes, take as many as they need."""
+    """Returns a draft for a script's model.
+
+    Embeddings and buffers take `num_special` fragments. The other tensors, which have the given
+    `sizes`, take as many fragments as they need.
+    """
     wanted = math.ceil(sum(sizes) / (DENSE_FRAGMENT_VALUES if is_dense else SPARSE_FRAGMENT_VALUES))
     count = min(SyncSpec().num_fragments, num_special + min(len(sizes), wanted))
     dense = SyncSpec(num_fragments=count, inner_steps=12, wire="int8", merge="mean")
@@ -125,5 +141,5 @@ def script_draft(
 
 
 def is_sent_whole(num_trained: int, num_fixed: int) -> bool:
-    """Returns whether a script's model is so small, or so largely frozen, that it is sent dense."""
+    """Returns whether a script's model is small enough, or frozen enough, to use a dense codec."""
     return num_trained < max(SPARSE_PARAMETERS_MIN, num_fixed)

@@ -1,6 +1,6 @@
-"""The recipes of `defaults = "0.3"` and `"0.4"`, made of the parts in `kinds.py`.
+"""The recipes of `defaults = "0.3"` and `"0.4"`, built from the parts in `kinds.py`.
 
-Files rely on their values, which a test compares with those of the releases.
+Existing files rely on these values, so a test compares them with those of the releases.
 """
 
 from p2pdiloco.recipes import kinds
@@ -27,5 +27,5 @@ def recipe_of_0_4(draft: RunSpec) -> Recipe:
 
 
 def _paced(base: Recipe) -> Recipe:
-    """Longer periods leave slack in which a merge can be put off."""
+    """Returns a recipe for a paced run, whose longer period leaves slack to postpone a merge."""
     return kinds.unscaled(base) | {"sync.inner_steps": 12, "sync.num_fragments": 6}

@@ -9,24 +9,29 @@ from typing import Any
 from p2pdiloco.spec import ModelSpec
 
 MUON_TOKENS_PER_WIDTH = 2
-"""For each parameter, Muon's work grows with the width, and the gradient's with the tokens. At this
-ratio Muon doubles the time of a step on a CPU, and needs about half as many."""
+"""The fewest tokens in a step, as a multiple of the model's width, at which Muon is chosen.
+
+Muon's work for each parameter grows with the width, and the gradient's work grows with the tokens.
+At this ratio, Muon doubles the time of a step on a CPU, and needs about half as many steps.
+"""
 
 LORA_LEARNING_RATE = 2e-3
 FULL_LEARNING_RATE = 1e-4
 TUNED_WIDTH = 576
-"""The two rates are tuned at this width, and fall in proportion beyond it. At 4096, the width of
-models of 7 to 8 B, that gives the usual 2.8e-4 and 1.4e-5."""
+"""The width at which the two learning rates above are tuned. They fall in proportion beyond it.
+
+At 4096, the width of models of 7 to 8 B, that gives the usual 2.8e-4 and 1.4e-5.
+"""
 
 _ADAM_RATE_TIMES_WIDTH = 1.2e-3 * 128
 _ADAM_RATE_MIN, _ADAM_RATE_MAX = 2e-4, 3e-3
 _ADAM_FACTOR_BESIDE_MUON = 2.5
-"""Beside Muon, AdamW has no hidden matrix to train."""
+"""The factor on AdamW's learning rate when Muon trains the hidden matrices in its place."""
 
 _PRESET_WIDTHS = {"tiny": 128, "small": 384, "tiny-moe": 128}
 _WIDTH_KEYS = ("hidden_size", "n_embd", "d_model")
 _USUAL_WIDTH = 768
-"""This is assumed where a config leaves the width to its architecture's default."""
+"""The width that is assumed if a config leaves it to the architecture's default."""
 
 
 def best_optimizer(width: int, step_tokens: int) -> str:
@@ -47,7 +52,7 @@ def optimizer_settings(optimizer: str, width: int) -> dict[str, Any]:
 
 
 def fine_tuning_rate(width: int | None, *, has_adapter: bool) -> float:
-    """Returns the learning rate for a pretrained model; without its width, for a small one."""
+    """Returns the learning rate for a pretrained model. An unknown width counts as small."""
     tuned = LORA_LEARNING_RATE if has_adapter else FULL_LEARNING_RATE
     return _rounded(tuned * TUNED_WIDTH / max(TUNED_WIDTH, width or 0))
 

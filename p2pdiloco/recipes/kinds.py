@@ -13,13 +13,19 @@ from p2pdiloco.tasks.definitions import vision as vision_task
 Recipe: TypeAlias = dict[str, Any]
 
 NEW_MODEL_STEPS = 3
-"""H and P for a model that starts from random weights, where learners drift apart fastest."""
+"""The inner steps of a period (H) and the number of fragments (P) for a new language model.
+
+Learners drift apart fastest when they start from random weights.
+"""
 
 SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum": 0.9}
 
 
 def recipe_for(draft: RunSpec) -> Recipe:
-    """Chooses by model, adapter, task, rl, sync.strategy and sync.pacing, and by no other key."""
+    """Returns the recipe of the newest `defaults` for a draft.
+
+    The choice depends only on `model`, `adapter`, `task`, `rl`, `sync.strategy` and `sync.pacing`.
+    """
     recipe = recipe_of_0_5(draft)
     if draft.rl or draft.sync.strategy not in ("quorum", "factored"):
         return recipe
@@ -35,7 +41,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
 
 
 def recipe_of_0_5(draft: RunSpec) -> Recipe:
-    """The recipe of `defaults = "0.5"`, on which today's builds."""
+    """Returns the recipe of `defaults = "0.5"`, on which the newest recipe builds."""
     rules, is_quorum = {"sync.rules": "0.5"}, draft.sync.strategy == "quorum"
     if draft.rl:
         return of_rl(draft) | (planned_rl(draft) if is_quorum else {}) | rules
@@ -48,10 +54,12 @@ def recipe_of_0_5(draft: RunSpec) -> Recipe:
 
 
 def of_rl(draft: RunSpec) -> Recipe:
+    """Returns the recipe of an RL draft, with a new model or a pretrained one."""
     return rl_fine_tuning(draft.adapter is not None) if draft.model.checkpoint else rl()
 
 
 def of_strategy(draft: RunSpec) -> Recipe:
+    """Returns the recipe of the draft's model, adapted to the draft's `sync.strategy`."""
     base, is_new = of_model(draft), draft.model.checkpoint is None
     match draft.sync.strategy:
         case "gossip" | "factored" if draft.model.module:
@@ -67,7 +75,7 @@ def of_strategy(draft: RunSpec) -> Recipe:
 
 
 def of_model(draft: RunSpec) -> Recipe:
-    """Returns the recipe of the draft's model, with the task's own settings laid over it."""
+    """Returns the recipe of the draft's model, overridden by the task's own settings."""
     if draft.model.module:
         return script()
     if draft.model.checkpoint:
@@ -86,12 +94,16 @@ def is_vit(model: ModelSpec) -> bool:
 
 
 def secured() -> Recipe:
+    """Returns the settings that turn on all of a run's defences."""
     return {"security.members_only": True, "security.robust": True, "security.by_invite": True}
 
 
 def scaled() -> Recipe:
-    """Sparse, adaptive rounds in which a member alone trains much as it would without merges. See
-    `planning/scaling.py` for how the settings grow with the swarm."""
+    """Returns the base recipe of sparse, adaptive rounds with autoscale.
+
+    A single member trains much as it would without merges. `planning/scaling.py` says how the
+    settings grow with the swarm.
+    """
     return secured() | {
         "inner.autoscale": True,
         "inner.schedule": "linear",
@@ -108,8 +120,10 @@ def scaled() -> Recipe:
 
 
 def unscaled(base: Recipe) -> Recipe:
-    """A variant for runs whose batch and rates cannot follow the period. Its constants do not
-    depend on the swarm's size, and are tuned for small models."""
+    """Returns a variant of `base` for runs whose batch and learning rates cannot follow the period.
+
+    Its constants do not depend on the swarm's size, and are tuned for small models.
+    """
     recipe = base | {"inner.autoscale": False, "sync.keep_in_flight": 0.75}
     if base["sync.wire"] != "sparse":
         return recipe
@@ -122,7 +136,7 @@ def unscaled(base: Recipe) -> Recipe:
 
 
 def pretraining(width: int) -> Recipe:
-    """A new language model. The optimizer is the best one for the default batch."""
+    """Returns the recipe of a new language model, with the best optimizer for the default batch."""
     optimizer = best_optimizer(width, InnerSpec().batch_size * DataSpec().sequence_length)
     return scaled() | {
         **optimizer_settings(optimizer, width),
@@ -133,7 +147,10 @@ def pretraining(width: int) -> Recipe:
 
 
 def full_fine_tuning() -> Recipe:
-    """The rate is that of a small model; `p2pdiloco new` writes one for the model's width."""
+    """Returns the recipe for fine-tuning all weights.
+
+    Its learning rate suits a small model. `p2pdiloco new` writes one for the model's actual width.
+    """
     return scaled() | {
         "inner.learning_rate": fine_tuning_rate(None, has_adapter=False),
         "inner.weight_decay": 0.0,
@@ -142,14 +159,16 @@ def full_fine_tuning() -> Recipe:
 
 
 def lora_fine_tuning() -> Recipe:
-    """Sends the adapter whole; but see `scaled_adapter`."""
+    """Returns the recipe of a LoRA run with a dense codec, which `scaled_adapter` may override."""
     rate = fine_tuning_rate(None, has_adapter=True)
     return full_fine_tuning() | {"inner.learning_rate": rate, "sync.wire": "int8"}
 
 
 def scaled_adapter() -> Recipe:
-    """An adapter is merged sparsely and often. beta1 is lower, because the outer EMA already adds
-    momentum."""
+    """Returns the overrides that merge an adapter sparsely and often.
+
+    Adam's beta1 is lower than usual, because the outer EMA already adds momentum.
+    """
     return {
         "inner.betas": (0.7, 0.95),
         "outer.trend_decay": 0.85,
@@ -160,8 +179,11 @@ def scaled_adapter() -> Recipe:
 
 
 def divided_batch() -> Recipe:
-    """Fine-tuning learns more per example from small batches, so the members divide the batch.
-    Inner momentum would hold back a slow learner's few gradients until they are stale."""
+    """Returns the overrides that let members divide the batch.
+
+    Fine-tuning learns more per example from small batches. beta1 is low, because inner momentum
+    would hold back a slow learner's few gradients until they are stale.
+    """
     return {
         "inner.batch_divisor": 4,
         "inner.betas": (0.5, 0.95),
@@ -170,9 +192,12 @@ def divided_batch() -> Recipe:
 
 
 def text_adapter() -> Recipe:
-    """Where an update has a high fixed cost, members take a larger batch; see `planning/batch.py`.
-    The second moment of small batches needs a long average. Unsent work fades, because the others
-    learn much of it in the meantime."""
+    """Returns the overrides for an adapter on a language model.
+
+    Members for which an update has a high fixed cost take a larger batch; see `planning/batch.py`.
+    beta2 is high, because the second moment of small batches needs a long average. The error buffer
+    decays, because the other members learn much of the unsent work in the meantime.
+    """
     return {
         "inner.critical_batch_size": 32,
         "inner.betas": (0.5, 0.99),
@@ -181,12 +206,18 @@ def text_adapter() -> Recipe:
 
 
 def widest_window(inner_steps: int) -> Recipe:
-    """A paced merge may come almost a period late, since a window must outlast a burst of load."""
+    """Returns the slack that lets a paced merge come almost a whole period late.
+
+    The window in which a merge may start must outlast a burst of load.
+    """
     return {"sync.slack_steps": inner_steps - 1}
 
 
 def gossiped_adapter() -> Recipe:
-    """The same in gossip, where outer momentum takes the place of the EMA."""
+    """Returns the overrides for an adapter in gossip.
+
+    The batch is divided as in `divided_batch`, and outer momentum replaces the outer EMA.
+    """
     return {
         "inner.batch_divisor": 4,
         "inner.betas": (0.5, 0.95),
@@ -207,16 +238,20 @@ def vit() -> Recipe:
 
 
 def vision_fine_tuning(base: Recipe) -> Recipe:
-    """Returns a recipe of fine-tuning as it suits an image classifier."""
+    """Returns a fine-tuning recipe with the overrides for an image classifier."""
     return base | dict(vision_task.PRETRAINED_CLASSIFIER)
 
 
 def rl() -> Recipe:
-    """A step is rolled out with one version of the whole model."""
+    """Returns the base recipe of RL.
+
+    It has one fragment, because a step is rolled out with one version of the whole model.
+    """
     return secured() | {"sync.num_fragments": 1, "rl.verification": "tolerant"}
 
 
 def rl_fine_tuning(has_adapter: bool) -> Recipe:
+    """Returns the recipe of RL on a pretrained model."""
     return rl() | {
         "inner.learning_rate": 5e-4 if has_adapter else 1e-5,
         "inner.weight_decay": 0.0,
@@ -230,27 +265,36 @@ def rl_fine_tuning(has_adapter: bool) -> Recipe:
 
 
 def planned_rl(draft: RunSpec) -> Recipe:
-    """The rounds follow the links, and a pretrained model's payloads are thinned where they must
-    be. The rest is kept whole, but out of the learner, which so stays on policy.
-    Without a warm-up, Adam's first updates often settle a policy on one answer."""
+    """Returns the overrides that make the rounds of RL adapt to the links.
+
+    A pretrained model's payloads become sparse where the links require it. The unsent rest is kept
+    in full, but outside the learner's weights, so that the learner stays on policy. The warm-up is
+    there because Adam's first updates would often settle the policy on one answer.
+    """
     planned: Recipe = {"sync.adaptive": True}
     thinned = {"sync.wire": "sparse", "sync.density": 1 / 16, "sync.error_decay": 1.0}
     return planned | thinned | {"inner.warmup_steps": 20} if draft.model.checkpoint else planned
 
 
 def script() -> Recipe:
-    """A script chooses its own batch, rates and schedule."""
+    """Returns the recipe of a script's run. A script chooses its own batch, rates and schedule."""
     return unscaled(scaled()) | {"inner.schedule": "constant"}
 
 
 def script_gossip() -> Recipe:
-    """The paper's fixed rounds, since adaptive gossip steers its learners."""
+    """Returns the recipe of scripts that gossip.
+
+    It keeps the paper's fixed rounds, since adaptive gossip has to steer its learners.
+    """
     return secured() | {"security.robust": False}
 
 
 def gossip(base: Recipe, is_new: bool) -> Recipe:
-    """Mix1 and the outer step both undo a node's deviation from its partners. They overshoot once
-    the outer rate and the half step of Mix1 add up to 2."""
+    """Returns `base` with the rounds of adaptive gossip. `is_new` marks an untrained model.
+
+    Mix1 and the outer step both undo a node's deviation from its partners. They overshoot once the
+    outer rate and the half step of Mix1 add up to 2.
+    """
     return _without_merges(base) | {
         "outer.learning_rate": 1.2 if is_new else 1.0,
         "outer.momentum": 0.0,
@@ -265,15 +309,20 @@ def gossip(base: Recipe, is_new: bool) -> Recipe:
 
 
 def factored(base: Recipe, is_new: bool) -> Recipe:
-    """Mix2 averages the largest values. The rest stays with the node, and travels with Mix1."""
+    """Returns `base` with the rounds of factored gossip.
+
+    Mix2 averages only the largest values. The rest stays with the node, and travels with Mix1.
+    """
     return gossip(base, is_new) | {"sync.wire": "sparse", "sync.merge": "mean"}
 
 
 def diloco(base: Recipe) -> Recipe:
-    """The baseline: fixed rounds that merge the whole model."""
+    """Returns `base` with the rounds of the DiLoCo baseline, which are fixed and merge the whole
+    model."""
     fixed = {"inner.autoscale": False, "inner.schedule": "constant", "sync.num_fragments": 1}
     return _without_merges(base) | fixed
 
 
 def _without_merges(base: Recipe) -> Recipe:
+    """Returns the recipe without its keys of [outer] and [sync]."""
     return {key: value for key, value in base.items() if not key.startswith(("outer.", "sync."))}

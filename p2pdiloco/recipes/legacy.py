@@ -1,7 +1,8 @@
-"""Resolves drafts without the key `defaults`, as release 0.3.0 did. Frozen: files rely on it.
+"""Resolves drafts without the key `defaults`, as release 0.3.0 did.
 
-The keys that such a file sets decide which parts of the recipes of 0.3 in `kinds.py` it gets, and
-where it keeps the rounds of 0.1.0 or 0.2.0. What 0.2.0 itself made of it is in `release_0_2.py`.
+Existing files rely on this behaviour, so it must not change. The keys that such a file sets decide
+which parts of the 0.3 recipes in `kinds.py` it gets, and whether it keeps the rounds of 0.1.0 or
+0.2.0. `release_0_2.py` resolves a file as 0.2.0 itself did.
 """
 
 from collections.abc import Mapping
@@ -32,6 +33,9 @@ ROUND_KEYS = {"wire", "merge", "inner_steps", "overlap_steps", "pacing", "adapti
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
+    """Fills in the keys that the draft leaves out. If its run has `started`, they get that run's
+    values."""
+
     def fill(table: str, values: Keys) -> None:
         nonlocal draft
         draft = filled(draft, started, table, values)
@@ -64,7 +68,10 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
 
 
 def filled(draft: RunSpec, started: RunSpec | None, table: str, values: Keys) -> RunSpec:
-    """Sets those of the keys that the draft leaves out; in a run that has started, to the run's."""
+    """Returns the draft with `values` for those keys of a table that it leaves out.
+
+    If the run has `started`, those keys get the run's values instead.
+    """
     section = getattr(draft, table)
     source = dict(getattr(started, table)) if started else values
     update = {key: source[key] for key in values.keys() - section.model_fields_set}
@@ -72,7 +79,7 @@ def filled(draft: RunSpec, started: RunSpec | None, table: str, values: Keys) ->
 
 
 def unscaled_sparse(draft: RunSpec) -> dict[str, Keys]:
-    """Returns the sparse rounds of 0.2.0, by table."""
+    """Returns the settings of the sparse rounds of 0.2.0, by table."""
     periods, gossips = _periods(draft), draft.sync.gossips
     sync = {**SPARSE, **periods, **({"error_decay": 0.8} if gossips else ERROR_FEEDBACK)}
     sync |= {"error_lookahead": 0.25} if "num_fragments" in periods else {}
@@ -81,7 +88,10 @@ def unscaled_sparse(draft: RunSpec) -> dict[str, Keys]:
 
 
 def selecting_keys(draft: RunSpec) -> list[str]:
-    """Returns the keys of [outer] and [sync], or the schedule, that select an earlier algorithm."""
+    """Returns the draft's keys that select an earlier algorithm.
+
+    They are keys of [outer] or [sync], or `inner.schedule`.
+    """
     sync = draft.sync
     if sync.gossips:
         return _papers_gossip_keys(draft)
@@ -93,7 +103,7 @@ def selecting_keys(draft: RunSpec) -> list[str]:
 
 
 def _tuning(draft: RunSpec, sync_keys: set[str]) -> list[str]:
-    """Returns the keys that the draft sets of [outer], and of these of [sync]."""
+    """Returns all keys of [outer] that the draft sets, and those of `sync_keys` that it sets."""
     outer = [f"outer.{key}" for key in sorted(draft.outer.model_fields_set)]
     return outer + [f"sync.{key}" for key in sorted(draft.sync.model_fields_set & sync_keys)]
 
@@ -107,7 +117,10 @@ def _is_for_fixed_rounds(draft: RunSpec) -> bool:
 
 
 def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
-    """Takes settings of the merge to be for a run that does not scale them, as in 0.2.0."""
+    """Returns whether the draft gets autoscale.
+
+    A draft that tunes the merge is taken to be written for a run without scaling, as in 0.2.0.
+    """
     sync = draft.sync
     if not draft.can_autoscale or ("adaptive" in sync.model_fields_set and not sync.adaptive):
         return False
@@ -117,6 +130,7 @@ def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
 
 
 def is_sparse(draft: RunSpec, autoscales: bool) -> bool:
+    """Returns whether the draft gets the sparse codec, given whether it `autoscales`."""
     sync = draft.sync
     if "wire" in sync.model_fields_set:
         return sync.is_sparse
@@ -126,6 +140,7 @@ def is_sparse(draft: RunSpec, autoscales: bool) -> bool:
 
 
 def _periods(draft: RunSpec) -> Keys:
+    """Returns the period, and for a new model the number of fragments, that suit sparse rounds."""
     sync = draft.sync
     if sync.slack_steps:
         return {}
@@ -138,7 +153,10 @@ def _periods(draft: RunSpec) -> Keys:
 
 
 def text_inner(draft: RunSpec, width: int, autoscales: bool) -> Keys:
-    """Returns the optimizer of a new language model. Unscaled, its Muon is that of 0.2.0."""
+    """Returns the keys of [inner] for a new language model.
+
+    Without autoscale, Muon gets the settings of 0.2.0.
+    """
     inner, optimizer = draft.inner, draft.inner.optimizer
     if "optimizer" not in inner.model_fields_set:
         optimizer = best_optimizer(width, inner.batch_size * draft.data.sequence_length)
@@ -152,12 +170,14 @@ def text_inner(draft: RunSpec, width: int, autoscales: bool) -> Keys:
 
 
 def vision_inner(draft: RunSpec) -> Keys:
+    """Returns the keys of [inner] for a new image classifier."""
     is_tuned = draft.inner.model_fields_set & {"optimizer", "learning_rate"}
     recipe = kinds.vit() if kinds.is_vit(draft.model) and not is_tuned else kinds.vision()
     return table_of(dict(recipe.items() - kinds.scaled().items()), "inner")
 
 
 def _gossip(draft: RunSpec) -> dict[str, Keys]:
+    """Returns the settings that concern gossip, by table."""
     sync, given = draft.sync, draft.sync.model_fields_set
     if not sync.gossips:
         return {"sync": {"mix_wire": sync.mix_wire}}
@@ -174,8 +194,10 @@ def _gossip(draft: RunSpec) -> dict[str, Keys]:
 
 
 def _papers_gossip_keys(draft: RunSpec) -> list[str]:
-    """Returns the keys that keep gossip in the paper's rounds. The files of earlier releases all
-    name a schedule other than `linear`, and no `autoscale`."""
+    """Returns the draft's keys that keep gossip in the paper's fixed rounds.
+
+    The files of earlier releases all name a schedule other than `linear`, and no `autoscale`.
+    """
     if "schedule" in draft.inner.model_fields_set and not draft.steers_learners:
         return ["inner.schedule"]
     if "adaptive" in draft.sync.model_fields_set:

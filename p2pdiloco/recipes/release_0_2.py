@@ -1,4 +1,7 @@
-"""Resolves drafts with `defaults = "0.2"`, as release 0.2.0 resolved every file. Frozen."""
+"""Resolves drafts with `defaults = "0.2"`, as release 0.2.0 resolved every file.
+
+Existing files rely on this behaviour, so it must not change.
+"""
 
 from p2pdiloco.recipes.inner import width_of
 from p2pdiloco.recipes.legacy import (
@@ -15,6 +18,8 @@ from p2pdiloco.spec import RunSpec
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
+    """Fills in the keys that the draft leaves out. If its run has `started`, they get that run's
+    values."""
     model, sync, is_vision = draft.model, draft.sync, draft.traits.classifies_images
     draft = filled(draft, started, "security", {"members_only": True, "robust": not sync.gossips})
     if is_vision and not model.checkpoint:
@@ -31,7 +36,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
 
 
 def could_read(draft: RunSpec) -> bool:
-    """Returns whether the draft does without the settings of recipes that came after 0.2.0."""
+    """Returns whether the draft uses none of the recipe settings that were added after 0.2.0."""
     later = {"inner": {"autoscale", "muon_momentum"}, "security": {"by_invite"}}
     later |= {"rl": {"verification"}} if draft.rl else {}
     has_later = any(getattr(draft, table).model_fields_set & keys for table, keys in later.items())
@@ -47,7 +52,10 @@ def _is_for_fixed_rounds(draft: RunSpec) -> bool:
 
 
 def _text_inner(draft: RunSpec) -> Keys:
-    """0.2.0 did not look for a width in a composite model's `text_config`."""
+    """Returns the keys of [inner] for a new language model.
+
+    Like 0.2.0, this ignores the width in a composite model's `text_config`.
+    """
     model = draft.model
     outermost = model.model_copy(update={"config": {**(model.config or {}), "text_config": None}})
     keys = text_inner(draft, width_of(outermost), autoscales=False)

@@ -21,12 +21,18 @@ _ONLY_WITH = {
     "sync.error_decay": ("sync.wire", "sparse"),
     "sync.error_lookahead": ("sync.wire", "sparse"),
 }
-"""The parameters of an optimizer or codec. A run without it does not get them."""
+"""Keys that a run gets from its recipe only if another key has a certain value.
+
+For example, a run without Muon does not get Muon's learning rate.
+"""
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
-    """Fills in what the draft leaves out. If its run has `started`, the values are the run's.
-    Raises UserError if the draft's keys cannot be made to fit its recipe."""
+    """Returns the draft with values for all keys that it leaves out.
+
+    If the draft's run has `started`, the recipe's keys get that run's values. Raises UserError if
+    the draft's own keys cannot be made to fit its recipe.
+    """
     if draft.defaults is None:
         return legacy.with_defaults(draft, started)
     if draft.defaults == "0.2":
@@ -35,7 +41,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     if started:
         of_run = settings | settings_of(started)
         left_out = recipe_for(draft).keys() - given_in(draft).keys()
-        if started.sync.pacing == "fixed":  # It has no window for a draft that is now paced.
+        if started.sync.pacing == "fixed":  # The run has no slack to give to a paced draft.
             left_out.discard("sync.slack_steps")
         settings |= {key: of_run[key] for key in left_out}
     try:
@@ -58,7 +64,10 @@ def recipe_for(draft: RunSpec) -> Recipe:
 
 
 def upgraded(draft: RunSpec) -> RunSpec:
-    """Returns a draft of the same run that has the newest `defaults`."""
+    """Returns a draft that has the newest `defaults`, and still resolves to the same run.
+
+    Each key for which the newest recipe would choose another value is set explicitly.
+    """
     wanted = settings_of(with_defaults(draft))
     draft = draft.model_copy(update={"defaults": DEFAULTS})
     while other := dict(wanted.items() - _resolved(draft).items()):
@@ -72,7 +81,7 @@ def settings_of(spec: RunSpec) -> dict[str, Any]:
 
 
 def given_in(draft: RunSpec) -> dict[str, Any]:
-    """Returns those of `settings_of` that the draft sets itself."""
+    """Returns the entries of `settings_of` that the draft sets explicitly."""
     given = {f"{name}.{key}" for name, table in _tables(draft) for key in table.model_fields_set}
     return {key: value for key, value in settings_of(draft).items() if key in given}
 
@@ -82,8 +91,12 @@ def _tables(spec: RunSpec) -> list[tuple[str, Section]]:
 
 
 def _resolved(draft: RunSpec) -> dict[str, Any]:
-    """Lays the recipe over the spec's defaults, and the draft's own keys over both. Of the keys
-    of the period, those that are left out give way until all fit."""
+    """Returns the draft's final settings, as `table.key`.
+
+    The recipe overrides the spec's defaults, and the draft's own keys override both. Keys that
+    depend on a feature which the run lacks get no value from the recipe. Keys of the period that
+    the draft leaves out are then adjusted to fit the others.
+    """
     own, given = settings_of(draft), given_in(draft)
     settings = own | recipe_for(draft) | given
     settings |= {key: own[key] for key, (by, value) in _ONLY_WITH.items() if settings[by] != value}
@@ -101,6 +114,11 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
 
 
 def _with_fitting_period(settings: Recipe, given: Recipe) -> Recipe:
+    """Adjusts the keys of the period that are not `given`, so that they fit together.
+
+    If `sync.inner_steps` is given, the fragments and the overlap shrink to fit it. Otherwise it
+    grows to fit them and the slack.
+    """
     if "sync.inner_steps" not in given:
         least = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
         steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], least)
@@ -114,6 +132,7 @@ def _with_fitting_period(settings: Recipe, given: Recipe) -> Recipe:
 
 
 def _with(draft: RunSpec, settings: Recipe) -> RunSpec:
+    """Returns the draft with these settings, without validating it."""
     for path, value in settings.items():
         table, key = path.split(".")
         section = getattr(draft, table).model_copy(update={key: value})

@@ -1,7 +1,7 @@
-"""Decides whether a draft describes a run that exists already, as a file or as a signed spec.
+"""Decides whether a draft describes a run that already exists, as a file or as a signed spec.
 
-A draft need not repeat every value of that run. But a key that the owner gave earlier, and has now
-dropped, asks for its default again.
+A draft need not repeat every value of that run. However, if the owner gave a key earlier and has
+now dropped it, the draft asks for that key's default again.
 """
 
 from collections.abc import Callable, Collection
@@ -20,11 +20,11 @@ def run_changes(
     given_earlier: Collection[str] = (),
     is_open: Callable[[str], bool] = lambda _key: False,
 ) -> list[str]:
-    """Returns a sentence for each difference that makes `wanted` another run, and none if the two
-    are the same run.
+    """Returns a sentence for each difference that makes `wanted` another run than `earlier`.
 
-    `is_open` tells the keys for which `wanted` accepts any value, unless they were `given_earlier`.
-    A signed run also keeps its own values for the keys that a recipe fills in.
+    The list is empty if the two are the same run. `is_open` selects the keys for which `wanted`
+    accepts any value, unless they were `given_earlier`. A signed run also keeps its own values for
+    the keys that a recipe fills in.
     """
     if earlier.genesis:
         sentences = changes_to_signed(earlier, _resolved_for(earlier, wanted, given_earlier))
@@ -38,15 +38,19 @@ def run_changes(
 
 
 def changes_to_signed(run: RunSpec, resolved: RunSpec) -> list[str]:
-    """Returns a sentence for each key in which a draft with all its defaults differs from a run."""
+    """Returns a sentence for each key in which a `resolved` draft differs from a signed run."""
     added_by_signing = {"genesis": run.genesis, "protocol_version": run.protocol_version}
     return differences(run, resolved.model_copy(update=added_by_signing), ("the run", "the file"))
 
 
 def _resolved_for(run: RunSpec, draft: RunSpec, given_earlier: Collection[str]) -> RunSpec:
-    """Fills in the draft from the signed run, unless a dropped key has another default."""
+    """Fills in the draft with the signed run's values.
+
+    It uses the recipe's values instead if the owner has dropped a key whose default differs from
+    the run's value, or if the run's values do not fit the draft's own keys.
+    """
     dropped = set(given_earlier) - given_in(draft).keys()
-    if draft.sync.wait_for != run.sync.wait_for:  # A run keeps its own.
+    if draft.sync.wait_for != run.sync.wait_for:  # A signed run keeps its own `wait_for`.
         sync = draft.sync.model_copy(update={"wait_for": run.sync.wait_for})
         draft = draft.model_copy(update={"sync": sync})
     resolved = with_defaults(draft)
