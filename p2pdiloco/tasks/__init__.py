@@ -1,7 +1,8 @@
-"""What a run learns. A task is a class here, a file in `definitions/` and a line in the registry.
+"""The tasks, which define what a run learns.
 
+Each task has a class in this package, a file in `definitions/` and a line in the registry.
 `base.py` says what a task provides: a model, a trainer, an evaluation and an export. Read `text.py`
-as the plainest one, and `rl/` for reinforcement learning.
+for the simplest task, and `rl/` for reinforcement learning.
 """
 
 from typing import TYPE_CHECKING

@@ -1,6 +1,6 @@
-"""What a task is: a model, a trainer that steps on its batches, an evaluation, and an export.
+"""The interface of a task: a model, a trainer, an evaluation and an export.
 
-The learner process, `check` and `export` know tasks by this interface alone.
+The learner process, `check` and `export` use tasks only through this interface.
 """
 
 import copy
@@ -39,16 +39,16 @@ from p2pdiloco.spec.files import RunFiles, listed
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """The loss on held-out data."""
+    """The result of an evaluation on held-out data."""
 
     nats_per_token: float
-    """The unit of the training loss."""
+    """The loss in the same unit as the training loss."""
     nats_per_byte: float
-    """Comparable between tokenizers; NaN for images."""
+    """The loss in a unit that is comparable between tokenizers. It is NaN for images and pairs."""
     accuracy: float = math.nan
     """The share of examples that the model gets right; `TaskTraits.accuracy_name` names it."""
     num_examples: int = 0
-    """Those of which `accuracy` is a share, for the result to say."""
+    """The number of examples behind `accuracy`, which is reported with it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,20 +64,24 @@ class Task(ABC):
     """One run's task on one peer. The defaults are those of a causal language model."""
 
     sample_share = 1.0
-    """The part of its sample that `score` evaluates. A task that ignores it only takes longer."""
+    """The share of the held-out sample that `score` evaluates. A task may ignore it, and then only
+    takes longer."""
 
     def __init__(self, spec: RunSpec, files: RunFiles) -> None:
         self.spec = files.localized(spec)
         self.files = files
         self.on_export: Progress = lambda *_: None
-        """Hears how much of the weights `export` has written, and 0 before it writes."""
+        """Is called with the progress of `export` in writing the weights, starting with 0."""
 
     def model(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
-        """The run's model, whose trained tensors have yet to be set."""
+        """Builds the run's model. The caller must still set its trained tensors."""
         return rebuild_model(self.spec, self.files, precision, device).model
 
     def policy(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
-        """The same to generate with: all that is not quantized has the type of its products."""
+        """Builds the run's model for generation.
+
+        All weights that are not quantized are cast to the type in which matrices are multiplied.
+        """
         model = self.model(precision, device if self.spec.adapter else "cpu")
         cast(model, float_type(product_type(precision, traits_of(device))))
         return model if self.spec.adapter else model.to(device)
@@ -87,11 +91,14 @@ class Task(ABC):
         """Returns the loop that takes this node's inner steps."""
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score | None:
-        """Evaluates a fixed sample of the held-out data, or all of it; None if there is none."""
+        """Evaluates a fixed sample of the held-out data, or all of it if `thorough`.
+
+        Returns None if the task has no held-out data.
+        """
         return None
 
     def score_part(self, model: PreTrainedModel, sample_share: float) -> Score | None:
-        """Evaluates a fixed part of that sample, for a run that has no time for all of it."""
+        """Evaluates a fixed part of the held-out sample, for a run without time for all of it."""
         self.sample_share = sample_share
         try:
             return self.score(model)
@@ -103,29 +110,30 @@ class Task(ABC):
         return max(1, round(self.sample_share * count))
 
     def prefix_tokens(self) -> int:
-        """Returns the tokens that two examples usually have in common at their beginning."""
+        """Returns the usual length of the prefix that two examples have in common, in tokens."""
         return 0
 
     def score_tokens(self) -> int:
-        """The size of the full sample, counted as a step's tokens are; 0 if it is unknown."""
+        """Returns the size of the full held-out sample, counted like a step's tokens, or 0 if
+        unknown."""
         return 0
 
     def prompts(self) -> Iterator[Prompt]:
-        """Yields held-out prompts in a fixed order; none unless the model learns to write text."""
+        """Yields held-out prompts in a fixed order, if the model learns to write text."""
         return iter(())
 
     def answer(self, model: PreTrainedModel, prompt: Prompt, time_s: float) -> tuple[str, bool]:
-        """Returns the likeliest answer, and whether a limit has cut it short."""
+        """Returns the greedy answer to a prompt, and whether a limit has cut it short."""
         return self.answers(model, [prompt], time_s)[0]
 
     def answers(
         self, model: PreTrainedModel, prompts: Sequence[Prompt], time_s: float
     ) -> list[tuple[str, bool]]:
-        """The same for several prompts at once."""
+        """Returns the result of `answer` for each of several prompts, all within `time_s`."""
         starts, length = [list(each.tokens) for each in prompts], self.spec.data.sequence_length
         limits = [min(each.answer_tokens_max, length + 1 - len(each.tokens)) for each in prompts]
         written = self._written(model, prompts, limits, time_s)
-        return [  # decoded behind the prompt, since some tokenizers drop a leading space
+        return [  # Decode with the prompt, since some tokenizers drop a leading space.
             (self._text_of(start + tokens)[len(self._text_of(start)) :], is_cut)
             for start, (tokens, is_cut) in zip(starts, written, strict=True)
         ]
@@ -141,20 +149,26 @@ class Task(ABC):
         return str(self.tokenizer.decode(tokens, skip_special_tokens=True))
 
     def probe(self, model: PreTrainedModel) -> Tensor:
-        """The logits for a fixed input, by which `check` compares a rebuilt model."""
+        """Returns the logits for a fixed input, with which `check` compares a rebuilt model."""
         return probe_logits(model)
 
     def require_faithful(self, model: PreTrainedModel) -> None:  # noqa: B027
-        """Lets `check` try what `probe` does not reach. Raises UserError if a node would compute
-        something else than the original model."""
+        """Lets `check` test the parts of the model that `probe` does not reach.
+
+        Raises UserError if a node's results would differ from those of the original model.
+        """
 
     def predictions(self, model: PreTrainedModel) -> bytes:
-        """Returns predictions on a shared probe batch for gossip partners; empty without one."""
+        """Returns the packed predictions on a shared probe batch, which gossip partners compare.
+
+        The result is empty if the task has no such batch.
+        """
         return b""
 
     @property
     def shard(self) -> int | None:
-        """The training shard that the trainer is reading or lacks, if it reads shards."""
+        """The training shard that the trainer is reading or waiting for, or None if it reads no
+        shards."""
         return None
 
     @cached_property
@@ -164,12 +178,16 @@ class Task(ABC):
         return auto_tokenizer(name) if is_of_protocol_1 else load_tokenizer(name)
 
     def stored_examples(self) -> Sequence[Example]:
-        """Some of the run's tokenized examples, if this peer holds any."""
+        """Returns some of the run's tokenized examples, if this peer holds any."""
         return ()
 
     @cached_property
     def lessons(self) -> Lessons:
-        """What the owner has recorded, or else what this peer's examples show."""
+        """What the training examples show about the model's prompts and answers.
+
+        This is the owner's record if the run has one, and otherwise follows from this peer's
+        examples.
+        """
         if listed(self.spec, LESSONS_FILE):
             return Lessons.model_validate_json((self.files.root / LESSONS_FILE).read_bytes())
         examples = self.stored_examples()
@@ -180,14 +198,14 @@ class Task(ABC):
 
     @cached_property
     def asking_tokenizer(self) -> PreTrainedTokenizerBase:
-        """The tokenizer of the API and the exports, whose template asks as the training did."""
+        """The tokenizer of the API and exports, whose template builds prompts as in training."""
         spec = self.spec
         may_chat = self.tokenizer.chat_template or names_rows(spec) or listed(spec, LESSONS_FILE)
         lessons = self.lessons if may_chat else Lessons()  # Reading them from examples takes time.
         return tokenizer_as_trained(spec, self.tokenizer, lessons)
 
     def end_tokens(self) -> list[int]:
-        """The tokens with which the task teaches the model to stop."""
+        """Returns the tokens with which the task teaches the model to stop."""
         return []
 
     def export(
@@ -210,14 +228,16 @@ class Task(ABC):
         return self.write_settings(folder, built.model.generation_config)
 
     def write_settings(self, folder: Path, generation: GenerationConfig) -> list[str]:
-        """Gives the checkpoint's files in `folder` the run's end tokens, tokenizer and template.
-        Returns warnings."""
+        """Writes the run's end tokens, tokenizer and template into the checkpoint in `folder`.
+
+        Returns warnings for the user.
+        """
         tokenizer = copy.deepcopy(self.asking_tokenizer)
         ends = self.end_tokens()
         new_ends = settings.add_end_tokens(folder, generation, ends)
         end_of_turn = next((each for each in ends if each != tokenizer.eos_token_id), None)
         if end_of_turn in new_ends and "eos_token" not in str(tokenizer.chat_template):
-            # Many programs stop at this one alone.
+            # Many programs stop only at the tokenizer's `eos_token`.
             tokenizer.eos_token = tokenizer.convert_ids_to_tokens(end_of_turn)
         warnings = self._write_tokenizer(tokenizer, folder)
         if new_ends and (folder / "adapter_config.json").exists():
@@ -228,7 +248,8 @@ class Task(ABC):
         return warnings
 
     def _write_tokenizer(self, tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[str]:
-        """Writes it, unless the checkpoint's files do the same. Returns warnings."""
+        """Writes the tokenizer, unless the checkpoint's files already behave like it. Returns
+        warnings."""
         spec, is_there = self.spec, has_tokenizer(folder)
         if not is_there and (spec.model.checkpoint is None or spec.data.tokenizer == "bytes"):
             # Only a pretrained model has seen positions beyond the run's sequence length.
@@ -243,7 +264,7 @@ class Task(ABC):
         return list(differences(tokenizer, texts, folder))
 
     def _changes_template(self) -> bool:
-        """Whether the export's chat template may be another than its checkpoint's."""
+        """Returns whether the export's chat template may differ from the checkpoint's."""
         data, asking = self.spec.data, self.asking_tokenizer
         if not asking.chat_template:
             return False

@@ -19,19 +19,23 @@ from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.text import TextTask
 
 ANSWER_TOKENS = 160
-"""Enough for a worked answer, and six of them still fit a screen."""
+"""The most tokens of a sample answer. A worked answer fits, and six of them still fit a screen."""
 ANSWER_TOKENS_MIN = 16
-"""Enough to see that a model chats where a label is wanted."""
+"""The least room for a sample answer, enough to show that a model chats instead of giving a label.
+"""
 SHORT_ANSWER_TOKENS = 32
-"""A label, a fact or a query. A longer answer is rarely right in only one wording."""
+"""The longest median answer for which exact match is reported: a label, a fact or a query.
+
+A longer answer is rarely right in only one wording.
+"""
 PREFIX_EXAMPLES = 16
-"""So many held-out examples show how long the usual prefix is."""
+"""The number of held-out examples from which the usual length of the common prefix is estimated."""
 QUESTION_MARKER = "7305918264"
-"""Stands for the question in the text that a template writes around one."""
+"""A placeholder for the question, used to find the text that a template writes around it."""
 
 
 class ChatTask(TextTask):
-    """Its export stops at the end of a turn, even if the checkpoint did not."""
+    """The task `chat`. Its export stops at the end of a turn, even if the checkpoint did not."""
 
     def end_tokens(self) -> list[int]:
         return [*super().end_tokens(), *end_of_turn_ids(self.tokenizer)]
@@ -40,7 +44,7 @@ class ChatTask(TextTask):
         return usual_prefix(self.held_out[:PREFIX_EXAMPLES])
 
     def prompts(self) -> Iterator[Prompt]:
-        """Each is a conversation up to its first answer."""
+        """Yields each held-out conversation up to its first answer."""
         before, _, after = self._frame.partition(QUESTION_MARKER)
         for example in self.held_out:
             start = example.tokens[: 1 + example.is_target[1:].argmax()].tolist()
@@ -62,12 +66,13 @@ class ChatTask(TextTask):
 
     @cached_property
     def _frame(self) -> str:
-        """The text that the template writes around one question, which a reader is spared."""
+        """The text that the template writes around a question, which is removed from displayed
+        prompts."""
         question = [{"role": "user", "content": QUESTION_MARKER}]
         try:
             text = self.tokenizer.apply_chat_template(
                 question, add_generation_prompt=True, tokenize=False
             )
-        except RENDER_ERRORS:  # it needs more, such as a system message, so prompts are shown whole
-            return ""
+        except RENDER_ERRORS:  # The template needs more, such as a system message.
+            return ""  # Prompts are then shown whole.
         return self._text_of(self.tokenizer.encode(str(text), add_special_tokens=False))

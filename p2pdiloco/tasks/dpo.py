@@ -28,18 +28,19 @@ from p2pdiloco.tasks.base import Score
 from p2pdiloco.tasks.chat import ChatTask
 
 SCORE_PAIRS = 32
-"""Held-out pairs that a learner evaluates between two steps: about the work of five batches."""
+"""The number of held-out pairs that a learner evaluates between two steps. They cost about as much
+as five batches."""
 
 
 class Preference(Objective):
-    """The mean over pairs of -log sigmoid(margin)."""
+    """The objective of DPO: the mean of -log sigmoid(margin) over the pairs."""
 
     num_sequences = 2
 
     def __init__(self, model: PreTrainedModel, reference: Reference, beta: float) -> None:
         super().__init__(model, takes_trees=True)
         self._reference, self._beta = reference, beta
-        for name, module in model.named_modules():  # the reference has none, so it is only noise
+        for name, module in model.named_modules():  # The reference has no dropout; it adds noise.
             if isinstance(module, torch.nn.Dropout) and "lora_dropout" not in name:
                 module.p = 0.0
 
@@ -51,7 +52,10 @@ class Preference(Objective):
         return 1
 
     def margins(self, rows: Sequence[Row]) -> tuple[Tensor, Tensor | float]:
-        """Returns the chosen answers' rewards less the rejected ones', and the balancing loss."""
+        """Returns each pair's margin, and the balancing loss.
+
+        The margin is the implicit reward of the chosen answer minus that of the rejected one.
+        """
         head_of(self.model)  # FSDP2 must find the trained modules in its first pass
         with evaluating(self.model), self._reference.in_place():
             first_p, _ = self.log_odds(rows)
@@ -79,13 +83,14 @@ class Preference(Objective):
 
 
 class DpoTask(ChatTask):
-    """Its loss is in nats per pair, and begins at log 2."""
+    """The task `dpo`. Its loss is in nats per pair, and begins at log 2."""
 
     def objective(self, model: PreTrainedModel) -> Preference:
         return Preference(model, Reference(model, self.spec, self.files), self.spec.inner.dpo_beta)
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
-        """The accuracy is the share of positive margins, and a tie counts half."""
+        """Evaluates held-out pairs. The accuracy is the share of positive margins; a tie counts
+        half."""
         count = self.part_of(min(len(self.held_out), SCORE_PAIRS))
         pairs = self.held_out if thorough else self.held_out[:count]
         objective = self.objective(model)

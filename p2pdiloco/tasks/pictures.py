@@ -28,17 +28,23 @@ from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.chat import QUESTION_MARKER, ChatTask
 
 EXPECTED_CHARACTERS_MAX = 80
-"""A terminal cannot show a picture, so this much of the data's answer describes it."""
+"""The most characters of the data's answer that are shown with a prompt. They stand in for the
+picture, which a terminal cannot show."""
 
 
 @dataclass(frozen=True, slots=True)
 class PicturePrompt(Prompt):
+    """A prompt with its pictures, as JPEG files."""
+
     pictures: tuple[bytes, ...]
 
 
 class PictureObjective(Objective):
-    """Next-token cross-entropy with one chat in each row. Some models number the positions of a
-    picture in their own way, or let its tokens see each other, so rows are not shared."""
+    """Next-token cross-entropy with one chat in each row.
+
+    Chats do not share rows, because some models number the positions of a picture in their own way,
+    or let its tokens attend to each other.
+    """
 
     packs_rows = False
 
@@ -91,7 +97,7 @@ class PictureTask(ChatTask):
             yield PicturePrompt(prompt.tokens, text, prompt.answer_tokens_max, pictures)
 
     def _pictures_within(self, tokens: Sequence[int], example: PictureExample) -> tuple[bytes, ...]:
-        """Returns the pictures whose slots are among the first `tokens` of the example."""
+        """Returns the pictures whose slots lie within `tokens`, a prefix of the example."""
         num_free = self.processor.num_slots(tokens)
         for count, jpeg in enumerate(example.pictures):
             if num_free <= 0:
@@ -120,4 +126,4 @@ class PictureTask(ChatTask):
         return super().write_settings(folder, generation)
 
     def _changes_template(self) -> bool:
-        return True  # The checkpoint's tokenizer and its processor may have different ones.
+        return True  # The checkpoint's tokenizer and its processor may have different templates.

@@ -25,7 +25,7 @@ NEEDS_A_SCRIPT = (
 
 
 class ScriptTask(Task):
-    """A node has no code for the model, so all that it can do is export the tensors."""
+    """The task `script`. A node has no code for the model, so it can only export the tensors."""
 
     def model(self, precision: Precision = "float32", device: str = "cpu") -> NoReturn:
         raise UserError(f"a node cannot build the model of this run: {NEEDS_A_SCRIPT}")
@@ -41,7 +41,7 @@ class ScriptTask(Task):
         *,
         adapter_only: bool = False,
     ) -> list[str]:
-        """Writes a state dict, or the adapter of a model of peft."""
+        """Writes the model's state dict, or only the adapter of a peft model. Returns warnings."""
         layout, dtype = read_layout(self.files.model), dtype_of(precision)
         has_fixed = listed(self.spec, f"model/{FIXED_FILE}")
         state = load_file(self.files.model / FIXED_FILE) if has_fixed else {}

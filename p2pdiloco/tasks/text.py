@@ -25,28 +25,30 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_sh
 from p2pdiloco.tasks.base import Prompt, Score, Task
 
 SCORE_TOKENS = 3072
-"""Held-out tokens that a learner evaluates between two steps: about the work of two steps."""
+"""The number of held-out tokens that a learner evaluates between two steps. They cost about as much
+as two steps."""
 SCORE_WINDOWS = 4
-"""The same in a run of protocol 1, as windows of each held-out block."""
+"""The size of the held-out sample in a run of protocol 1, in windows for each held-out block."""
 OPENING_TOKENS, CONTINUATION_TOKENS = 32, 48
-"""A sentence or two of each show what a model has learnt."""
+"""The lengths of a sample's prompt and of its continuation. A sentence or two of each shows what a
+model has learnt."""
 
 
 class TextTask(Task):
-    """Learns from shards: those that the run carries, or the member's own."""
+    """The task `text`, which learns from the run's shards or from the member's own."""
 
     _stream: ShardStream | None = None
     _dealt: DealtStream[Example] | None = None
 
     def batches(self, node_key: str) -> Stream:
-        """This node's endless stream of batches."""
+        """Returns this node's endless stream of batches."""
         num_shards = len(training_shards(self.spec) or shards_in(self.files.data))
         self._stream = ShardStream(self.files.data, num_shards, self.spec.seed, node_key)
         self._dealt = DealtStream(self._stream) if deck_of(self.spec, node_key) else None
         return self._dealt or self._stream
 
     def objective(self, model: PreTrainedModel) -> Objective:
-        """Collates the examples that `spec.traits.encoder` has made, and gives their loss."""
+        """Returns the objective that collates this task's examples and computes their loss."""
         # Windows of text have neither a common prefix nor padding.
         return Objective(model, takes_trees=self.spec.traits.marks_answers)
 
@@ -86,7 +88,7 @@ class TextTask(Task):
 
     def predictions(self, model: PreTrainedModel) -> bytes:
         if self.spec.data.source == "own":
-            return b""  # they would give the member's text away
+            return b""  # Predictions would reveal the member's own text.
         return pack_predictions(output_distributions(model, self._probe()))
 
     def end_tokens(self) -> list[int]:
@@ -101,8 +103,10 @@ class TextTask(Task):
         return Shard(self.files.data / HELD_OUT_SHARD)
 
     def _held_out_sample(self) -> list[Example]:
-        """Returns the first examples of the full sample. A window of text may be cut short, since
-        a few long ones make the whole sample."""
+        """Returns the first `sample_share` of the held-out sample.
+
+        The last window of text may be cut short, since the whole sample is only a few long windows.
+        """
         sample = _first_examples(self.held_out, SCORE_TOKENS)
         if self.spec.traits.marks_answers:
             return sample[: self.part_of(len(sample))]
@@ -116,7 +120,8 @@ class TextTask(Task):
 
 
 class LocalTextTask(TextTask):
-    """A run of protocol 1 carries no data: every node reads the whole text into its memory."""
+    """The task `text` in protocol 1, whose runs carry no data. Each node loads the whole text
+    itself."""
 
     def batches(self, node_key: str) -> Stream:
         stream = TextStream(self.text, self.spec.data.sequence_length, self.spec.seed, node_key)
@@ -149,7 +154,7 @@ class LocalTextTask(TextTask):
 
 
 def _first_examples(examples: Iterable[Example], num_tokens: int) -> list[Example]:
-    """Returns the fewest first examples that have this many tokens, or else all of them."""
+    """Returns the shortest prefix of `examples` with `num_tokens` tokens, or else all of them."""
     first = []
     for example in examples:
         first.append(example)

@@ -1,4 +1,4 @@
-"""The task `vision`: tell the class of an image (docs/how-to/vision.md)."""
+"""The task `vision`: classify images (docs/how-to/vision.md)."""
 
 import math
 from collections import Counter
@@ -27,11 +27,12 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_sh
 from p2pdiloco.tasks.base import Score, Task
 
 SCORE_BATCHES = 8
-"""Held-out batches that a learner evaluates between two steps: about the work of three steps."""
+"""The number of held-out batches that a learner evaluates between two steps. They cost about as
+much as three steps."""
 
 
 class VisionTask(Task):
-    """Learns from shards of images: those that the run carries, or the member's own."""
+    """The task `vision`, which learns from the run's shards of images or from the member's own."""
 
     _stream: ImageStream | None = None
     _dealt: DealtStream[ImageExample] | None = None
@@ -40,7 +41,7 @@ class VisionTask(Task):
         return rebuild_classifier(self.spec, self.files, precision, device).model
 
     def batches(self, node_key: str) -> ImageBatches:
-        """This node's endless stream of images."""
+        """Returns this node's endless stream of images."""
         num_shards = len(training_shards(self.spec) or shards_in(self.files.data))
         self._stream = ImageStream(self.files.data, num_shards, self.spec.seed, node_key)
         self._dealt = DealtStream(self._stream) if deck_of(self.spec, node_key) else None
@@ -73,7 +74,7 @@ class VisionTask(Task):
         return min(len(self.held_out), SCORE_BATCHES * self.spec.inner.batch_size)
 
     def chance(self) -> float:
-        """The held-out accuracy of always naming the largest class."""
+        """Returns the held-out accuracy of always predicting the largest class."""
         return max(Counter(each.label for each in self.held_out).values()) / len(self.held_out)
 
     def probe(self, model: PreTrainedModel) -> Tensor:

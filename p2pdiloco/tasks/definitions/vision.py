@@ -1,4 +1,4 @@
-"""Declares the task `vision`, which tells the class of an image."""
+"""Declares the task `vision`, which classifies images."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,17 +14,20 @@ NEW_CLASSIFIER: Mapping[str, Any] = {
     "sync.inner_steps": 4,
     "sync.num_fragments": 4,
 }
-"""A new image classifier needs a longer period than a language model."""
+"""The recipe's overrides for a new classifier, which needs a longer period than a language model.
+"""
 
 NEW_VIT: Mapping[str, Any] = {
     **NEW_CLASSIFIER,
     "inner.optimizer": "muon",
     "inner.muon_learning_rate": 0.02,
 }
-"""Nearly all of a ViT is matrices. Muon would leave a convolutional model to AdamW."""
+"""The overrides for a new vision transformer. Muon suits it, because nearly all of its weights are
+matrices. In a convolutional model, Muon would leave the weights to AdamW."""
 
 PRETRAINED_CLASSIFIER: Mapping[str, Any] = {"inner.batch_size": 16}
-"""Pretrained models are slow, so a step has few images, but enough for batch normalization."""
+"""The overrides for a pretrained classifier. Such a model is slow, so a step has few images, but
+enough for batch normalization."""
 
 
 def is_vit(model: ModelSpec) -> bool:
