@@ -12,12 +12,15 @@ from p2pdiloco.models.sharding import blocks_of
 
 
 class CompiledLayers:
-    """Each layer by itself, so that equal layers share one compilation, for inputs of any length.
-    That happens in the first step. Evaluations are not worth a second one."""
+    """Compiles each layer of a model separately, for inputs of any length.
+
+    Equal layers thus share one compilation, which happens in the first step. Evaluations run
+    uncompiled, because they are not worth a second compilation.
+    """
 
     def __init__(self, model: torch.nn.Module, device: str) -> None:
         self.problem: str | None = None
-        """Why the layers run uncompiled."""
+        """The reason why the layers run uncompiled, if they do."""
         if not traits_of(device).compiles:
             self.problem = f"torch cannot compile training for this {device} device"
         elif not (blocks := list(blocks_of(model))):
@@ -29,6 +32,7 @@ class CompiledLayers:
                 block.forward = self._compiled(block.forward)
 
     def _compiled(self, forward: Callable[..., object]) -> Callable[..., object]:
+        """Wraps a layer's `forward` so that training runs it compiled, unless compiling fails."""
         try:
             compiled = torch.compile(forward, dynamic=True, options={"compile_threads": 1})
         except RuntimeError as error:  # as for a Python that is too new
@@ -48,7 +52,10 @@ class CompiledLayers:
 
 
 def _fail_in_forward_passes() -> None:
-    """Has each backward pass compiled with its forward pass, which can still be repeated."""
+    """Makes torch compile each backward pass together with its forward pass.
+
+    A failure then shows in the forward pass, which can still be repeated uncompiled.
+    """
     from torch._functorch import config
 
     if hasattr(config, "force_non_lazy_backward_lowering"):  # older torch lacks it

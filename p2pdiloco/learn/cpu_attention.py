@@ -1,12 +1,13 @@
-"""Attention for training on a CPU: torch's fused kernel, called only where it has work.
+"""Attention for training on a CPU, which calls torch's fused kernel only where it has work.
 
-By itself, that kernel computes every pair of a masked row, although a token of a tree or of a
-packed row sees few others. So we call it for blocks of queries, each with the keys that it sees.
-And in 16 bits its backward pass has a high cost for each of its small products, so short blocks
-take that pass in float32. Like the kernel, this keeps no attention weights.
+By itself, that kernel computes every pair of a masked row, although a token in a tree or a packed
+row attends to few others. We therefore call it for blocks of queries, each with only the keys that
+it attends to. In 16 bits, the kernel's backward pass has a high cost for each of its small
+products, so short blocks take that pass in float32. Like the kernel, this module keeps no attention
+weights.
 
-Shapes: B rows, H heads of queries, G heads of keys, S tokens, D values in a head, and in a block
-Q queries and K keys.
+Shapes: B rows, H heads of queries, G heads of keys, S tokens, D values in a head, and in a block Q
+queries and K keys.
 """
 
 import math
@@ -22,18 +23,22 @@ from transformers import PreTrainedModel
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 BLOCK_QUERIES = 64
-"""Smaller blocks leave out more pairs, but gather the same keys more often."""
+"""The most queries in a block. Smaller blocks skip more pairs, but gather the same keys more often.
+"""
 
 _KERNEL_GROUPS_HEADS = torch.__version__ >= "2.9"
-"""Before that, it needs keys and values for each head of the queries, and does not check."""
+"""Whether the kernel supports grouped heads. Older versions need keys and values for each head of
+the queries, and do not check that they get them."""
 
 TIMED_LENGTHS = (64, 256, 1024)
-"""The kernel's products grow with the rows up to the last of these."""
+"""The row lengths at which `tune` times the kernel, whose products stop growing at the last one."""
 _TIMED_HEAD_SIZE, _TIMED_REPEATS = 64, 3
 
 
 @dataclass(frozen=True, slots=True)
 class _Block:
+    """A range of queries, with the keys that they attend to and their additive mask."""
+
     queries: slice
     keys_k: Tensor | None = None
     """The indices of the keys that any of the queries sees. None stands for a whole causal row."""
@@ -47,24 +52,24 @@ _CAUSAL_ROW = (_Block(slice(None)),)
 
 
 def is_supported(model: torch.nn.Module) -> bool:
-    """Whether the model's attention is one that `CpuAttention` replaces."""
+    """Returns whether the model's attention is one that `CpuAttention` replaces."""
     if not (isinstance(model, PreTrainedModel) and model.device.type == "cpu"):
         return False
     return bool(model.config.get_text_config()._attn_implementation == "sdpa")
 
 
 class CpuAttention:
-    """Stands in for transformers' `sdpa`, to which it leaves all that it cannot do faster."""
+    """Replaces transformers' `sdpa`, and falls back to it for calls that it cannot speed up."""
 
     def __init__(self) -> None:
         self.widened_pairs_max: float = TIMED_LENGTHS[1] ** 2
-        """The backward pass of a block with up to so many pairs is in float32."""
+        """The most pairs of queries and keys in a block whose backward pass runs in float32."""
         self._blocks = WeakTensorKeyDictionary()
         """The blocks of each mask that is in use. All layers of a pass get the same masks."""
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Makes this process's models use it within the block."""
+        """Makes all models of this process use this attention within the `with` block."""
         usual = ALL_ATTENTION_FUNCTIONS["sdpa"]
 
         def attend(module: torch.nn.Module, *inputs: Any, **options: Any) -> Any:
@@ -133,6 +138,7 @@ class CpuAttention:
         return _attention(query, key, value, blocks, scaling, self.widened_pairs_max)
 
     def _blocks_of(self, mask: Tensor, length: int) -> Sequence[_Block]:
+        """Returns the cached blocks of a mask, or none if masks of its kind are not supported."""
         if mask.requires_grad or mask.shape[1:] != (1, length, length):
             return ()
         if mask not in self._blocks:
@@ -159,7 +165,7 @@ def _cut(mask_b1ss: Tensor) -> list[_Block]:
 
 
 def _dense(values: Tensor) -> Tensor:
-    """The kernel reads a head's values as one run of memory, without checking that they are."""
+    """Makes each head's values contiguous, which the kernel assumes without checking."""
     return values if values.stride(-1) == 1 else values.contiguous()
 
 
@@ -178,8 +184,11 @@ def _attention(
 
 
 class _BlockAttention(torch.autograd.Function):
-    """Keeps what the fused kernel keeps: its inputs, its output, and the log of each softmax's sum.
-    The backward pass gathers a block's keys again."""
+    """Attention that is computed block by block.
+
+    It saves what the fused kernel saves: the inputs, the output, and the log of each softmax's sum.
+    The backward pass gathers each block's keys again.
+    """
 
     @staticmethod
     def forward(

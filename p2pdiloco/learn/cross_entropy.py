@@ -1,6 +1,6 @@
-"""A model's head and cross-entropy in chunks of tokens, so that the logits never exist whole.
+"""Computes a model's head and cross-entropy in chunks of tokens, to avoid holding all logits.
 
-Each chunk's gradient is computed at once with its loss, as Liger does (arXiv 2410.10989), so no
+Each chunk's gradient is computed together with its loss, as Liger does (arXiv 2410.10989), so no
 product is computed twice.
 
 Shapes: N targets, H hidden, V vocabulary.
@@ -21,13 +21,16 @@ from p2pdiloco.models.fit import LOGIT_CHUNK_VALUES
 from p2pdiloco.models.probes import PROBE_TOKENS
 
 _TINY, _HUGE = 2.0**-20, 2.0**30
-"""Outputs of the head at which a soft cap is linear, and at which it is flat."""
+"""An output of the head at which a soft cap is still linear, and one at which it is flat."""
 
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The last layer of a model, with its bias or adapter, and what the architecture does to its
-    output: it keeps `vocabulary_size` columns, scales them, and may cap them softly."""
+    """The last layer of a model, with its bias or adapter, and the steps that turn it into logits.
+
+    The architecture keeps `vocabulary_size` columns of the layer's output, multiplies them by
+    `scale`, and may apply a soft `cap`.
+    """
 
     layer: torch.nn.Module
     vocabulary_size: int
@@ -46,7 +49,8 @@ class Head:
         return logits if self.scale == 1 else logits * self.scale
 
     def mean_loss(self, hidden_nh: Tensor, targets_n: Tensor) -> Tensor:
-        """Mean nats per target, given the layer's inputs. It can be differentiated once."""
+        """Returns the mean nats per target, given the layer's inputs. It can be differentiated
+        once."""
         trains = torch.is_grad_enabled()
         weights = [each for each in self.layer.parameters() if trains and each.requires_grad]
         nats, of_hidden, of_weights = [], [], list[Tensor]()
@@ -68,9 +72,9 @@ _HEADS: WeakKeyDictionary[torch.nn.Module, Head | None] = WeakKeyDictionary()
 
 
 def head_of(model: torch.nn.Module) -> Head | None:
-    """Returns the model's head, or None if its logits come about in another way.
+    """Returns the model's head, or None if the model computes its logits in another way.
 
-    The first call makes a short pass, so all ranks of a sharded model must make it together.
+    The first call runs a short pass, so all ranks of a sharded model must make it together.
     """
     layer = model.get_output_embeddings() if isinstance(model, PreTrainedModel) else None
     known = _HEADS.get(model)
@@ -81,8 +85,11 @@ def head_of(model: torch.nn.Module) -> Head | None:
 
 @torch.no_grad()
 def _probe(model: PreTrainedModel, layer: torch.nn.Module) -> Head | None:
-    """Replaces the layer's output by known values, and reads scale and cap off the logits. The keys
-    for them differ between the configs of architectures, and some are constants in the code."""
+    """Finds the head's scale and cap, by replacing the layer's output and reading the logits.
+
+    The config cannot tell them, because the keys differ between architectures, and some values are
+    constants in the code. Returns None if a `Head` does not reproduce the logits.
+    """
     given: list[Tensor] = []
 
     def replace(_layer: object, _inputs: object, outputs: Tensor) -> Tensor:
@@ -107,7 +114,7 @@ def _probe(model: PreTrainedModel, layer: torch.nn.Module) -> Head | None:
 def _differentiate(
     loss: Tensor, hidden: Tensor, weights: Sequence[Tensor], sums: list[Tensor]
 ) -> Tensor:
-    """Returns the gradient of `hidden`, and adds those of the weights to `sums`."""
+    """Returns the gradient for `hidden`, and adds the gradients for the weights to `sums`."""
     of_hidden, *of_weights = torch.autograd.grad(loss, [hidden, *weights])
     if sums:
         torch._foreach_add_(sums, of_weights)

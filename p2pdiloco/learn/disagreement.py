@@ -25,8 +25,10 @@ Worker = TypeVar("Worker")
 
 
 def probe_batch(text: Text, sequence_length: int, num_sequences: int) -> torch.Tensor:
-    """Returns int64 [num_sequences, S], the same on every node: the beginnings of evenly spaced
-    held-out blocks. S is less than `sequence_length` only if a block is shorter."""
+    """Returns the starts of evenly spaced held-out blocks, as int64 [num_sequences, S].
+
+    The batch is the same on every node. S is `sequence_length`, unless a block is shorter.
+    """
     width = min(sequence_length, *(len(part) for part in text.held_out))
     blocks = np.linspace(0, len(text.held_out) - 1, num_sequences).astype(int)
     starts = [text.held_out[block].start for block in blocks]
@@ -35,7 +37,7 @@ def probe_batch(text: Text, sequence_length: int, num_sequences: int) -> torch.T
 
 
 def output_distributions(model: torch.nn.Module, probe: torch.Tensor) -> Vector:
-    """f32 [N, V]: each next token's probability."""
+    """Returns the distribution of the next token at each position of the probe, as f32 [N, V]."""
     with evaluating(model) as device:
         logits_bsv = model(input_ids=probe.to(device), use_cache=False).logits
     probabilities: Vector = torch.softmax(logits_bsv.float().flatten(0, 1), dim=-1).cpu().numpy()
@@ -43,18 +45,18 @@ def output_distributions(model: torch.nn.Module, probe: torch.Tensor) -> Vector:
 
 
 def output_disagreement(distributions: Sequence[Vector]) -> float:
-    """Jensen-Shannon distance, mean over pairs; each of `distributions` is f32 [N, V]."""
+    """Returns the mean Jensen-Shannon distance over all pairs of distributions, each f32 [N, V]."""
     return _mean_over_pairs(distributions, prediction_distance)
 
 
 def parameter_disagreement(vectors: Sequence[Vector]) -> float:
-    """Euclidean distance of the workers' flat parameters, mean over pairs."""
+    """Returns the mean Euclidean distance over all pairs of the workers' flat parameters."""
     return _mean_over_pairs(vectors, lambda a, b: norm(a - b))
 
 
 def _mean_over_pairs(
     workers: Sequence[Worker], distance: Callable[[Worker, Worker], float]
 ) -> float:
-    """Returns 0 for a single worker."""
+    """Returns the mean distance over all pairs of workers, or 0 for a single worker."""
     distances = [distance(a, b) for a, b in itertools.combinations(workers, 2)]
     return sum(distances) / len(distances) if distances else 0.0

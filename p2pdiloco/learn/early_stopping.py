@@ -4,10 +4,15 @@ import math
 from collections.abc import Iterable
 
 CLEAR_SHARE, CLEAR_NATS = 0.02, 0.02
-"""A loss must be lower by both to outweigh the further training, which a small sample may miss."""
+"""The relative and the absolute margin by which an earlier model's loss must be lower.
+
+It must outweigh the further training, whose gain a small sample may miss.
+"""
 PATIENCE_SHARE = 0.05
-"""Evaluations come by the clock. So that a long run does not stop at a few minutes of noise, they
-count only if this share of it lies between them."""
+"""The least share of a run that must lie between two evaluations for both to count.
+
+Evaluations are scheduled by time, so a long run would otherwise stop at a few minutes of noise.
+"""
 COUNTED_MAX = round(1 / PATIENCE_SHARE) - 1
 """The most evaluations that count before a run's end."""
 
@@ -15,8 +20,11 @@ COUNTED_MAX = round(1 / PATIENCE_SHARE) - 1
 def is_clearly_better(
     loss: float, accuracy: float | None, last_loss: float, last_accuracy: float | None
 ) -> bool:
-    """Whether a model beats the last one. A classifier's loss often rises while it still gets more
-    answers right, and the answers count."""
+    """Returns whether a model is clearly better than the last one.
+
+    A model with a lower accuracy never is, since a classifier's loss often rises while its accuracy
+    still improves.
+    """
     if not math.isfinite(last_loss):
         return True
     if accuracy is not None and last_accuracy is not None and last_accuracy > accuracy:
@@ -25,7 +33,11 @@ def is_clearly_better(
 
 
 def scores_since(best_tokens: int, scored_at: Iterable[int], end_tokens: int | None) -> int:
-    """Counts the evaluations after the best. A run without an end is as long as it has come."""
+    """Counts the evaluations after the best one, skipping those that are too close together.
+
+    `scored_at` has the run's tokens at each evaluation. For a run without an end, the tokens so far
+    stand in for its length.
+    """
     count, last = 0, best_tokens
     for tokens in scored_at:
         if tokens > last and tokens - last >= PATIENCE_SHARE * (end_tokens or tokens):

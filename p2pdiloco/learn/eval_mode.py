@@ -1,4 +1,4 @@
-"""Evaluation mode for the length of a block."""
+"""A context manager that puts modules into evaluation mode."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""Held-out loss and sampling.
+"""Computes a language model's held-out loss, and samples text from it.
 
 Both stay within the trained sequence length, since RoPE fails beyond it.
 """
@@ -37,17 +37,22 @@ def evaluating(model: torch.nn.Module) -> Iterator[torch.device]:
 
 
 def is_survivable(error: Exception, model: torch.nn.Module) -> bool:
-    """Whether a pass ran out of memory and may be repeated or left out. The other ranks of a
-    sharded model would wait for the rest of it."""
+    """Returns whether the error is a lack of memory that allows repeating or skipping the pass.
+
+    A sharded model allows neither, because the other ranks would wait for the rest of the pass.
+    """
     return is_out_of_memory(error) and not any(map(is_sharded, model.parameters()))
 
 
 def in_pieces(
     model: torch.nn.Module, evaluate: Callable[[slice], T], count: int, size: int
 ) -> list[T]:
-    """Evaluates `count` items, `size` at a time. It halves that whenever memory runs out, and
-    raises the error if one item does not fit. A sharded model cannot repeat a pass, so it takes one
-    at a time, which needs less memory than any step."""
+    """Calls `evaluate` on `count` items, `size` at a time, and returns the results.
+
+    The size is halved whenever memory runs out, and the error is raised if even one item does not
+    fit. A sharded model cannot repeat a pass, so it takes one item at a time, which needs less
+    memory than any training step.
+    """
     if any(map(is_sharded, model.parameters())):
         size = 1
     results: list[T] = []
@@ -65,8 +70,10 @@ def in_pieces(
 
 
 def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
-    """Returns the summed loss of all target tokens, in nats. One example at a time needs less
-    memory than any step."""
+    """Returns the summed loss of all target tokens, in nats.
+
+    It evaluates one example at a time, which needs less memory than any training step.
+    """
     with evaluating(model):
         return sum(target_loss(model, [each]).item() * each.num_targets for each in examples)
 
@@ -74,9 +81,9 @@ def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
 def held_out_loss(
     model: torch.nn.Module, text: Text, sequence_length: int, windows_per_block: int = 4
 ) -> float:
-    """Mean nats per byte of held-out text, over windows spread evenly in each held-out block.
+    """Returns the mean nats per byte, over windows that are spread evenly in each held-out block.
 
-    Per byte, not per token, so that models with different tokenizers compare.
+    A loss per byte makes models with different tokenizers comparable.
     """
     windows = _held_out_windows(text, sequence_length, windows_per_block)
     device = next(model.parameters()).device
@@ -99,11 +106,11 @@ def sample_text(
     temperature: float = 0.8,
     seed: int = 0,
 ) -> str:
-    """The prompt's continuation by `num_tokens` sampled tokens; temperature 0 takes the likeliest.
+    """Continues the prompt by `num_tokens` sampled tokens. A temperature of 0 decodes greedily.
 
-    Each token is drawn after a whole forward pass over the last `sequence_length` tokens: slow, but
-    the same on every model, and always with all the context the model was trained for. Raises
-    UserError where the model's predictions are not finite, or the prompt has no tokens.
+    Each token is drawn after a whole forward pass over the last `sequence_length` tokens. That is
+    slow, but works the same on every model, and always uses all the context that the model was
+    trained for. Raises UserError if the predictions are not finite, or if the prompt has no tokens.
     """
     generator = torch.Generator().manual_seed(seed)
     tokens = [int(token) for token in tokenizer.encode(prompt.encode() or b"\n")]
@@ -115,7 +122,7 @@ def sample_text(
             window = torch.tensor([tokens[-sequence_length:]], device=device)
             logits = model(input_ids=window, use_cache=False).logits[0, -1].float().cpu()
             tokens.append(_sample_token(logits, temperature, generator))
-    # Decoded behind the prompt, since some tokenizers drop a leading space.
+    # Decode together with the prompt, since some tokenizers drop a leading space.
     return tokenizer.decode(tokens)[len(tokenizer.decode(tokens[:num_prompt])) :]
 
 
@@ -127,12 +134,14 @@ def greedy_tokens(
     time_s: float,
     other_inputs: Mapping[str, object] | None = None,
 ) -> list[tuple[list[int], bool]]:
-    """Returns for each prompt the likeliest tokens up to one of `ends` or the model's own end
-    tokens, and whether its limit or the time has cut them short. They are one batch, since a 4-bit
-    base may be unpacked for each pass. A single prompt may have `other_inputs`, such as those of
-    its pictures."""
+    """Returns the greedy answer to each prompt, and whether its limit or the time has cut it short.
+
+    An answer stops at one of `ends`, or at one of the model's own end tokens. The prompts form one
+    batch, since a 4-bit base may be unpacked for each pass. A single prompt may have
+    `other_inputs`, such as those of its pictures.
+    """
     if len(prompts) > 1 and "position_ids" not in signature(model.forward).parameters:
-        return [  # it may read padding, as RWKV does
+        return [  # Such a model may read the padding, as RWKV does.
             greedy_tokens(model, [prompt], [limit], ends, time_s / len(prompts))[0]
             for prompt, limit in zip(prompts, limits, strict=True)
         ]
@@ -160,6 +169,7 @@ def _generate(
     timer: MaxTimeCriteria,
     other_inputs: Mapping[str, object],
 ) -> list[list[int]]:
+    """Decodes up to `num_max` tokens greedily after each row. The rows are padded on the left."""
     width = max(map(len, rows))
     with evaluating(model) as device:
         padded = torch.tensor([[-1] * (width - len(row)) + row for row in rows], device=device)
@@ -180,7 +190,7 @@ def _generate(
 
 
 def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:
-    """Samples a token from float32 [vocabulary]. Raises UserError if the largest is not finite."""
+    """Samples a token from float32 logits. Raises UserError if the largest logit is not finite."""
     if not math.isfinite(largest := float(logits.max())):
         raise UserError(
             f"the model writes nothing: a prediction is {largest}, expected a finite number; its "
@@ -193,7 +203,7 @@ def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Gen
 
 
 def _held_out_windows(text: Text, sequence_length: int, windows_per_block: int) -> list[np.ndarray]:
-    """Views of S + 1 tokens; S is shorter than trained only where a block has fewer tokens."""
+    """Returns views of `sequence_length` + 1 tokens, or of fewer if a held-out block is shorter."""
     width = min(sequence_length + 1, *(len(part) for part in text.held_out))
     starts = [
         int(start)

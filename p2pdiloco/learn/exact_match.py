@@ -1,4 +1,4 @@
-"""The exact match of answers, from the same pass as their loss.
+"""Computes the exact match of answers in the same pass as their loss.
 
 Greedy decoding writes an answer if and only if each of its tokens is the likeliest after those
 before it, so nothing needs to be generated.
@@ -22,7 +22,8 @@ from p2pdiloco.learn.prefix_tree import Tree, nodes_max
 from p2pdiloco.learn.shortcuts import objection_to_trees
 
 TREE_TOKENS = 512
-"""A tree has at most so many tokens more than the longest example, which keeps its mask small."""
+"""The most tokens by which a prefix tree may exceed the longest example. This keeps its mask small.
+"""
 
 _Collate = Callable[[Sequence[Row]], Batch]
 
@@ -30,8 +31,10 @@ _Collate = Callable[[Sequence[Row]], Batch]
 def loss_and_matches(
     model: PreTrainedModel, examples: Sequence[Example], pass_tokens: int
 ) -> tuple[float, int]:
-    """Returns the summed nats of all targets, and the number of examples without a wrong one.
-    Short examples share a pass of at most `pass_tokens`, and their common prefix."""
+    """Returns the summed nats of all targets, and the number of examples that match exactly.
+
+    Short examples share a pass of at most `pass_tokens`, which computes their common prefix once.
+    """
     make_batch = partial(collate, model)
     if objection_to_trees(model):
         return padded_loss_and_matches(model, examples, pass_tokens, make_batch)
@@ -47,7 +50,7 @@ def loss_and_matches(
 def padded_loss_and_matches(
     model: PreTrainedModel, examples: Sequence[Example], pass_tokens: int, make_batch: _Collate
 ) -> tuple[float, int]:
-    """Returns the same with each example in a row of its own, which `make_batch` collates."""
+    """Works like `loss_and_matches`, but `make_batch` collates each example in a row of its own."""
     ordered = sorted(examples, key=lambda each: len(each.tokens))
     size = max(1, pass_tokens // len(ordered[-1].tokens))
     return _totals(_in_passes(model, ordered, size, _apart, make_batch))
@@ -80,6 +83,7 @@ def _in_passes(
 
 
 def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> tuple[float, int]:
+    """Returns the summed nats of one batch, and the number of its examples that match exactly."""
     head = head_of(model)
     num_targets, likeliest = len(batch.targets_n), list[torch.Tensor]()
 

@@ -9,10 +9,10 @@ from p2pdiloco.models.experts import expert_modules
 
 
 class ExpertCounter:
-    """Counts by forward hooks on the device, without waiting for it.
+    """Counts tokens with forward hooks, which run on the device and never wait for it.
 
-    Padding is left out, and a node of a prefix tree counts for each of its examples. Gradient
-    checkpointing counts every token twice, so only the shares within a layer have a meaning.
+    Padding is left out, and a node of a prefix tree counts once for each of its examples. Gradient
+    checkpointing counts every token twice, so only the shares within a layer are meaningful.
     Experts that are not called with the routers' choices are not counted.
     """
 
@@ -26,7 +26,7 @@ class ExpertCounter:
             model.register_forward_pre_hook(self._note_mask, with_kwargs=True)
 
     def take(self) -> dict[str, list[int]]:
-        """The counts since the last call, by layer and expert; empty for a dense model."""
+        """Returns the counts since the last call, by layer and expert. A dense model has none."""
         counts, self._counts = self._counts, {}
         return {name: each[:-1].tolist() for name, each in counts.items()}
 
@@ -35,8 +35,11 @@ class ExpertCounter:
         self._mask = mask.flatten() if isinstance(mask, Tensor) and mask.ndim == 2 else None
 
     def _count(self, name: str, module: torch.nn.Module, inputs: tuple[object, ...]) -> None:
-        """Counts a layer's choices: its second input, int64 [tokens, experts per token]. One more
-        bin takes the rest."""
+        """Counts the router's choices, which are a layer's second input.
+
+        They are int64 [tokens, experts per token]. One extra bin takes indices beyond the last
+        expert.
+        """
         chosen = inputs[1] if len(inputs) > 1 else None
         if not module.training or not isinstance(chosen, Tensor) or chosen.is_floating_point():
             return

@@ -22,8 +22,10 @@ _LAYER_TYPES = ("peft.tuners.lora.layer.Linear", "peft.tuners.lora.bnb.Linear4bi
 
 
 def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list["Group"]:
-    """Groups the layers that get the same tensor from one parent while `run_pass` runs the model.
-    Names would not tell that: some architectures scale the input of one projection."""
+    """Groups the sibling layers that get the same input tensor while `run_pass` runs the model.
+
+    The layers' names would not show that, because some architectures scale one projection's input.
+    """
     inputs: dict[str, list[Tensor]] = {}
 
     def note(name: str, _layer: object, given: tuple[Tensor, ...]) -> None:
@@ -44,7 +46,8 @@ def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list[
 
 
 def _is_fusable(layer: Any) -> bool:
-    """Whether it is plain LoRA. Dropout gives each layer another input."""
+    """Returns whether a layer is plain LoRA without dropout, which would give each layer another
+    input."""
     if f"{type(layer).__module__}.{type(layer).__name__}" not in _LAYER_TYPES:
         return False
     (adapter,) = layer.active_adapters
@@ -52,7 +55,7 @@ def _is_fusable(layer: Any) -> bool:
 
 
 class Group:
-    """The first of its layers that is called computes the outputs of all."""
+    """LoRA layers that share an input. The first one that is called computes the outputs of all."""
 
     def __init__(self, layers: Sequence[Any]) -> None:
         self._layers = layers
@@ -66,12 +69,12 @@ class Group:
         return {layer: partial(self._forward, n) for n, layer in enumerate(self._layers)}
 
     def forget(self) -> None:
-        """Drops the outputs of a pass that has failed, which would keep all its activations."""
+        """Drops the outputs of a failed pass, which would keep all its activations alive."""
         self._input, self._waiting = None, {}
 
     def _forward(self, index: int, given: Tensor) -> Tensor:
         layer = self._layers[index]
-        if layer.disable_adapters or layer.merged:  # as a loss of the user's own may have it
+        if layer.disable_adapters or layer.merged:  # A user's own loss may do either.
             of_peft: Tensor = type(layer).forward(layer, given)
             return of_peft
         if given is not self._input or index not in self._waiting:
@@ -102,6 +105,8 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class _Projection:
+    """The frozen part of one LoRA layer, and the scale of its adapter."""
+
     scale: float
     weight_oi: Tensor | None = None
     """The frozen matrix; None if the base layer makes its own product, as one in 4 bits does."""
@@ -117,9 +122,10 @@ class _Projection:
 
 
 class _Products(torch.autograd.Function):
-    """x W' + b + scale x A' B' for each projection. `matrices` are all A, then all B.
+    """Computes x W' + b + scale x A' B' for each projection, where ' is the transpose.
 
-    With a `beta` of 0, `addmm_` overwrites its tensor with a scaled product, in one operation.
+    `matrices` holds all A matrices, and then all B matrices. With a `beta` of 0, `addmm_`
+    overwrites its tensor with a scaled product in one operation.
     """
 
     @staticmethod
@@ -183,7 +189,7 @@ def _views(joined: Tensor, matrices: Sequence[Tensor]) -> list[Tensor]:
 
 
 def _split(joined: Tensor, matrices: Sequence[Tensor]) -> tuple[Tensor, list[Tensor]]:
-    """Returns views of a joined vector: all A as one matrix, and each B."""
+    """Returns views of a joined vector: all A matrices stacked into one, and each B matrix."""
     half = len(matrices) // 2
     size = sum(each.numel() for each in matrices[:half])
     return joined[:size].view(-1, matrices[0].shape[1]), _views(joined[size:], matrices[half:])

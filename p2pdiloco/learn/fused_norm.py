@@ -15,13 +15,13 @@ from torch import Tensor
 from p2pdiloco.learn.fused_lora import Forward
 
 _OFFSETS = (0, 1)
-"""Llama multiplies by the weight, and Gemma by 1 + weight."""
+"""The numbers that an architecture may add to the weight: Llama adds 0, and Gemma adds 1."""
 _ROUNDINGS = 8
-"""The two forms differ by less than so many epsilons of their type."""
+"""The tolerance between our result and the layer's own, in epsilons of their type."""
 
 
 def norm_forwards(model: torch.nn.Module) -> dict[torch.nn.Module, Forward]:
-    """Returns the function that replaces the `forward` of each such layer."""
+    """Returns a replacement for `forward` of each frozen RMS norm that it can reproduce."""
     offsets: dict[type, int | None] = {}
     forwards: dict[torch.nn.Module, Forward] = {}
     for layer in filter(_is_frozen_norm, model.modules()):
@@ -44,11 +44,11 @@ def _epsilon(layer: torch.nn.Module) -> float | None:
 
 @torch.no_grad()
 def _offset_of(layer: Any) -> int | None:
-    """Returns the offset with which our form equals the layer's, if there is one."""
+    """Returns the offset with which our function reproduces the layer, or None if there is none."""
     values_h = torch.linspace(-1, 3, len(layer.weight)).to(layer.weight)[None, None]
     try:
         expected = layer(values_h)
-    except (TypeError, RuntimeError):  # it takes a gate, or values in another shape
+    except (TypeError, RuntimeError):  # The layer takes a gate, or values in another shape.
         return None
     tolerance = _ROUNDINGS * torch.finfo(values_h.dtype).eps
     for offset in _OFFSETS if isinstance(expected, Tensor) else ():
@@ -69,7 +69,7 @@ def _forward(layer: Any, offset: int, values_h: Tensor, *others: Any, **options:
 
 
 class _Norm(torch.autograd.Function):
-    """gain x / sqrt(mean(x^2) + epsilon), computed in float32 and returned in the type of x."""
+    """Computes gain x / sqrt(mean(x^2) + epsilon) in float32, and returns it in the type of x."""
 
     @staticmethod
     def forward(context: Any, values_h: Tensor, gain_h: Tensor, epsilon: float) -> Tensor:

@@ -31,7 +31,10 @@ def rotations(model: torch.nn.Module) -> dict[ModuleType, Rotation]:
 
 
 def _rotates_halves(function: Rotation) -> bool:
-    """Whether it pairs each value with the one half a head away. Others pair neighbours."""
+    """Returns whether the function pairs each value with the one that is half a head away.
+
+    Some architectures pair neighbouring values instead.
+    """
     generator = torch.Generator().manual_seed(0)
     query, key = torch.randn(2, 2, 3, 5, 8, generator=generator)
     cos, sin = torch.randn(2, 2, 5, 8, generator=generator)
@@ -44,6 +47,7 @@ def _rotates_halves(function: Rotation) -> bool:
 
 
 def _rotate(usual: Rotation, *inputs: Tensor, **options: object) -> tuple[Tensor, Tensor]:
+    """Rotates queries and keys in the fused form, or by `usual` for unsupported inputs."""
     is_plain = len(inputs) == 4 and not options
     # Some models rotate only a part of each head, and some types are rounded in their own way.
     if not is_plain or len({(each.shape[-1], each.dtype) for each in inputs}) > 1:

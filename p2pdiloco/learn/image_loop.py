@@ -20,7 +20,8 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import Augmentation, InnerSpec
 
 SCORE_PIXELS = 1 << 18
-"""Pixels that are evaluated at once: five images of 224 pixels, or 64 of 64."""
+"""The most pixels that are evaluated at once: five images with a side of 224, or 64 with a side of
+64."""
 
 SHIFT_SHARE = 1 / 8
 """The largest shift as a share of an image's side, as in the usual recipe for CIFAR."""
@@ -35,8 +36,10 @@ class ImageBatches(Protocol):
 
 
 class ImageLoop(MicroBatchLoop[ImageExample]):
-    """The inner loop of a classifier. Its augmentation follows from the stream's cursor, so a
-    restarted node repeats none."""
+    """The inner loop of an image classifier.
+
+    The stream's cursor seeds the augmentation, so a restarted node does not repeat earlier draws.
+    """
 
     def __init__(
         self,
@@ -91,7 +94,7 @@ def augmented(example: ImageExample, how: Augmentation, rng: np.random.Generator
 def loss_and_accuracy(
     model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
 ) -> tuple[float, float]:
-    """Nats per image and the share that is classified right, in evaluation mode."""
+    """Evaluates the examples, and returns the nats per image and the share classified correctly."""
 
     def summed(piece: slice) -> tuple[float, int]:
         logits, labels = _logits_and_labels(model, processing, examples[piece])
@@ -106,7 +109,7 @@ def loss_and_accuracy(
 def _logits_and_labels(
     model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
 ) -> tuple[Tensor, Tensor]:
-    """float32 [images, classes] and int64 [images]."""
+    """Returns the logits as float32 [images, classes], and the labels as int64 [images]."""
     first = next(model.parameters())
     pixels = processing.normalize([example.pixels for example in examples], first.device)
     labels = torch.tensor([example.label for example in examples], device=first.device)
@@ -114,5 +117,6 @@ def _logits_and_labels(
 
 
 def _shifted(side: int, rng: np.random.Generator) -> np.ndarray:
+    """Returns the indices along one side of an image after a random shift that repeats the edge."""
     reach = round(side * SHIFT_SHARE)
     return (np.arange(side) + int(rng.integers(-reach, reach + 1))).clip(0, side - 1)

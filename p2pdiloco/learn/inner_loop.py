@@ -1,4 +1,7 @@
-"""Inner steps in micro-batches that fit, and the loop of text and chats.
+"""The inner loops, which take training steps in micro-batches that fit the device's memory.
+
+`FittedLoop` adapts the `Fit` when memory runs out, `MicroBatchLoop` adds gradient accumulation, and
+`InnerLoop` is the loop for text and chats.
 
 Shapes: B sequences, S tokens.
 """
@@ -32,24 +35,27 @@ from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec
 
 DRAWS_MAX = 8
-"""The most tries to draw the same batch on all ranks. They differ only if a shard arrives or goes
-between their draws."""
+"""The most attempts to draw the same batch on all ranks. Their batches differ only if a shard
+arrives or is removed between their draws."""
 
 REGROWTH_STEPS_MIN, REGROWTH_STEPS_MAX = 32, 4096
-"""The steps after which a fit that ran out of memory is tried again. A failed try costs up to one
-step, and doubles the wait."""
+"""The bounds on the steps after which a fit that ran out of memory is tried again. A failed attempt
+costs up to one step, and doubles the wait."""
 
 OVERHEAD_TOKENS, OVERHEAD_PASSES = 4, 3
-"""The fixed cost of a pass is the shortest time of so many, with so few tokens."""
+"""The fixed cost of a pass is measured as the fastest of `OVERHEAD_PASSES` passes with
+`OVERHEAD_TOKENS` tokens each."""
 TIMED_PREFIX_TOKENS_MAX = 128
-"""The cost of a longer common prefix is extrapolated, which keeps the warm-up short."""
+"""The longest common prefix that is timed. The cost of a longer one is extrapolated, which keeps
+the warm-up short."""
 
 FORGET_SHAPES_STEPS = 32
-"""A device that keeps a graph for each shape frees them so often. Compiling takes a few steps."""
+"""The interval at which a device that caches a graph for each shape frees those graphs. Compiling
+them again takes a few steps."""
 
 T = TypeVar("T")
 E = TypeVar("E")
-"""What a micro-batch counts: an image, or a row of examples."""
+"""The unit of a micro-batch: an image, or a row of examples."""
 
 
 class Stream(Protocol):
@@ -58,7 +64,7 @@ class Stream(Protocol):
     cursor: int
 
     def next_batch(self, batch_size: int) -> npt.NDArray[np.int64] | Sequence[Example]:
-        """Examples, or int64 [B, S + 1] in which every token is a target."""
+        """Returns examples, or int64 [B, S + 1] in which every token is a target."""
 
 
 class FittedLoop(LocalModel):
@@ -77,7 +83,8 @@ class FittedLoop(LocalModel):
     ) -> None:
         super().__init__(model, spec, fragments, device, fit.precision)
         self.remarks: set[str] = set()
-        """Sentences for the log on what makes the steps slower or larger than usual."""
+        """Sentences for the log that explain why steps are slower or take more memory than usual.
+        """
         self._traits = traits = traits_of(device)
         product = product_type(fit.precision, traits)
         if product in traits.fuses_attention and product not in traits.fuses_grouped_attention:
@@ -87,7 +94,7 @@ class FittedLoop(LocalModel):
         self._regrowth_steps, self._steps_at_fit, self._has_grown = REGROWTH_STEPS_MIN, 0, False
 
     def _probe_kernels(self) -> Kernels:
-        """Returns the kernels of a language model, and remarks on it if they cannot be used."""
+        """Probes a language model's fused kernels, and adds a remark if they cannot be used."""
         with self._precision.autocast():
             kernels = Kernels(self.model, is_checkpointed=self.fit.gradient_checkpointing)
         if kernels.objection:
@@ -95,13 +102,19 @@ class FittedLoop(LocalModel):
         return kernels
 
     def _can_share_prefixes(self) -> bool:
-        """Whether the model takes prefix trees. Ranks may differ, as each lays out its share."""
+        """Returns whether the model takes prefix trees, and adds a remark if it does not.
+
+        The ranks need not agree, because each lays out its own share of the batch.
+        """
         if objection := objection_to_trees(self.model):
             self.remarks.add(f"a common prefix is computed for each example: {objection}")
         return objection is None
 
     def _with_room(self, accumulate: Callable[[], T], num_examples: int) -> T:
-        """Repeats a step's passes with smaller fits until they and the moments have room."""
+        """Calls `accumulate`, and repeats it with smaller fits while memory runs out.
+
+        The optimizer's moments must fit as well, so they are allocated here.
+        """
         self._regrow()
         if self._traits.caches_shapes and self._steps_at_fit % FORGET_SHAPES_STEPS == 0:
             forget_shapes(self._device)
@@ -116,6 +129,8 @@ class FittedLoop(LocalModel):
             self._shrink(num_examples)
 
     def _shrink(self, num_examples: int) -> None:
+        """Switches to the next smaller fit. Raises an error if there is none, or the step cannot
+        repeat."""
         self._optimizer.zero_grad()
         before = self.fit
         if not self.parallelism.can_repeat and before.smaller():
@@ -132,9 +147,10 @@ class FittedLoop(LocalModel):
         self._steps_at_fit, self._has_grown = 0, False
 
     def _regrow(self) -> None:
-        """Undoes the last `_shrink` after a while, since another program may have left.
+        """Undoes the last `_shrink` after a while, since another program may have freed its memory.
 
-        Replicas decide each for itself, as their passes need no other rank. Shards never shrink.
+        Each replica decides for itself, as its passes need no other rank. A sharded model never
+        shrinks.
         """
         self._steps_at_fit += 1
         if self._larger_fits and self._steps_at_fit >= self._regrowth_steps:
@@ -144,6 +160,8 @@ class FittedLoop(LocalModel):
             self.fit, self._steps_at_fit, self._has_grown = larger, 0, True
 
     def _adopt(self, fit: Fit) -> None:
+        """Switches to this fit, but without gradient checkpointing if the model does not support
+        that."""
         if fit.gradient_checkpointing and self.model.supports_gradient_checkpointing:
             self.model.activation_checkpointing_enable()
             self.fit = fit
@@ -152,13 +170,15 @@ class FittedLoop(LocalModel):
 
 
 class MicroBatchLoop(FittedLoop, Generic[E]):
-    """An inner loop with gradient accumulation, which never waits and knows no network. A subclass
-    supplies the examples and their loss."""
+    """An inner loop with gradient accumulation. A subclass supplies the examples and their loss.
+
+    The loop never waits for peers, and knows nothing of the network.
+    """
 
     _dealt: DealtStream[Any] | None = None
 
     def _next_examples(self, batch_size: int) -> Sequence[E]:
-        """The next batch, in the order in which it is cut into micro-batches."""
+        """Returns the next batch, in the order in which it is cut into micro-batches."""
         raise NotImplementedError
 
     def _loss(self, examples: Sequence[E]) -> torch.Tensor:
@@ -169,15 +189,18 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         raise NotImplementedError
 
     def _weight(self, examples: Sequence[E]) -> int:
-        """The number of terms of which `_loss` is the mean."""
+        """Returns the number of terms of which `_loss` is the mean."""
         return self._num_targets(examples)
 
     def step(self) -> StepResult:
-        """One inner step; a step with a gradient that is not finite is skipped, not counted."""
+        """Takes one inner step. If the gradient is not finite, the step is skipped and counts no
+        tokens."""
         examples = self._draw()
         self._begin_step()
         passes = partial(self._accumulate, examples)
-        if self.parallelism.is_alone:  # no other rank has used the gradient, so it can start again
+        if (
+            self.parallelism.is_alone
+        ):  # No other rank uses the gradient, so clipping can repeat too.
             loss, is_finite = self._with_room(lambda: (passes(), self._clip()), len(examples))
         else:
             own_loss = self._with_room(passes, len(examples))
@@ -193,7 +216,7 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
             self._dealt.deal(spans)
 
     def _draw(self) -> Sequence[E]:
-        """The next batch, which is the same on every rank."""
+        """Returns the next batch, which is the same on every rank."""
         start = self.cursor
         for _ in range(DRAWS_MAX):
             examples = self._next_examples(self._batch_factor * self._spec.step_examples)
@@ -203,12 +226,15 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         raise StoreError(f"the ranks drew different batches {DRAWS_MAX} times in a row")
 
     def _passes(self, examples: Sequence[E]) -> Iterator[tuple[Sequence[E], float]]:
-        """This rank's micro-batches, each with a factor for its loss."""
+        """Yields this rank's micro-batches, each with a factor for its loss."""
         return self.parallelism.micro_batches(examples, self.fit.micro_batch_size)
 
     def _accumulate(self, examples: Sequence[E]) -> float:
-        """The batch's loss and its gradient. Each micro-batch counts by its weight, so
-        the gradient does not depend on how the batch is split."""
+        """Accumulates the gradient of this rank's micro-batches, and returns their loss.
+
+        Each micro-batch counts by its weight, so the gradient does not depend on how the batch is
+        split.
+        """
         weight, losses = self._weight(examples), []
         for part, factor in self._passes(examples):
             with self._precision.autocast():
@@ -219,8 +245,11 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
 
 
 class InnerLoop(MicroBatchLoop[Row]):
-    """The loop of text and chats. Examples share a row and their common prefix, where the model
-    keeps them apart. Without a `fit` it starts with whole batches."""
+    """The inner loop for text and chats.
+
+    Examples share a row and their common prefix, if the model can keep them apart. Without a `fit`,
+    the loop starts with whole batches.
+    """
 
     def __init__(
         self,
@@ -240,7 +269,8 @@ class InnerLoop(MicroBatchLoop[Row]):
             keep_embedding_on_host(self.model)
         self._objective = objective or Objective(self.model, takes_trees=True)
         self._planned = fit
-        """All ranks have it, and so pack alike, whichever has run out of memory since."""
+        """The initial fit. All ranks pack by it, so they pack alike even if one has since shrunk
+        its fit."""
         self._layers = [m for m in model.modules() if hasattr(m, "gradient_checkpointing")]
         has_delta_rule = any(type(m).__name__.endswith("GatedDeltaNet") for m in model.modules())
         if has_delta_rule and self._traits.speeds_up_linear_attention and not find_spec("fla"):
@@ -261,13 +291,17 @@ class InnerLoop(MicroBatchLoop[Row]):
         self._stream.cursor = value
 
     def tune_kernels(self, clock: Callable[[], float]) -> None:
-        """Measures which form of attention is the fastest here; `clock` gives seconds."""
+        """Measures which form of attention is the fastest here. `clock` returns the time in
+        seconds."""
         self._kernels.tune(self._precision.dtype, clock)
 
     def measure_overhead_s(self, clock: Callable[[], float], prefix_tokens: int = 0) -> float:
-        """Returns the time that a larger batch would save for each pass: launching kernels, reading
-        or dequantizing the weights, and computing the `prefix_tokens` that examples have in common.
-        Weights, moments and the stream stay as they are."""
+        """Measures the fixed cost of a pass in seconds, which a larger batch would save.
+
+        That cost is launching kernels, reading or dequantizing the weights, and computing the
+        `prefix_tokens` that examples have in common. The weights, the moments and the stream stay
+        as they are.
+        """
         shares_prefix = bool(prefix_tokens and self._layout.trees)
         takes_more_rows = self.fit.budget and (shares_prefix or self._traits.kind != "cpu")
         if self.fit.micro_batch_size == 1 and not takes_more_rows:
@@ -280,7 +314,10 @@ class InnerLoop(MicroBatchLoop[Row]):
         return empty_s + max(0.0, prefix_s) * prefix_tokens / timed_tokens
 
     def _shortest_pass_s(self, num_tokens: int, clock: Callable[[], float]) -> float:
-        """Times passes of an example that has no more targets than the shortest one."""
+        """Returns the fastest time of several passes over an example with `num_tokens` inputs.
+
+        The example always has `OVERHEAD_TOKENS` targets, so the cost of the head stays the same.
+        """
         is_target = np.arange(num_tokens + 1) > num_tokens - OVERHEAD_TOKENS
         sequence = Example(np.ones(num_tokens + 1, np.int64), is_target)
         example = Example.joined([sequence] * self._objective.num_sequences)
@@ -297,6 +334,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         return [[e] for e in sorted(examples, key=lambda e: -len(e.tokens))]  # least padding
 
     def _draw(self) -> Sequence[Row]:
+        """Returns the next batch, packed into fewer rows if the objective and model allow it."""
         rows = super()._draw()
         if not self._objective.packs_rows:
             return rows
@@ -313,7 +351,10 @@ class InnerLoop(MicroBatchLoop[Row]):
             return super()._accumulate(examples)
 
     def _passes(self, examples: Sequence[Row]) -> Iterator[tuple[Sequence[Row], float]]:
-        """Lays out this rank's rows. With a budget, only a pass beyond it is checkpointed."""
+        """Yields this rank's passes, as the layout plans them.
+
+        If the fit has a token budget, only the passes that exceed it use gradient checkpointing.
+        """
         budget = self.fit.budget
         size = len(examples) if budget else self.fit.micro_batch_size
         for rows, factor in self.parallelism.micro_batches(examples, size):
@@ -333,7 +374,8 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     @cached_property
     def _kernels(self) -> Kernels:
-        """Like all probes, this waits for its first use, which the ranks make together."""
+        """The fused kernels. Like all probes, theirs runs on first use, which all ranks reach
+        together."""
         return self._probe_kernels()
 
     @cached_property
@@ -343,7 +385,8 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     @cached_property
     def _packs(self) -> bool:
-        """Whether the model takes packed rows on every rank, as the ranks share out the rows."""
+        """Whether the model takes packed rows on every rank. All must agree, as they share out the
+        rows."""
         objection = objection_to_packing(self.model)
         if not self.parallelism.all_have(int(objection is None)):
             objection = objection or "another device cannot pack them"
@@ -370,6 +413,8 @@ def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[E
 
 
 def next_token_loss(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor:
-    """Mean cross-entropy in nats per token; batch: int64 [B, S + 1]. In training mode a mixture of
-    experts adds its balancing loss."""
+    """Returns the mean cross-entropy of a batch, int64 [B, S + 1], in nats per token.
+
+    In training mode, a mixture of experts adds its balancing loss.
+    """
     return batch_loss(model, Batch(batch[:, :-1], batch[:, 1:].flatten()))

@@ -31,7 +31,10 @@ class InnerOptimizer:
             self._optimizers[kind] = resolve_name(OPTIMIZERS[kind].factory)(group, spec)
 
     def step(self, learning_rate: float) -> None:
-        """Applies the gradients at this rate. Muon's is at the same share of its own peak."""
+        """Applies the gradients at this learning rate.
+
+        Muon's rate is the same share of Muon's peak as `learning_rate` is of AdamW's.
+        """
         muon_rate = self.spec.muon_learning_rate * learning_rate / self.spec.learning_rate
         for kind, optimizer in self._optimizers.items():
             for group in optimizer.param_groups:
@@ -39,8 +42,10 @@ class InnerOptimizer:
             optimizer.step()
 
     def reserve(self) -> None:
-        """Makes the moments that the next `step` needs. Unlike that step, this can be repeated if
-        memory runs out, and fused AdamW then allocates nothing."""
+        """Allocates the moments that the next `step` needs.
+
+        Unlike `step`, this can be repeated if memory runs out. Fused AdamW then allocates nothing.
+        """
         for name, parameter in self._parameters.items():
             states = self._optimizer_of(name).state
             if parameter.grad is not None and not states.get(parameter):
@@ -57,17 +62,17 @@ class InnerOptimizer:
             parameter.grad = None
 
     def state(self) -> dict[str, Tensor]:
-        """The moments on the CPU, each named `key/parameter`."""
+        """Returns the moments on the CPU, each under the name `key/parameter`."""
         return {name: value.cpu().contiguous() for name, value in self.moments()}
 
     def moments(self) -> Iterator[tuple[str, Tensor]]:
-        """Yields each moment whole, so all ranks of a sharded model must iterate together."""
+        """Yields each moment with its name. All ranks of a sharded model must iterate together."""
         for name, parameter in self._parameters.items():
             for key, value in self._optimizer_of(name).state.get(parameter, {}).items():
                 yield f"{key}/{name}", whole(value)
 
     def restore(self, tensors: Mapping[str, Tensor]) -> None:
-        """The inverse of `state`. After a KeyError or ValueError nothing has changed."""
+        """Loads the result of `state`. If it raises KeyError or ValueError, nothing has changed."""
         left = dict(tensors)
         states = {name: self._take_state(name, left) for name in self._parameters}
         if left:
@@ -77,6 +82,7 @@ class InnerOptimizer:
                 self._optimizer_of(name).state[self._parameters[name]] = state
 
     def _take_state(self, name: str, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Removes one parameter's moments from `tensors`, and returns them on the right devices."""
         keys = self._keys_of(name)
         if not keys or f"{keys[0]}/{name}" not in tensors:
             return {}  # never had a gradient
@@ -98,13 +104,16 @@ class InnerOptimizer:
         return self._optimizers[self._kinds[name]]
 
     def _counter_device(self, name: str) -> torch.device | str:
-        """Returns where torch's optimizers count their steps."""
+        """Returns the device on which torch's optimizer keeps this parameter's step counter."""
         return self._device if self._optimizer_of(name).defaults.get("fused") else "cpu"
 
 
 def hidden_matrix_names(model: torch.nn.Module) -> frozenset[str]:
-    """The trained matrices and stacks of experts, but no embedding, head, router or bias. An image
-    classifier's head is whatever lies outside its base model."""
+    """Returns the names of the trained matrices and stacks of experts, which Muon updates.
+
+    Embeddings, heads, routers and biases are left out. An image classifier's head is whatever lies
+    outside its base model.
+    """
     trained = trained_parameters(model)
     if getattr(model, "main_input_name", None) == "pixel_values":
         base = f"{model.base_model_prefix}."
@@ -115,6 +124,7 @@ def hidden_matrix_names(model: torch.nn.Module) -> frozenset[str]:
 
 
 def _placed_like(values: Tensor, parameter: Tensor) -> Tensor:
+    """Returns the values on the parameter's device, and sharded like the parameter."""
     if not is_sharded(parameter):
         return values.to(parameter.device)
     placed = torch.zeros_like(parameter)

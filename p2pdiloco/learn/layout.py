@@ -1,7 +1,8 @@
-"""Lays out a step's rows in passes: as they are, or as prefix trees where that costs less.
+"""Divides a step's rows into passes, and merges them into prefix trees where that costs less.
 
-A tree saves the products of shared tokens and of padding. But where attention computes every pair
-of a row, a wide one costs more than it saves, so there the examples make several trees.
+A tree saves the products of shared tokens and of padding. However, where attention computes every
+pair of tokens in a row, a wide tree costs more than it saves. The examples then form several
+narrower trees.
 """
 
 import math
@@ -18,20 +19,25 @@ from p2pdiloco.learn.prefix_tree import Tree, by_prefix, common_length, nodes_ma
 from p2pdiloco.models.fit import TokenBudget
 
 PADDING_TOKENS_MAX = 512
-"""A row that would need more padding begins a new pass, which costs less."""
+"""The most padding of one row. A row that would need more begins a new pass, which costs less."""
 
 CPU_PASS_TOKENS = 32
-"""A CPU reads the weights of a pass in the time in which it multiplies so many tokens by them."""
+"""The fixed cost of a pass on a CPU. Reading the weights takes as long as multiplying this many
+tokens by them."""
 
 KEYS_PER_HIDDEN = 2
-"""Attention to twice as many keys as the model is wide costs a token as much as its products."""
+"""The number of keys, as a multiple of the model's width, at which attention costs a token as much
+as its matrix products do."""
 
 MASKED_PER_VALUE = 8
-"""Where masked pairs are skipped, only the mask is left, which all layers share. So many of its
-pairs cost as much as one value of a token's hidden state in one layer."""
+"""The number of pairs in a mask that cost as much as one value of a hidden state in one layer.
+
+This applies where attention skips masked pairs. Their only cost is then the mask itself, which all
+layers share.
+"""
 
 GAIN_MIN = 0.03
-"""Trees that save less of a step than this are not worth their masks."""
+"""The least share of a step's cost that trees must save to be worth their masks."""
 
 _WIDTH_STEP = 1.1
 """The ratio between two widths of trees that are tried."""
@@ -39,26 +45,33 @@ _WIDTH_STEP = 1.1
 
 @dataclass(frozen=True, slots=True)
 class Pass:
+    """The rows of one forward and backward pass, and the width to which they are padded."""
+
     rows: Sequence[Row]
     width: int
     is_beyond_budget: bool = False
-    """Whether it needs checkpointing, where the fit has that."""
+    """Whether the pass exceeds the token budget, and so is checkpointed if the fit allows that."""
 
 
 @dataclass(frozen=True, slots=True)
 class TreeRules:
-    """What a model on its device allows for trees, and what they cost there."""
+    """The limits on prefix trees for a model on its device, and the cost model that compares
+    passes."""
 
     nodes_max: int
     num_sequences: int
     """The sequences that are joined in each example."""
     pass_tokens: int
-    """The fixed cost of a pass, in the unit of all costs: the products of one token."""
+    """The fixed cost of a pass. The unit of all costs is the matrix products of one token."""
     pair_cost: float
     """The cost of each pair of tokens in a row."""
 
     def cost(self, passes: Sequence[Pass], *, is_causal: bool = False) -> float:
-        """Without a mask, fused attention skips the half of the pairs that lie in the future."""
+        """Returns the estimated cost of these passes.
+
+        `is_causal` means that they have no mask, so fused attention skips the half of the pairs
+        that lie in the future.
+        """
         pair_cost = self.pair_cost / 2 if is_causal else self.pair_cost
         rows = (len(each.rows) * each.width * (1 + pair_cost * each.width) for each in passes)
         return len(passes) * self.pass_tokens + sum(rows)
@@ -85,11 +98,12 @@ class Layout:
     trees: TreeRules | None = None
 
     def width(self, row: Row) -> int:
-        """Returns the tokens of a plain row."""
+        """Returns the padded length of a plain row, in tokens."""
         return self._padded(max(1, sum(len(example.tokens) - 1 for example in row)))
 
     def passes(self, rows: Sequence[Row], budget: TokenBudget | None) -> list[Pass]:
-        """Plans rows that come widest first. Without a budget they make one pass."""
+        """Plans the passes for rows that are sorted widest first. Without a budget, there is one
+        pass."""
         if budget is None:
             return self._within_own_size(Pass(rows, max(map(self.width, rows))))
         num_long = sum(not budget.num_rows(self.width(row)) for row in rows)
@@ -98,6 +112,7 @@ class Layout:
         return [*chain(*map(self._within_own_size, long)), *self._cheapest(short, budget)]
 
     def _cut(self, rows: Sequence[Row], budget: TokenBudget) -> Iterator[Pass]:
+        """Cuts sorted rows into plain passes that keep to the budget and need little padding."""
         while rows:
             width = self.width(rows[0])
             fitting = rows[: budget.num_rows(width)]
@@ -106,8 +121,11 @@ class Layout:
             rows = rows[count:]
 
     def _within_own_size(self, plain: Pass) -> list[Pass]:
-        """Replaces a pass by one of trees that takes no more memory. No plan says what a pair of
-        tokens takes here, so we assume twice its share of the time, as in eager attention."""
+        """Replaces a pass with a pass of trees, if that is cheaper and takes no more memory.
+
+        No memory plan gives the cost of a pair of tokens here, so we assume twice its share of the
+        time, as in eager attention.
+        """
         if self.trees is None:
             return [plain]
         own_size = TokenBudget(
@@ -120,7 +138,10 @@ class Layout:
         return [Pass(chosen.rows, chosen.width, plain.is_beyond_budget)]
 
     def _cheapest(self, plain: list[Pass], budget: TokenBudget) -> list[Pass]:
-        """Returns the plain passes, or at most as many of trees with the same examples."""
+        """Returns the cheapest of the plain passes and of several ways to merge them into trees.
+
+        The result has the same examples, and never more passes.
+        """
         if self.trees is None or not plain:
             return plain
         rows = [row for each in plain for row in each.rows]
@@ -143,6 +164,7 @@ class Layout:
             width = math.ceil(width / _WIDTH_STEP) - 1
 
     def _cut_trees(self, trees: list[tuple[Tree, int]], budget: TokenBudget) -> Iterator[Pass]:
+        """Cuts trees, which are given with their widths, into passes that keep to the budget."""
         trees = sorted(trees, key=lambda each: -each[1])
         while trees:
             width = self._padded(trees[0][1])
@@ -156,16 +178,17 @@ class Layout:
 
 @dataclass(frozen=True, slots=True)
 class Branch:
-    """An example, and the most nodes that it takes in a tree."""
+    """An example, with the most nodes that it takes in a tree."""
 
     example: Example
     alone: int
+    """The number of nodes if the example is alone in its tree."""
     added: int
-    """If the tree has the branch before it."""
+    """The number of nodes that it adds to a tree that already has the previous branch."""
 
 
 def branches_of(examples: Sequence[Example], num_sequences: int = 1) -> list[Branch]:
-    """Returns the examples in an order in which those with a common prefix are neighbours."""
+    """Returns the examples as branches, with those that share a prefix next to each other."""
     inputs = [[each.tokens[:-1] for each in e.sequences(num_sequences)] for e in examples]
     branches: list[Branch] = []
     before = inputs[0][0][:0]
@@ -193,6 +216,6 @@ def fill(branches: Sequence[Branch], width_max: int) -> list[tuple[Tree, int]]:
 
 
 def usual_prefix(examples: Sequence[Example]) -> int:
-    """Returns the tokens that two of the examples usually have in common at their beginning."""
+    """Returns the median length of the prefix that two neighbouring examples have in common."""
     lengths = [common_length(one.tokens[:-1], other.tokens) for one, other in pairwise(examples)]
     return median_low(lengths) if lengths else 0

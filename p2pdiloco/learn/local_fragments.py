@@ -5,8 +5,10 @@ from p2pdiloco.optim.merge import Vector
 
 
 class LocalFragments:
-    """The fragments and their counters. `steps[p]` and `tokens[p]` count since fragment p was last
-    received."""
+    """A learner's fragments and their counters.
+
+    `steps[p]` and `tokens[p]` count the training since fragment p was last received.
+    """
 
     def __init__(self, tensors: FragmentAccess) -> None:
         self.tensors = tensors
@@ -15,6 +17,7 @@ class LocalFragments:
         self.tokens = [0] * len(self.fragments)
 
     def count_step(self, num_tokens: int, num_steps: int = 1) -> None:
+        """Adds an update's tokens and steps to the counters of every fragment."""
         for p in range(len(self.fragments)):
             self.steps[p] += num_steps
             self.tokens[p] += num_tokens

@@ -1,8 +1,8 @@
 """The base of all inner loops: a model, its optimizer and its fragments.
 
-Fragments are read and written as f32 [n]. The optimizer's moments survive an overwrite, and the
-learning rate follows the cumulative steps, or the run's. Decoupled DiLoCo (arXiv 2604.21428) leaves
-both open.
+Fragments are read and written as f32 [n]. Decoupled DiLoCo (arXiv 2604.21428) leaves two choices
+open. Here, the optimizer's moments are kept when a fragment is overwritten, and the learning rate
+follows the learner's cumulative steps, or the run's.
 """
 
 import math
@@ -34,14 +34,18 @@ COSINE_FLOOR = 0.1
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """The loss (nats per token for text) and the number of target tokens, 0 for a skipped step."""
+    """The outcome of a step: its loss (nats per token for text) and its number of target tokens.
+
+    A skipped step has 0 tokens.
+    """
 
     loss: float
     tokens: int
     steps: int = 1
-    """The steps of `InnerSpec.step_examples` in this update. All counters of steps count these."""
+    """The size of this update, in steps of `InnerSpec.step_examples`. All step counters use this
+    unit."""
     blocks: tuple[Span, ...] = ()
-    """The assigned blocks of the data that it has begun."""
+    """The assigned blocks of the data that this step has begun to read."""
 
 
 class LocalModel(LocalFragments):
@@ -82,11 +86,12 @@ class LocalModel(LocalFragments):
 
     @property
     def loss_scale(self) -> float:
-        """Above 1, a skipped step may only be the search for a scale that fp16 can hold."""
+        """The factor on the loss. While it is above 1, a skipped step may only mean that fp16 needs
+        a lower scale."""
         return self._precision.loss_scale
 
     def step(self) -> StepResult:
-        """One inner step, which each subclass makes of its own batches."""
+        """Takes one inner step. Each subclass implements this for its own batches."""
         raise NotImplementedError
 
     def follow(self, step: int) -> None:
@@ -99,11 +104,12 @@ class LocalModel(LocalFragments):
         self._spec = self._optimizer.spec = self._spec.model_copy(update=peaks)
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
-        """Multiplies the scheduled rates, and a step's examples, from the next step on."""
+        """Sets the factors on the scheduled learning rates and on a step's examples, from the next
+        step on."""
         self._rate_factor, self._batch_factor = rate_factor, batch_factor
 
     def deal(self, spans: Sequence[Span]) -> None:
-        """Names the blocks to read next. A loop that takes no assignments keeps its own order."""
+        """Assigns the blocks of data to read next. A loop without data assignment ignores them."""
 
     def _begin_step(self) -> None:
         """Sets the learning rate and clears the gradients."""
@@ -114,7 +120,7 @@ class LocalModel(LocalFragments):
         self._optimizer.zero_grad()
 
     def _end_step(self, num_tokens: int) -> int:
-        """Applies the gradient and returns `num_tokens`, or skips a non-finite one and returns
+        """Applies the gradient and returns `num_tokens`. If the gradient is not finite, it returns
         0."""
         return self._update(num_tokens) if self._clip() else 0
 
@@ -126,7 +132,10 @@ class LocalModel(LocalFragments):
         return math.isfinite(norm)
 
     def _update(self, num_tokens: int) -> int:
-        """Steps the optimizer in place, so after an error weights and moments are unusable."""
+        """Steps the optimizer, counts the step, and returns `num_tokens`.
+
+        The update is in place, so the weights and moments are unusable after an error.
+        """
         self._optimizer.step(self.learning_rate)
         self._optimizer.zero_grad()  # leaves their memory to snapshots
         self.count_step(num_tokens, self._batch_factor)
@@ -153,7 +162,8 @@ class LocalModel(LocalFragments):
             pass
 
     def load(self, path: Path) -> None:
-        """Inverts `save`, or raises StoreError. The weights come by `overwrite_fragment`."""
+        """Reads what `save` wrote, or raises StoreError. The weights are set by
+        `overwrite_fragment`."""
         try:
             tensors = load_file(path)
             num_steps, cursor = (int(tensors.pop(key)) for key in ("num_steps", "cursor"))
@@ -167,8 +177,12 @@ class LocalModel(LocalFragments):
 
 
 def learning_rate_at(spec: InnerSpec, step: int, batch_factor: int = 1) -> float:
-    """Returns the rate of a step, counted from 0: linear warm-up, then constant or cosine. The
-    decay of `linear` comes by `steer`. The warm-up has as many updates with any batch."""
+    """Returns the learning rate of a step, counted from 0.
+
+    A linear warm-up is followed by a constant or cosine schedule. The decay of the schedule
+    `linear` is applied through `steer` instead. The warm-up has the same number of updates at any
+    batch size.
+    """
     warmup = min(1.0, (step / batch_factor + 1) / spec.warmup_steps) if spec.warmup_steps else 1.0
     if spec.schedule != "cosine":
         return spec.learning_rate * warmup
@@ -179,6 +193,7 @@ def learning_rate_at(spec: InnerSpec, step: int, batch_factor: int = 1) -> float
 
 
 def _check_plan(fragments: Sequence[Fragment], parameters: dict[str, torch.Tensor]) -> None:
+    """Raises UserError unless the fragments list exactly these tensors, in these shapes."""
     planned = {slot.name: slot.shape for fragment in fragments for slot in fragment.slots}
     actual = {name: tuple(parameter.shape) for name, parameter in parameters.items()}
     if planned != actual:
@@ -192,7 +207,10 @@ def _check_plan(fragments: Sequence[Fragment], parameters: dict[str, torch.Tenso
 
 
 def _save_tensors(tensors: dict[str, torch.Tensor], path: Path) -> None:
-    """Raises the system's errors as OSError. safetensors has their number only in its text."""
+    """Saves the tensors, and raises any error of the operating system as OSError.
+
+    safetensors gives the error's number only in the text of its own exception.
+    """
     try:
         save_file(tensors, path)
     except SafetensorError as error:

@@ -16,7 +16,8 @@ from p2pdiloco.learn.packing import Batch, Row, collate, forward
 
 
 class Objective:
-    """How a task collates its examples, and their loss. This one is next-token cross-entropy."""
+    """Collates a task's examples and computes their loss, which by default is next-token
+    cross-entropy."""
 
     num_sequences = 1
     """The sequences that are joined in each of its examples."""
@@ -25,8 +26,11 @@ class Objective:
     """Whether several examples may share a row."""
 
     def __init__(self, model: PreTrainedModel, *, takes_trees: bool = False) -> None:
-        """With `takes_trees`, a row may be a `Tree`. That is far wider than a pass has room for,
-        unless it is still one when it is collated."""
+        """Creates the objective for a model.
+
+        With `takes_trees`, a row may be a `Tree`. Such a row must still be a `Tree` when it is
+        collated, since as a plain row it would be far wider than a pass has room for.
+        """
         self.model = model
         self.takes_trees = takes_trees
 
@@ -34,21 +38,21 @@ class Objective:
         return collate(self.model, rows)
 
     def loss(self, rows: Sequence[Row]) -> Tensor:
-        """The mean loss of a micro-batch."""
+        """Returns the mean loss of a micro-batch."""
         return batch_loss(self.model, self.collate(rows))
 
     def weight(self, example: Example) -> int:
-        """The number of terms that an example has in that mean."""
+        """Returns the number of terms that an example contributes to the mean loss."""
         return example.num_targets
 
 
 def target_loss(model: PreTrainedModel, examples: Sequence[Example]) -> Tensor:
-    """The `batch_loss` of examples, each in a row of its own."""
+    """Returns the `batch_loss` of examples, each in a row of its own."""
     return batch_loss(model, collate(model, [[each] for each in examples]))
 
 
 def batch_loss(model: torch.nn.Module, batch: Batch) -> Tensor:
-    """Mean nats per target token; in training mode, plus the balancing loss of `forward`."""
+    """Returns the mean nats per target token. In training mode, the balancing loss is added."""
     (nats,), balancing = mean_losses(model, batch, [len(batch.targets_n)])
     return nats + balancing
 
@@ -56,10 +60,11 @@ def batch_loss(model: torch.nn.Module, batch: Batch) -> Tensor:
 def mean_losses(
     model: torch.nn.Module, batch: Batch, counts: Sequence[int]
 ) -> tuple[list[Tensor], Tensor | float]:
-    """The mean nats of consecutive groups of `counts` targets, and the balancing loss.
+    """Returns the mean nats of each consecutive group of `counts` targets, and the balancing loss.
 
-    The head is the largest layer, so a hook gives it the wanted positions only. If these are more
-    than one chunk, it gives it a single one, and the loss is computed from the layer's inputs.
+    The head is the largest layer, so a hook passes it only the positions that predict targets. If
+    those exceed one chunk, the hook passes a single position, and the loss is computed in chunks
+    from the head's inputs.
     """
 
     def groups(values: Tensor) -> Sequence[Tensor]:
@@ -85,6 +90,9 @@ def mean_losses(
 
 
 def _wanted(values: Tensor, batch: Batch) -> Tensor:
-    """[N, ...] of [B, S, ...]. A boolean mask would wait for the device."""
+    """Selects the N positions that predict targets from [B, S, ...].
+
+    It uses indices, because a boolean mask would wait for the device.
+    """
     rows = values.flatten(0, 1)
     return rows if batch.wanted_n is None else rows.index_select(0, batch.wanted_n)

@@ -13,19 +13,24 @@ from p2pdiloco.models.fit import BF16_MIN_PARAMETERS, Precision, product_type
 from p2pdiloco.models.fragment_tensors import local_shard
 
 FIRST_LOSS_SCALE = 2.0**14
-"""A quarter of `torch.amp.GradScaler`'s, since each halving costs a step of every new learner."""
+"""The initial loss scale. It is a quarter of `torch.amp.GradScaler`'s, since each halving costs
+every new learner a step."""
 GROWTH_STEPS = 2000
-"""The scale doubles after so many finite gradients in a row, as in `torch.amp.GradScaler`."""
+"""The number of finite gradients in a row after which the scale doubles, as in `GradScaler`."""
 OVERFLOWS_MAX = 3
-"""fp16 is given up after so many steps in a row overflow in a way that no loss scale can cure: in
-the forward pass, or at a scale of 1. A single odd batch is only skipped."""
+"""The number of incurable overflows in a row after which fp16 is given up.
+
+No loss scale can cure an overflow in the forward pass, or at a scale of 1. A single odd batch is
+only skipped.
+"""
 
 
 class MixedPrecision:
     """The autocast and the loss scale of one learner.
 
-    `torch.amp.GradScaler` would scan the gradients and wait for the device once more, and decide
-    for each optimizer and rank apart. Here the norm that all ranks have for clipping decides.
+    `torch.amp.GradScaler` would scan the gradients and wait for the device once more, and would
+    decide separately for each optimizer and rank. This class uses the gradient's norm instead,
+    which all ranks already share for clipping.
     """
 
     def __init__(self, precision: Precision, device: torch.device) -> None:
@@ -39,7 +44,7 @@ class MixedPrecision:
         """The losses of this step's passes in fp16. Only a step that has failed reads them."""
 
     def autocast(self) -> AbstractContextManager[object]:
-        """The context of a forward pass."""
+        """Returns the context in which a forward pass must run."""
         is_single = self.dtype == torch.float32
         return nullcontext() if is_single else torch.autocast(self._kind, self.dtype)
 
@@ -81,7 +86,7 @@ class MixedPrecision:
 def fastest_precision(
     num_parameters: int, device: torch.device | str, clock: Callable[[], float]
 ) -> Precision:
-    """Returns the precision of the fastest steps; `clock` gives seconds."""
+    """Returns the precision in which steps are fastest. `clock` returns the time in seconds."""
     if traits_of(device).precision == "fp16" and num_parameters >= BF16_MIN_PARAMETERS:
         return "fp16"
     return "bf16" if bf16_is_faster(num_parameters, device, clock) else "float32"
@@ -90,10 +95,10 @@ def fastest_precision(
 def bf16_is_faster(
     num_parameters: int, device: torch.device | str, clock: Callable[[], float]
 ) -> bool:
-    """Whether to train under bf16 autocast: by its row for an accelerator, and measured for a CPU.
+    """Returns whether to train under bf16 autocast.
 
-    Models below BF16_MIN_PARAMETERS stay in float32. A win must be clear (a fifth), since bf16
-    costs precision.
+    An accelerator's traits decide this, and a CPU is measured. There, bf16 must be faster by a
+    fifth, since it costs precision. Models below `BF16_MIN_PARAMETERS` stay in float32.
     """
     if num_parameters < BF16_MIN_PARAMETERS:
         return False
@@ -104,7 +109,7 @@ def bf16_is_faster(
 
 @cache
 def _is_cpu_faster_in_bf16(clock: Callable[[], float]) -> bool:
-    """Measures once, since that takes a second where bf16 is emulated."""
+    """Times a product in both types. The result is cached, as emulated bf16 takes a second."""
     probe, inputs = torch.nn.Linear(1024, 1024), torch.ones(1024, 1024)
 
     def seconds(enabled: bool) -> float:

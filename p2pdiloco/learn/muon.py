@@ -25,26 +25,28 @@ STATE_KEY = "momentum_buffer"
 _QUINTIC = (3.4445, -4.7750, 2.0315)
 _NUM_ITERATIONS = 5
 _NORM_MIN = 1e-7
-"""These three are the defaults of `torch.optim.Muon`."""
+"""This and the two constants above are the defaults of `torch.optim.Muon`."""
 
 _BF16_VALUES_MIN = 1 << 15
-"""On a CPU, smaller matrices are faster in float32."""
+"""The smallest matrix that a CPU orthogonalizes in bf16. Smaller ones are faster in float32."""
 _BATCH_VALUES_MAX = 1 << 17
 """On a CPU, matrices are stacked up to this size, at which the iteration still fits the cache."""
 _GPU_BATCH_VALUES_MAX = 1 << 24
-"""The temporaries of such a batch take up to 0.3 GB."""
+"""The most values in a batch of matrices on a GPU. Its temporary tensors take up to 0.3 GB."""
 
 
 def make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
+    """Builds Muon for these matrices, in its sharded form if they are sharded."""
     make = ShardedMuon if is_sharded(matrices[0]) else Muon
     return make(matrices, spec.muon_learning_rate, spec.weight_decay, spec.muon_momentum)
 
 
 class Muon(torch.optim.Optimizer):
-    """Muon in batches. A step reads nothing back from the device."""
+    """Muon, applied to batches of matrices of equal shape. A step reads nothing back from the
+    device."""
 
     _batch_size_max: int | None = None
-    """It is set once memory has run out."""
+    """The most matrices in a batch. It is None until memory has run out."""
 
     def __init__(
         self, matrices: Iterable[Tensor], lr: float, weight_decay: float, momentum: float = MOMENTUM
@@ -66,7 +68,7 @@ class Muon(torch.optim.Optimizer):
                     done, batch = batch[: len(updates)], batch[len(updates) :]
                     torch._foreach_mul_(done, 1 - lr * decay)
                     torch._foreach_sub_(done, updates, alpha=lr * _shape_factor(done[0]))
-                    del updates  # the next ones need their memory
+                    del updates  # The next updates need this memory.
 
     def _advance(self, matrices: list[Tensor], momentum: float) -> None:
         """Adds the gradients to their moving averages."""
@@ -83,8 +85,10 @@ class Muon(torch.optim.Optimizer):
         return list(torch._foreach_lerp(_gradients(matrices), self._averages(matrices), momentum))
 
     def _first_updates(self, matrices: list[Tensor], momentum: float) -> tuple[Tensor, ...]:
-        """Returns the updates of as many matrices as there is memory for. It changes no tensor, so
-        it can try again with half of them."""
+        """Returns the updates of as many of the first matrices as there is memory for.
+
+        This changes no tensor, so it can try again with half as many when memory runs out.
+        """
         while True:
             some = matrices[: self._batch_size_max]
             try:
@@ -96,8 +100,11 @@ class Muon(torch.optim.Optimizer):
 
 
 class ShardedMuon(torch.optim.Optimizer):
-    """Muon for a sharded model, with momentum that is sharded like the weights. An update depends
-    on the whole matrix, so each is gathered in turn, and every rank computes every update."""
+    """Muon for a sharded model, whose momentum is sharded like the weights.
+
+    An update depends on the whole matrix, so each matrix is gathered in turn, and every rank
+    computes every update.
+    """
 
     def __init__(
         self, matrices: Iterable[Tensor], lr: float, weight_decay: float, momentum: float = MOMENTUM
@@ -152,7 +159,7 @@ def orthogonalize(x_nrc: Tensor) -> Tensor:
 
 
 def _updates(directions_nrc: Tensor) -> Tensor:
-    """Orthogonalizes in the faster type, and returns the type given."""
+    """Orthogonalizes the directions in the faster type, and returns them in their original type."""
     device, size = directions_nrc.device, directions_nrc.shape[1:].numel()
     is_small = device.type == "cpu" and size < _BF16_VALUES_MIN
     dtype = torch.bfloat16 if not is_small and has_native_bf16(device) else torch.float32
@@ -160,10 +167,11 @@ def _updates(directions_nrc: Tensor) -> Tensor:
 
 
 def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: float) -> None:
-    """Steps a stack of experts. One that got no token stays as it is, while its momentum fades.
+    """Steps a stack of experts. An expert without tokens is unchanged, but its momentum fades.
 
-    Orthogonalizing ignores length, so the fading momentum would move it at full speed for dozens of
-    steps. Weight decay alone would shrink it to zero, where it gets no gradient ever again.
+    Orthogonalizing ignores magnitude, so the fading momentum would move that expert at full speed
+    for dozens of steps. Weight decay alone would shrink it to zero, where it never gets a gradient
+    again.
     """
     assert stack_nrc.grad is not None
     rates_n11 = lr * stack_nrc.grad.flatten(1).any(dim=1)[:, None, None]
@@ -189,7 +197,10 @@ def _batch_size(matrix: Tensor) -> int:
 
 
 def _batches(matrices: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    """Groups those that have a gradient by shape. A stack of experts is a batch by itself."""
+    """Yields the matrices that have a gradient, in batches of equal shape.
+
+    A stack of experts is a batch by itself.
+    """
     by_shape: defaultdict[torch.Size, list[Tensor]] = defaultdict(list)
     for matrix in matrices:
         if matrix.grad is not None:

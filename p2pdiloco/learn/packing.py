@@ -34,9 +34,10 @@ WIDTH_MULTIPLE = 64
 """Rows are padded to a multiple of this on a device that keeps a graph for each shape."""
 
 SEES_OTHERS = "in this architecture an example would see the one before it"
+"""The reason that is reported if a model cannot keep the examples of a row apart."""
 
 _ROUNDING_SHARE = 0.05
-"""Logits that differ by more than this share of the largest one differ by more than bf16 rounds."""
+"""The most that rounding in bf16 can change a logit, as a share of the largest logit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,12 +47,14 @@ class Batch:
     inputs_bs: Tensor
     targets_n: Tensor
     wanted_n: Tensor | None = None
-    """The places among the B S inputs that predict the targets; None for all."""
+    """The flat indices of the inputs that predict the targets, or None if all inputs do."""
     positions_bs: Tensor | None = None
-    """None if each row is one example."""
+    """Each input's position within its example, or None if each row is one example."""
     real_bs: Tensor | None = None
-    """For the routers' counts, the number of examples that each input stands for: 0 at padding.
-    None if there is no need."""
+    """The number of examples that each input stands for, which is 0 for padding.
+
+    The routers of a mixture of experts need it for their counts. Otherwise it is None.
+    """
     ends_bs: Tensor | None = None
     """`Nodes.ends`, if the rows are trees."""
     other_inputs: Mapping[str, Any] = field(default_factory=dict)
@@ -59,9 +62,10 @@ class Batch:
 
 
 def pack(examples: Sequence[Example]) -> list[Row]:
-    """Fills rows as long as the longest example, by best fit decreasing. The fullest come first.
+    """Packs examples into rows by best fit decreasing, and returns the fullest rows first.
 
-    Longer rows would cost attention that is masked away, and memory that no fit has planned.
+    No row is longer than the longest example. Longer rows would cost attention that is masked away,
+    and memory that no fit has planned for.
     """
     rows: list[list[Example]] = []
     rooms: list[tuple[int, int]] = []
@@ -77,8 +81,10 @@ def pack(examples: Sequence[Example]) -> list[Row]:
 
 
 def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
-    """Builds the batch on the host, and moves it to the model's device in one copy. Its targets
-    are in the order of the rows and their examples."""
+    """Builds the batch on the host, and moves it to the model's device in one copy.
+
+    The targets are in the order of the rows and their examples.
+    """
     if isinstance(rows[0], Tree):
         return _collate_trees(model, rows)
     width = _padded_width(model, max(sum(map(_length, row)) for row in rows))
@@ -123,6 +129,8 @@ def _collate_trees(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
 
 
 def _padded_width(model: torch.nn.Module, width: int) -> int:
+    """Rounds a width up to `WIDTH_MULTIPLE` if the device caches shapes, within the model's
+    positions."""
     device = next(model.parameters()).device
     if traits_of(device).caches_shapes and isinstance(model, PreTrainedModel):
         known = getattr(model.config.get_text_config(), "max_position_embeddings", width)
@@ -131,13 +139,14 @@ def _padded_width(model: torch.nn.Module, width: int) -> int:
 
 
 def _uploaded(model: torch.nn.Module, arrays: Sequence[Integers]) -> list[Tensor]:
+    """Moves several arrays to the model's device in one copy."""
     joined = torch.from_numpy(np.concatenate([each.ravel() for each in arrays]))
     parts = joined.to(next(model.parameters()).device).split_with_sizes([a.size for a in arrays])
     return [part.view(array.shape) for part, array in zip(parts, arrays, strict=True)]
 
 
 def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | float]:
-    """The logits, and the term to add to their loss.
+    """Runs the model on a batch, and returns the logits and a term to add to their loss.
 
     The term is the routers' balancing loss (Switch Transformer, arXiv 2101.03961, eq. 4 to 6) as
     the architecture computes it, times its coefficient. It is 0 for a model that has none, and
@@ -165,13 +174,13 @@ def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | floa
 
 
 def objection_to_packing(model: PreTrainedModel) -> str | None:
-    """Tries two short rows, and returns why this model cannot take packed ones, if that is so.
+    """Probes the model, and returns why it cannot take packed rows, or None if it can.
 
     A recurrent or convolutional layer carries one example into the next, and some attention layers
-    ignore the positions. The gradient shows that exactly, in any precision and however small the
-    weights are. All ranks of a sharded model must call it together.
+    ignore the positions. The gradient shows such a leak exactly, in any precision and however small
+    the weights are. All ranks of a sharded model must call this together.
     """
-    if is_recurrent(model):  # its trial would take the memory of whole chunks
+    if is_recurrent(model):  # Probing it would take the memory of whole chunks.
         return SEES_OTHERS
     half, size = PROBE_TOKENS // 2, num_embeddings(model)
     nudges: list[Tensor] = []
@@ -205,10 +214,14 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
 def _replace_mask(
     mask: object, _body: object, inputs: Any, options: dict[str, Any]
 ) -> tuple[Any, dict[str, Any]]:
-    """Keeps the routers' counts from the layers. The balancing loss is computed above them."""
+    """Gives the model's layers the real attention mask, in place of the routers' counts.
+
+    The counts are passed as `attention_mask` for the balancing loss, which is computed outside the
+    layers.
+    """
     return inputs, options | {"attention_mask": mask}
 
 
 def _length(example: Example) -> int:
-    """The number of inputs: the last token predicts nothing."""
+    """Returns the number of an example's inputs, which leaves out its last token."""
     return len(example.tokens) - 1

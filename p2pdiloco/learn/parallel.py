@@ -1,7 +1,7 @@
-"""Data parallelism among a learner's ranks, with one device's gradient.
+"""Data parallelism among a learner's ranks, which gives the same gradient as a single device.
 
 Every rank draws the whole batch and computes every n-th example of it. The ranks are those of
-torch.distributed's default group, which must also take CPU tensors.
+torch.distributed's default group, which must also accept CPU tensors.
 """
 
 import math
@@ -22,20 +22,20 @@ _NORM_EPSILON = 1e-6
 
 
 class Parallelism:
-    """A single device, which has nothing to share."""
+    """The interface of data parallelism, and its implementation for a single device."""
 
     can_repeat = True
     """Whether a rank that has run out of memory can start its passes again by itself."""
     is_alone = True
 
     def all_have(self, value: int) -> bool:
-        """Whether every rank has passed the same value."""
+        """Returns whether every rank has passed the same value."""
         return True
 
     def micro_batches(
         self, examples: Sequence[E], size: int
     ) -> Iterator[tuple[Sequence[E], float]]:
-        """This rank's passes, each with a factor for its loss."""
+        """Yields this rank's micro-batches, each with a factor for its loss."""
         for first in range(0, len(examples), size):
             yield examples[first : first + size], 1.0
 
@@ -44,11 +44,13 @@ class Parallelism:
         return loss
 
     def clip(self, parameters: Collection[Tensor], norm_max: float) -> float:
-        """Clips the gradient, and returns its norm before that, which all ranks agree on."""
+        """Clips the gradient, and returns its norm before clipping, on which all ranks agree."""
         return torch.nn.utils.clip_grad_norm_(parameters, norm_max).item()
 
 
 class _Group(Parallelism):
+    """The base class for a rank that is one of several."""
+
     is_alone = False
 
     def __init__(self) -> None:
@@ -94,8 +96,11 @@ class Shards(_Group):
     def micro_batches(
         self, examples: Sequence[E], size: int
     ) -> Iterator[tuple[Sequence[E], float]]:
-        """Yields this rank's passes. Every pass gathers weights, so a rank with fewer examples adds
-        one that counts for nothing. The factor turns FSDP's mean over the ranks into a sum."""
+        """Yields this rank's micro-batches, each with a factor for its loss.
+
+        Every pass gathers weights from all ranks, so a rank with fewer examples adds a pass with a
+        factor of 0. The usual factor turns FSDP's mean over the ranks into a sum.
+        """
         own = [part for part, _ in super().micro_batches(examples, size)]
         for index in range(math.ceil(len(examples) / (self._size * size))):
             yield (own[index], self._size) if index < len(own) else (examples[-1:], 0.0)

@@ -22,7 +22,7 @@ from p2pdiloco.errors import PeerError
 POSITIONS = 64
 BUCKETS = 256
 PREDICTIONS_BYTES = POSITIONS * BUCKETS * 2
-"""float16 probabilities, position by position."""
+"""The size of packed predictions, which are float16 probabilities, position by position."""
 
 
 def pack_predictions(distributions: npt.NDArray[np.float32]) -> bytes:
@@ -37,7 +37,7 @@ def pack_predictions(distributions: npt.NDArray[np.float32]) -> bytes:
 
 
 def unpack_predictions(data: bytes | bytearray) -> npt.NDArray[np.float32]:
-    """f32 [POSITIONS, BUCKETS] whose rows sum to 1. Raises PeerError for anything else."""
+    """Returns f32 [POSITIONS, BUCKETS] whose rows sum to 1. Raises PeerError for invalid data."""
     if len(data) != PREDICTIONS_BYTES:
         raise PeerError(f"expected predictions of {PREDICTIONS_BYTES} bytes, got {len(data)}")
     halves = np.frombuffer(data, "<f2").reshape(POSITIONS, BUCKETS)
@@ -52,7 +52,7 @@ def unpack_predictions(data: bytes | bytearray) -> npt.NDArray[np.float32]:
 
 
 def prediction_distance(p: npt.NDArray[np.float32], q: npt.NDArray[np.float32]) -> float:
-    """Jensen-Shannon distance of f32 [N, V] each, 0 to 1."""
+    """Returns the Jensen-Shannon distance, from 0 to 1, between two f32 [N, V]."""
     middle = (p + q) * np.float32(0.5)
     bits = (_kl_bits(p, middle) + _kl_bits(q, middle)) / 2
     return sqrt(min(1.0, max(0.0, bits)))

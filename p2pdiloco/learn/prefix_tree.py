@@ -24,11 +24,11 @@ _FULL, _SLIDING = "full_attention", "sliding_attention"
 _WINDOW_KEYS = ("sliding_window", "attention_chunk_size", "window_size")
 
 NODES_MAX = 8192
-"""The mask of such a tree takes 270 MB in float32."""
+"""The most nodes in a tree. The mask of such a tree takes 270 MB in float32."""
 
 
 class Tree(list[Example]):
-    """A row whose examples are merged, where a plain row has them one after the other."""
+    """A row whose examples are merged by common prefixes, instead of being concatenated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ def common_length(one: Integers, other: Integers) -> int:
 
 
 def by_prefix(sequences: Sequence[Integers]) -> list[int]:
-    """Returns their indices in an order in which those with a common prefix are neighbours."""
+    """Returns the sequences' indices, ordered so that those with a common prefix are neighbours."""
     return sorted(range(len(sequences)), key=lambda index: sequences[index].tobytes())
 
 
@@ -79,8 +79,10 @@ def merge(sequences: Sequence[Integers]) -> Nodes:
 def attention_mask(
     model: PreTrainedModel, ends_bs: Tensor, positions_bs: Tensor
 ) -> Tensor | dict[str, Tensor]:
-    """Returns the mask [B, 1, S, S] of trees, as the model takes it in place of its own.
-    A model with sliding windows in some layers takes one for each type of layer."""
+    """Returns the attention mask [B, 1, S, S] for rows of trees, in the form that the model takes.
+
+    A model with sliding windows in some layers takes one mask for each type of layer.
+    """
     index_s = torch.arange(ends_bs.shape[1], device=ends_bs.device)
     is_ancestor_bss = (index_s <= index_s[:, None]) & (index_s[:, None] < ends_bs[:, None])
     if not _has_sliding_layers(model):
@@ -94,8 +96,11 @@ def attention_mask(
 
 
 def _as_mask(model: PreTrainedModel, sees_bss: Tensor) -> Tensor:
-    """An additive mask saves converting it in each layer. But fused attention needs it in the type
-    of the queries, which only autocast tells for certain."""
+    """Converts a boolean mask to an additive one, if the right type for that is known.
+
+    An additive mask saves a conversion in each layer. However, fused attention needs it in the type
+    of the queries, which is certain only under autocast.
+    """
     kind = sees_bss.device.type
     is_autocast = torch.is_autocast_enabled(kind)
     if not is_autocast and model.config.get_text_config()._attn_implementation == "sdpa":
@@ -106,8 +111,11 @@ def _as_mask(model: PreTrainedModel, sees_bss: Tensor) -> Tensor:
 
 
 def nodes_max(model: PreTrainedModel) -> int:
-    """Returns the size of the model's largest tree. It lies within any window that the mask of a
-    tree does not reproduce, and within the tables of positions."""
+    """Returns the most nodes that a tree may have for this model.
+
+    A tree must fit the model's tables of positions, and any attention window that the tree's mask
+    does not reproduce.
+    """
     config = model.config.get_text_config()
     windows = () if _has_sliding_layers(model) else _WINDOW_KEYS
     limits = [getattr(config, key, None) for key in (*windows, "max_position_embeddings")]

@@ -1,7 +1,8 @@
-"""The shortcuts of a language model's passes, and the probes that show them to be exact.
+"""Faster ways to run a language model's passes, and the probes that show them to be exact.
 
-A probe compares a short pass with transformers' own, in its logits and its gradients. A model that
-fails it takes the plain path. All ranks of a sharded model must make a probe together.
+The shortcuts are fused kernels and prefix trees. A probe compares the logits and gradients of a
+short pass with those of transformers' own pass. A model that fails the probe takes the plain path.
+All ranks of a sharded model must run a probe together.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -31,9 +32,11 @@ from p2pdiloco.patching import patched
 
 _PREFIX_TOKENS, _BRANCH_TOKENS = 3, 3
 _COMPARED_MATRICES = 16
-"""The gradients of an adapter's first matrices depend on all later layers."""
+"""How many of an adapter's first matrices a probe compares. Their gradients depend on all later
+layers."""
 _SINGLE_ROUNDING, _HALF_ROUNDING = 1e-3, 0.25
-"""The relative distance within which rounding keeps two gradients, in float32 and in 16 bits."""
+"""The largest relative distance that rounding causes between two gradients, in float32 and in 16
+bits."""
 _TRIAL_ERRORS = (
     MemoryError,
     RuntimeError,
@@ -54,19 +57,26 @@ def leave_to_compiler(model: torch.nn.Module) -> None:
 
 
 class Kernels:
-    """Faster forms of attention and of an adapted model's layers. They replace the model's own only
-    within `applied`, so its exports, copies and samples know nothing of them."""
+    """Faster forms of attention and of an adapted model's layers.
+
+    They replace the model's own only within `applied`, so exports, copies and samples never use
+    them.
+    """
 
     def __init__(self, model: PreTrainedModel, *, is_checkpointed: bool = False) -> None:
-        """Probes the model, under the autocast of its passes. A probe has no checkpointing, and a
-        recurrent layer pads its few tokens to a whole chunk, for which there may be no room."""
+        """Probes the model. The caller must use the same autocast as in the model's passes.
+
+        A recurrent model that needs checkpointing is not probed. The probe runs without
+        checkpointing, and a recurrent layer pads its few tokens to a whole chunk, which may not
+        fit.
+        """
         self._model = model
         self._attention = cpu_attention.CpuAttention()
         self._groups: list[Group] = []
         self._forwards: dict[torch.nn.Module, Forward] = {}
         self._rotations: dict[ModuleType, Rotation] = {}
         self.objection: str | None = None
-        """Why the model's own layers are used."""
+        """The reason why the model's own layers are used instead, if they are."""
         is_adapted = bool(_adapter_matrices(model))
         if is_checkpointed and is_recurrent(model):
             self.objection = "the trial of a recurrent model takes more memory than its passes"
@@ -78,7 +88,7 @@ class Kernels:
 
     @property
     def skips_masked_pairs(self) -> bool:
-        """Whether attention costs only what a mask lets through."""
+        """Whether attention computes only the pairs that a mask lets through."""
         return self._are_used and cpu_attention.is_supported(self._model)
 
     @property
@@ -92,7 +102,10 @@ class Kernels:
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """The block must hold the backward pass too, in which checkpointed layers run again."""
+        """Makes the model use the kernels within the `with` block.
+
+        The block must include the backward pass, in which checkpointed layers run again.
+        """
         with ExitStack() as undo:
             if self._are_used:
                 undo.enter_context(self._attention.applied())
@@ -104,6 +117,8 @@ class Kernels:
             yield
 
     def _probe(self, is_adapted: bool) -> str | None:
+        """Finds the replacements for the model's layers. Returns an objection if they change its
+        results."""
         model, plain = self._model, list[_Trial]()
         _, example = _branches(model)
         matrices = _adapter_matrices(model)[:_COMPARED_MATRICES]
@@ -121,8 +136,11 @@ class Kernels:
 
 @contextmanager
 def _with_forwards(forwards: Mapping[torch.nn.Module, Forward]) -> Iterator[None]:
-    """Replaces the layers' `forward` for the block. Kernels from the hub, which a user's own model
-    may have, are set and removed in the same place at any time, and take precedence."""
+    """Replaces the layers' `forward` within the `with` block.
+
+    A user's own model may have kernels from the hub. Those are set and removed in the same
+    attribute at any time, and take precedence.
+    """
     for layer, replacement in forwards.items():
         vars(layer).setdefault("forward", replacement)
     try:
@@ -134,7 +152,7 @@ def _with_forwards(forwards: Mapping[torch.nn.Module, Forward]) -> Iterator[None
 
 
 def objection_to_trees(model: PreTrainedModel) -> str | None:
-    """Returns why the model cannot take prefix trees, if that is so. The first call probes it."""
+    """Returns why the model cannot take prefix trees, if it cannot. The first call probes it."""
     if model not in _TREE_OBJECTIONS:
         try:
             _TREE_OBJECTIONS[model] = _probe_trees(model)
@@ -146,8 +164,11 @@ def objection_to_trees(model: PreTrainedModel) -> str | None:
 
 
 def _probe_trees(model: PreTrainedModel) -> str | None:
-    """A branch must have no gradient with respect to the one before it, in any precision."""
-    if is_recurrent(model):  # its trial would take the memory of whole chunks
+    """Returns an objection unless a branch of a tree gets the same results as it does alone.
+
+    In particular, its gradient with respect to the other branch must be zero, in any precision.
+    """
+    if is_recurrent(model):  # Probing it would take the memory of whole chunks.
         return SEES_OTHERS
     other, example = _branches(model)
     plain = _Trial.of(model, [example], ())
@@ -169,7 +190,10 @@ def _probe_trees(model: PreTrainedModel) -> str | None:
 
 @torch.no_grad()
 def _ignores_positions(model: PreTrainedModel, tree: Tree, logits_nv: Tensor) -> bool:
-    """Whether other positions give the same logits. In 16 bits, the tolerance might hide that."""
+    """Returns whether the model gives the same logits when the positions are changed.
+
+    This needs its own test, because the tolerance in 16 bits might hide ignored positions.
+    """
     batch = collate(model, [tree])
     assert batch.positions_bs is not None and batch.wanted_n is not None
     spread = replace(batch, positions_bs=batch.positions_bs * 2)
@@ -183,7 +207,8 @@ def _failure(error: Exception) -> str:
 
 
 def _adapter_matrices(model: PreTrainedModel) -> list[Tensor]:
-    """The trained matrices of an adapter. FSDP2 gathers those of a sharded one in its own hooks."""
+    """Returns an adapter's trained matrices, except sharded ones, which FSDP2 gathers in its own
+    hooks."""
     adapter = [each for name, each in model.named_parameters() if ".lora_" in name]
     return [each for each in adapter if each.requires_grad and not is_sharded(each)]
 
@@ -201,13 +226,18 @@ def _branches(model: PreTrainedModel) -> tuple[Example, Example]:
 
 @dataclass(frozen=True, slots=True)
 class _Trial:
+    """The logits and gradients of one probe pass."""
+
     logits: Tensor
-    """Those that predict a target."""
+    """The logits at the positions that predict a target."""
     gradients: list[Tensor]
-    """Of the loss, with respect to each input's embedding, and then to the given matrices."""
+    """The loss's gradients with respect to the inputs' embeddings, and then to the given matrices.
+    """
 
     @staticmethod
     def of(model: PreTrainedModel, row: Row, matrices: Sequence[Tensor]) -> "_Trial":
+        """Runs the model forward and backward on one row, and leaves the parameters' gradients
+        alone."""
         nudges: list[Tensor] = []
 
         def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
@@ -232,6 +262,7 @@ class _Trial:
         return _Trial(logits_nv.detach(), [of_inputs[0].float(), *joined])
 
     def equals(self, expected: "_Trial", model: PreTrainedModel) -> bool:
+        """Returns whether the two passes agree within the rounding of the model's precision."""
         is_single = model.dtype == torch.float32 and not traits_of(model.device).has_tf32
         is_single = is_single and not torch.is_autocast_enabled(model.device.type)
         rounding = _SINGLE_ROUNDING if is_single else _HALF_ROUNDING
