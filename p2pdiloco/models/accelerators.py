@@ -1,4 +1,4 @@
-"""Asks torch which row of `devices` a device has, and sets torch up for it."""
+"""Finds a device's row in the table of `devices.py` by asking torch, and sets torch up for it."""
 
 import gc
 from collections.abc import Iterator
@@ -24,8 +24,11 @@ def traits_of(device: torch.device | str) -> DeviceTraits:
 
 
 def avoid_fp16(avoids: bool = True) -> None:
-    """Takes fp16 out of `traits_of` for this process. The memory plan, the loader and autocast all
-    ask that function, so they agree. A model that is loaded already must be loaded again."""
+    """Makes `traits_of` leave out fp16 in this process.
+
+    The memory plan, the loader and autocast all call that function, so they stay in agreement. A
+    model that is already loaded must be loaded again.
+    """
     global _avoids_fp16
     _avoids_fp16 = avoids
 
@@ -42,7 +45,7 @@ def avoiding_fp16() -> Iterator[None]:
 
 
 def row_of(device: torch.device | str) -> DeviceTraits:
-    """Returns the device's row. It makes no context on the device."""
+    """Returns the device's row of the table, without creating a context on the device."""
     device = torch.device(device)
     if device.type == "xpu":
         has_units = torch.xpu.get_device_properties(device).has_subgroup_matrix_multiply_accumulate
@@ -59,7 +62,7 @@ def row_of(device: torch.device | str) -> DeviceTraits:
 
 
 def has_native_bf16(device: torch.device) -> bool:
-    """Whether the device is known to multiply bf16 matrices in hardware."""
+    """Returns whether the device is known to multiply bf16 matrices in hardware."""
     if device.type != "cpu":
         return traits_of(device).precision == "bf16"
     capabilities: dict[str, object] = getattr(torch.cpu, "get_capabilities", dict)()
@@ -72,18 +75,18 @@ def float_type(precision: str) -> torch.dtype:
 
 
 def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
-    """Makes it this process's device, or libraries would ask the first GPU and take memory there.
-    Products in float32 may round their inputs to TF32, unless they must be exact.
+    """Makes this the process's current device, so that libraries take no memory on the first GPU.
 
-    A GPU gets no more than the VRAM that is free now. Under Windows and WSL its driver would
-    lend the host's instead of failing, and steps would be several times slower.
+    Products in float32 may round their inputs to TF32, unless `is_exact` is set. A GPU gets no more
+    than the VRAM that is free now. Under Windows and WSL, its driver would otherwise lend host
+    memory instead of failing, and steps would be several times slower.
     """
     device = torch.device(device)
     module = torch.get_device_module(device)
     if device.index is not None and hasattr(module, "set_device"):
         module.set_device(device)
     if device.type in ("cuda", "xpu"):
-        with suppress(AttributeError, RuntimeError):  # Intel's: an older torch, or under WSL
+        with suppress(AttributeError, RuntimeError):  # On Intel GPUs: older torch, or WSL.
             free, total = module.mem_get_info(device)
             module.set_per_process_memory_fraction(
                 min(1.0, (free + module.memory_reserved()) / total)
@@ -93,8 +96,11 @@ def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
 
 
 def limit_memory(device: torch.device | str, num_bytes: int) -> None:
-    """Makes Apple's GPU run out of memory beyond `num_bytes`. Its own limit lies above the RAM, so
-    the Mac would swap before a step is repeated in smaller parts. `activate` limits other GPUs."""
+    """Makes allocations on Apple's GPU fail beyond `num_bytes`. `activate` limits other GPUs.
+
+    The default limit lies above the RAM, so the Mac would swap before the learner could repeat a
+    step in smaller parts.
+    """
     if torch.device(device).type == "mps":
         fraction = max(1, num_bytes) / torch.mps.recommended_max_memory()  # 0 would lift the limit
         torch.mps.set_per_process_memory_fraction(min(fraction, _MPS_FRACTION_MAX))
@@ -108,13 +114,16 @@ def forget_shapes(device: torch.device) -> None:
 
 
 def free_unused_memory(device: torch.device | str) -> None:
-    """Gives the memory of models that were dropped back to the device, where a plan can see it."""
+    """Returns the memory of dropped models to the device, so that a plan counts it as free."""
     gc.collect()
     getattr(torch.get_device_module(torch.device(device)), "empty_cache", lambda: None)()
 
 
 def is_out_of_memory(error: Exception) -> bool:
-    """Whether an error is an OOM. Only CUDA has a type for it; other allocators say it in words."""
+    """Returns whether an error means that memory has run out.
+
+    Only CUDA has an exception type for that. Other allocators are recognized by their messages.
+    """
     words = ("can't allocate memory", "out of memory", "std::bad_alloc")
     is_typed = isinstance(error, MemoryError | torch.OutOfMemoryError)
     return is_typed or any(word in str(error) for word in words)

@@ -1,7 +1,8 @@
-"""LoRA by `peft`: only the adapter is trained, merged and sent.
+"""Adds a LoRA adapter to a model with `peft`. Only the adapter is trained, merged and sent.
 
-A and B are averaged apart. From one shared start the error of that is the covariance of the
-members' changes, which is of second order at a short H; with A frozen there is none.
+Merges average the A and B matrices separately. When all members start from the same values, the
+error of that is the covariance of their changes, which is of second order for a short period H.
+With A frozen, there is no error.
 """
 
 import re
@@ -27,15 +28,16 @@ if TYPE_CHECKING:
     from peft import PeftModel
 
 _RANDOM_HALVES = (".lora_A.", ".lora_embedding_B.")
-"""On an embedding, peft starts A at zero and draws B."""
+"""Marks the matrices that peft initializes at random. That is A, except on an embedding, where A
+starts at zero and B is drawn."""
 
 _READ_BY_MAMBA = ("out_proj", "dt_proj")
-"""Mamba's code takes the weights of these layers without calling them, and so skips an adapter."""
+"""The layers whose weights Mamba's code reads without calling them, which would skip an adapter."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Targets:
-    """In peft's terms: the modules to adapt, those to leave out of them, and stacks of experts."""
+    """What peft adapts: the `modules` except the `excluded` ones, and these `stacks` of experts."""
 
     modules: list[str] | str
     excluded: Sequence[str] = ()
@@ -51,10 +53,13 @@ def add_adapter(
     *,
     has_one_rank: bool = False,
 ) -> "PeftModel":
-    """Adapts `model` in place, with float32 matrices. The result saves or merges the adapter.
-    `head` names the top-level modules of a classifier, which are trained whole. `trained` names the
-    tensors of a signed run, which keeps the default targets of the release that made it."""
-    from peft import LoraConfig, get_peft_model  # takes a second that other runs need not wait
+    """Adds an adapter of float32 matrices to `model` in place. Returns peft's wrapper of the model.
+
+    The wrapper saves or merges the adapter. `head` names the top-level modules of a classifier,
+    which are trained in full. `trained` names the tensors of a signed run, which keeps the default
+    targets of the release that made it. `has_one_rank` is the run's feature of that name.
+    """
+    from peft import LoraConfig, get_peft_model  # Imported late, as it takes a second.
 
     if spec.targets:
         targets = _named_targets(model, spec, head)
@@ -84,8 +89,8 @@ def add_adapter(
                 f"the adapter does not fit the model: {one_line(error)}; name the layers in "
                 "adapter.targets"
             ) from error
-    # What is saved must find the same layers in the whole checkpoint. peft shortens the names, and
-    # on loading would take a short one for a layer of a tower, or for experts.
+    # The saved config must select the same layers in the whole checkpoint. peft shortens the names,
+    # and on loading, a short name could also match a layer of a tower, or experts.
     saved = adapted.active_peft_config
     saved.exclude_modules = _pattern([*targets.excluded, *dropped_towers(model)])
     if is_spelt_out or not (head or spec.targets or isinstance(targets.modules, str)):
@@ -99,8 +104,10 @@ def add_adapter(
 
 @contextmanager
 def _without_needless_import() -> Iterator[None]:
-    """Keeps peft from importing bitsandbytes, which takes seconds, to look for its layers. No model
-    has any unless it is imported already."""
+    """Keeps peft from importing bitsandbytes to look for its layers, which takes seconds.
+
+    No model can have such layers unless bitsandbytes is already imported.
+    """
     from peft.tuners.lora import model as lora
 
     with ExitStack() as stack:
@@ -111,7 +118,7 @@ def _without_needless_import() -> Iterator[None]:
 
 
 def without_adapter(model: PreTrainedModel) -> AbstractContextManager[None]:
-    """Puts the base's own layers back for the block."""
+    """Puts the base's own layers back within the `with` block."""
     modules = ((name, each) for name, each in model.named_modules() if "base_layer" not in name)
     adapted = {name: each for name, each in modules if hasattr(each, "get_base_layer")}
     return with_modules(model, {name: each.get_base_layer() for name, each in adapted.items()})
@@ -119,7 +126,7 @@ def without_adapter(model: PreTrainedModel) -> AbstractContextManager[None]:
 
 @contextmanager
 def with_modules(model: PreTrainedModel, modules: Mapping[str, torch.nn.Module]) -> Iterator[None]:
-    """Replaces the modules of these names for the block."""
+    """Replaces the named modules within the `with` block."""
     own = {name: model.get_submodule(name) for name in modules}
     for name, module in modules.items():
         model.set_submodule(name, module)
@@ -131,18 +138,18 @@ def with_modules(model: PreTrainedModel, modules: Mapping[str, torch.nn.Module])
 
 
 def a_matrices(model: PreTrainedModel) -> dict[str, torch.Tensor]:
-    """The adapter's random halves, by name."""
+    """Returns the adapter's randomly initialized matrices, by name."""
     parameters = model.named_parameters()
     return {name: value for name, value in parameters if any(h in name for h in _RANDOM_HALVES)}
 
 
 def adapts_an_end(model: PreTrainedModel, spec: AdapterSpec) -> bool:
-    """Whether the targets name the embedding or the head of a language model."""
+    """Returns whether the targets name the embedding or the head of a language model."""
     return any(_is_named(name, target) for name in ends_of(model) for target in spec.targets)
 
 
 def linear_layers(model: PreTrainedModel) -> dict[str, torch.nn.Module]:
-    """The linear layers of the model without its head, by name."""
+    """Returns the linear layers of the model without its head, by name."""
     head = model.get_output_embeddings()
     in_head = set(head.modules()) if head is not None else set()
     return {
@@ -153,8 +160,11 @@ def linear_layers(model: PreTrainedModel) -> dict[str, torch.nn.Module]:
 
 
 def _leave_casts_to_autocast(model: PreTrainedModel) -> None:
-    """Saves two copies of each adapted layer's input: peft casts it to the adapter's float32, and
-    autocast casts that back and keeps it for the backward pass."""
+    """Turns off peft's cast of each adapted layer's input, which saves two copies of that input.
+
+    peft would cast the input to the adapter's float32. Autocast would then cast it back, and keep
+    the result for the backward pass.
+    """
     from peft.tuners.lora import Linear
 
     for layer in model.modules():
@@ -171,7 +181,10 @@ def _cast_input(matrix: torch.nn.Linear, inputs: tuple[torch.Tensor]) -> torch.T
 
 
 def _defaults(model: PreTrainedModel, spec: AdapterSpec, trained: Collection[str]) -> _Targets:
-    """All linear layers that can take an adapter, and the experts, unless there is dropout."""
+    """Returns the default targets: all linear layers that can take an adapter, and the experts.
+
+    The experts are left out if the adapter has dropout. A signed run keeps its `trained` layers.
+    """
     layers, stacks = list(linear_layers(model)), stack_names(model)
     if trained:
         adapted = {name.partition(".lora_")[0] for name in trained}
@@ -186,7 +199,10 @@ def _defaults(model: PreTrainedModel, spec: AdapterSpec, trained: Collection[str
 
 
 def _named_targets(model: PreTrainedModel, spec: AdapterSpec, head: Sequence[str]) -> _Targets:
-    """Resolves the spec's targets itself, since peft ignores a misspelt one if another matches."""
+    """Resolves the spec's targets, and raises UserError for one that matches nothing.
+
+    peft would ignore a misspelt target as long as another one matches.
+    """
     stacks = stack_names(model)
     layers = _layers_below(model, head) + ([] if head else ends_of(model))
     names = layers + [_holder(name) for name in stacks]
@@ -205,8 +221,11 @@ def _named_targets(model: PreTrainedModel, spec: AdapterSpec, head: Sequence[str
 
 
 def _spelt_out(model: PreTrainedModel, targets: _Targets) -> _Targets:
-    """Names each layer in full. peft reads anything else as for transformers 4: it doubles the
-    rank of fused experts, and counts their router as a linear layer."""
+    """Returns the targets with each layer named in full.
+
+    peft reads any other form as if it were written for transformers 4. It then doubles the rank of
+    fused experts, and counts their router as a linear layer.
+    """
     layers = [name for name in linear_layers(model) if name not in targets.excluded]
     if not isinstance(wanted := targets.modules, str):
         layers = [n for n in layers + ends_of(model) if any(_is_named(n, t) for t in wanted)]
@@ -215,8 +234,8 @@ def _spelt_out(model: PreTrainedModel, targets: _Targets) -> _Targets:
 
 @torch.no_grad()
 def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
-    """Whether a layer can take an adapter. Some subclasses of Linear, such as routers, compute more
-    than a product."""
+    """Returns whether a layer can take an adapter. Some subclasses of Linear, such as routers,
+    compute more than a product."""
     parent, _, leaf = name.rpartition(".")
     is_in_mamba = all(hasattr(model.get_submodule(parent), each) for each in ("A_log", "D"))
     if is_in_mamba and leaf in _READ_BY_MAMBA:
@@ -236,12 +255,13 @@ def _layers_below(model: PreTrainedModel, head: Sequence[str]) -> list[str]:
 
 
 def ends_of(model: PreTrainedModel) -> list[str]:
-    """The names of the embedding and the head."""
+    """Returns the names of the embedding and the head."""
     ends = (model.get_input_embeddings(), model.get_output_embeddings())
     return [name for name, module in model.named_modules() if module in ends]
 
 
 def _holder(tensor: str) -> str:
+    """Returns the name of the module that holds the named tensor."""
     return tensor.rpartition(".")[0]
 
 
@@ -250,5 +270,6 @@ def _is_named(name: str, target: str) -> bool:
 
 
 def _pattern(modules: Sequence[str]) -> str | None:
-    """Matches these modules and all within them."""
+    """Returns a regular expression for these modules and their submodules, or None if there are
+    none."""
     return rf"({'|'.join(map(re.escape, modules))})(\..*)?" if modules else None

@@ -40,15 +40,15 @@ from p2pdiloco.models.towers import drop_towers, is_multimodal
 from p2pdiloco.spec.genesis import GenesisSpec
 
 _WHOLE_NEEDS_IMAGES = ("llama4",)
-"""In transformers 5.24 the whole model fails on text, and it has no balancing loss."""
+"""The families of which only the text model is built. In transformers 5.24, their whole model fails
+on text alone, and has no balancing loss."""
 
 _WEIGHTS = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
 
 
 def load_config(source: str) -> PretrainedConfig:
-    """A language model's configuration, without its weights. Raises UserError if it cannot be
-    trained."""
+    """Reads a language model's configuration. Raises UserError if the model cannot be trained."""
     config = read_config(source)
     if type(config) not in auto_class(config)._model_mapping or config.is_encoder_decoder:
         raise UserError(
@@ -59,8 +59,11 @@ def load_config(source: str) -> PretrainedConfig:
 
 
 def auto_class(config: PretrainedConfig) -> Any:
-    """The class of transformers that builds the whole model. For some multimodal ones,
-    AutoModelForCausalLM builds the text model alone, whose tensors have other names."""
+    """Returns the auto class of transformers that builds the whole model.
+
+    For some multimodal models, AutoModelForCausalLM would build only the text model, whose tensors
+    have other names.
+    """
     is_saved_as_text = any(name.endswith("ForCausalLM") for name in config.architectures or ())
     prefers_text = is_saved_as_text or config.model_type in _WHOLE_NEEDS_IMAGES
     if prefers_text and type(config) in AutoModelForCausalLM._model_mapping:
@@ -77,7 +80,7 @@ def advice_for(config: PretrainedConfig, otherwise: str) -> str:
 
 
 def read_config(source: str) -> PretrainedConfig:
-    """The configuration of any checkpoint; UserError for a quantization other than QLoRA's."""
+    """Reads any checkpoint's config. Raises UserError for a quantization other than QLoRA's."""
     with loading(source):
         try:
             config = AutoConfig.from_pretrained(located(source), trust_remote_code=False)
@@ -98,9 +101,11 @@ def load_checkpoint(
     *,
     keeps_towers: bool = False,
 ) -> PreTrainedModel:
-    """The language model in training mode, without its towers unless it `keeps_towers`. `warn`
-    hears of tensors that it does not use. Given the `genesis` of a signed run, it is the model that
-    the owner had."""
+    """Loads a language model in training mode, without its towers unless `keeps_towers` is set.
+
+    `warn` is called if the checkpoint has tensors that the model does not use. Given the `genesis`
+    of a signed run, this builds the same model as the owner had.
+    """
     config = load_config(source)
     is_text_model = genesis and genesis.config and genesis.config["model_type"] != config.model_type
     kind = AutoModelForCausalLM if is_text_model else auto_class(config)
@@ -116,7 +121,10 @@ def load_checkpoint(
 
 
 def state_own_head(model: PreTrainedModel) -> None:
-    """Corrects the config: transformers keeps a head that differs, whatever that says."""
+    """Marks the head as untied in the config, if its weights are not the embedding's.
+
+    transformers keeps a stored head that differs from the embedding, whatever the config says.
+    """
     head = model.get_output_embeddings()
     if head is not None and head.weight is not model.get_input_embeddings().weight:
         untie(model)
@@ -140,9 +148,11 @@ def load_weights(
     new_modules: Collection[str] = (),
     trim: Callable[[PreTrainedModel], None] = lambda _: None,
 ) -> PreTrainedModel:
-    """Loads a model of `kind`, an auto class of transformers. Only the top-level modules named in
-    `new_modules`, and what `trim` takes out, may be missing from the checkpoint or have another
-    shape there."""
+    """Loads a checkpoint with `kind`, an auto class of transformers, in the given precision.
+
+    Only the top-level modules in `new_modules`, and those that `trim` removes, may be missing from
+    the checkpoint or have another shape there.
+    """
     is_packed, packs, traits = four_bit.is_4bit(config), precision == "4bit", traits_of(device)
     dtype = float_type(traits.half if packs else precision)
     quantizes, has_host_tables = packs and not is_packed, packs and not traits.shares_host_memory
@@ -161,7 +171,7 @@ def load_weights(
             device_map=device,
             quantization_config=four_bit.nf4(new_modules) if quantizes else None,
             use_safetensors=True,
-            ignore_mismatched_sizes=True,  # they are named below
+            ignore_mismatched_sizes=True,  # `require_whole` reports them.
             output_loading_info=True,
         )
     four_bit.prepare_for_training(model, device)
@@ -187,7 +197,10 @@ def require_whole(
     warn: Callable[[str], None],
     new_modules: Collection[str] = (),
 ) -> None:
-    """Raises UserError if transformers has `found` a tensor of the model missing or misshapen."""
+    """Raises UserError if the checkpoint lacks a tensor of the model or has it in another shape.
+
+    `found` is the loading info of transformers. Unused tensors only cause a warning.
+    """
     held = model.state_dict().keys()
 
     def needed(names: Iterable[str]) -> list[str]:
@@ -210,7 +223,7 @@ def require_whole(
 
 
 def download(source: str) -> Path:
-    """Fetches what `load_checkpoint` would, and returns the checkpoint's folder."""
+    """Downloads the files that `load_checkpoint` needs, and returns the checkpoint's folder."""
     name = located(source)
 
     def fetches(file: str) -> bool:
@@ -232,7 +245,7 @@ def checkpoint_folder(source: str) -> Path:
 
 
 def weight_files(folder: Path) -> list[str]:
-    """The names of the files that `load_checkpoint` needs."""
+    """Returns the names of the files that `load_checkpoint` needs."""
     if (folder / _WEIGHTS).exists():
         return ["config.json", _WEIGHTS]
     shards = json.loads((folder / _INDEX).read_bytes())["weight_map"].values()
@@ -240,7 +253,10 @@ def weight_files(folder: Path) -> list[str]:
 
 
 def located(source: str) -> str:
-    """The name under which transformers finds a checkpoint; UserError if it must not be loaded."""
+    """Returns the name under which transformers finds a checkpoint.
+
+    Raises UserError if the checkpoint must not be loaded.
+    """
     folder = Path(source).expanduser()
     _refuse(source, refusals.objection_to_path(folder))
     if folder.is_dir():

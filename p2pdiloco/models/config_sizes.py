@@ -7,7 +7,7 @@ from p2pdiloco.spec import RunSpec
 
 @dataclass(frozen=True, slots=True)
 class ConfigSizes:
-    """What the config does not name is 0, as for a preset, which is small."""
+    """The sizes of a model. A size that the config lacks is 0, as is every size of a preset."""
 
     vocabulary_size: int
     width: int
@@ -35,6 +35,7 @@ class ConfigSizes:
 
 
 def config_sizes(spec: RunSpec) -> ConfigSizes:
+    """Returns the sizes of the run's model, or of its text model if it is multimodal."""
     table = spec.architecture.config or {}
     inner = table.get("text_config")
     sizes = inner if isinstance(inner, dict) else table

@@ -1,7 +1,8 @@
-"""The table of what each kind of device computes best with.
+"""A table of the types and kernels with which each kind of device computes best.
 
-It needs no torch, so that a node can plan before it has a learner; `accelerators` finds the row of
-a device. The rows follow from torch's source and the makers' documentation, not from measurements.
+This module needs no torch, so that a node can plan before it has a learner. `accelerators.py` finds
+the row of a given device. The rows follow from torch's source and the makers' documentation, not
+from measurements.
 """
 
 from dataclasses import dataclass, replace
@@ -16,35 +17,36 @@ _ALL: tuple[FloatType, ...] = ("float32", *HALVES)
 
 @dataclass(frozen=True, slots=True)
 class DeviceTraits:
-    """One row. The defaults ask for nothing but torch's basic operations."""
+    """One row of the table. The defaults assume nothing but torch's basic operations."""
 
     kind: str
     """The type of a `torch.device`."""
     precision: FloatType = "float32"
-    """The type of its fastest products, in which a 4-bit base computes too."""
+    """The type of the device's fastest matrix products, in which a 4-bit base computes too."""
     has_tf32: bool = False
     has_float64: bool = False
     fuses_adamw: bool = False
     fuses_attention: tuple[FloatType, ...] = ()
     """The types in which training keeps no matrix of attention weights."""
     fuses_grouped_attention: tuple[FloatType, ...] = ()
-    """The same where heads share their keys and values. In other types we repeat those."""
+    """The types in which that also holds for heads that share their keys and values. In other
+    types, we repeat the keys and values for each head."""
     pins_memory: bool = False
     """Whether it copies faster to and from page-locked memory."""
     shares_host_memory: bool = False
     heap_waste: float = 0.0
-    """The holes that its allocator leaves between the layers' activations, as a share of those."""
+    """The memory that the allocator wastes between the layers' activations, as a share of those."""
     compiles: bool = False
     """Whether `torch.compile` can make kernels for training on it."""
     caches_shapes: bool = False
     """Whether it keeps a compiled graph for every shape that an operation has had."""
     speeds_up_linear_attention: bool = False
-    """Whether flash-linear-attention is worth advising. Its kernels are Triton's, which uses no
-    tensor cores before Ampere."""
+    """Whether to recommend flash-linear-attention. Its kernels need Triton, which uses no tensor
+    cores before Ampere."""
 
     @property
     def half(self) -> FloatType:
-        """The 16-bit type in which it holds a frozen base."""
+        """The 16-bit type in which the device holds a frozen base."""
         return "fp16" if self.precision == "fp16" else "bf16"
 
     def without_fp16(self) -> "DeviceTraits":
@@ -63,8 +65,8 @@ CPU = DeviceTraits(
     heap_waste=0.8,
     compiles=True,
 )
-"""Whether bf16 is faster on a CPU depends on more than its flags, so a learner measures that. The
-waste is that of glibc 2.36, as `doctor --device cpu` shows it."""
+"""Any CPU. Its flags do not tell whether bf16 is faster, so a learner measures that. The heap waste
+is that of glibc 2.36, as `doctor --device cpu` shows it."""
 
 _CUDA = DeviceTraits("cuda", has_float64=True, fuses_adamw=True, pins_memory=True)
 
@@ -77,11 +79,12 @@ AMPERE = replace(
     compiles=True,
     speeds_up_linear_attention=True,
 )
-"""Compute capability 8.0 or more. Only FlashAttention takes grouped heads, and only in 16 bits."""
+"""NVIDIA GPUs of compute capability 8.0 or more. Only FlashAttention takes grouped heads, and only
+in 16 bits."""
 VOLTA = replace(_CUDA, precision="fp16", fuses_attention=("float32", "fp16"), compiles=True)
-"""7.0 and 7.5, which emulate bf16."""
+"""NVIDIA GPUs of compute capability 7.0 and 7.5, which emulate bf16."""
 PASCAL = replace(_CUDA, fuses_attention=("float32", "fp16"))
-"""Below 7.0, where Triton ends."""
+"""NVIDIA GPUs below compute capability 7.0, which Triton does not support."""
 
 CDNA = replace(AMPERE, has_tf32=False)
 """AMD's Instinct GPUs from the MI200 on. ROCm calls its devices `cuda`."""
@@ -97,7 +100,7 @@ MPS = DeviceTraits("mps", fuses_adamw=True, shares_host_memory=True, caches_shap
 """Apple silicon, where bf16 saves memory but hardly time."""
 
 TABLE = (CPU, AMPERE, VOLTA, PASCAL, CDNA, RDNA3, OLDER_AMD, XPU, OLDER_XPU, MPS)
-"""Each maker's rows are in the order of falling ability."""
+"""All rows. Those of each maker are ordered from the most capable to the least."""
 
 
 def best_traits(device: str) -> DeviceTraits:
@@ -107,7 +110,7 @@ def best_traits(device: str) -> DeviceTraits:
 
 
 def hopeful_traits(device: str) -> DeviceTraits:
-    """Returns `best_traits`, with the fused attention that a learner's trial may find on a Mac."""
+    """Returns `best_traits`, plus the fused attention that a learner's probe may find on a Mac."""
     row = best_traits(device)
     if row is MPS and tuple(map(int, version("torch").split(".")[:2])) >= (2, 16):
         return replace(row, fuses_attention=_ALL)

@@ -1,7 +1,8 @@
 """Runs torch code on the CPU without its large computations, and counts the memory of its tensors.
 
-A large result has its real shape and type, and zeros whose pages are never touched. Small ones are
-computed. Unlike with meta or fake tensors, code that reads values runs too, such as a router.
+A large result has its real shape and type, but holds zeros whose pages are never touched. Small
+results are computed. Code that reads values, such as a router, therefore runs too, which it would
+not with meta or fake tensors.
 """
 
 import mmap
@@ -16,17 +17,17 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 COMPUTED_VALUES_MAX = 1 << 16
-"""Covers the positions of a pass and the choices of its routers."""
+"""The largest tensor that is really computed. It covers a pass's positions and routers' choices."""
 
 _MAP_NORESERVE = 0x4000 if sys.platform == "linux" else 0
-"""Without it, Linux refuses a block beyond its memory. Python names it from 3.13 on."""
+"""The flag with which Linux maps a block that exceeds its memory. Python names it from 3.13 on."""
 
 
 class DryRun(TorchDispatchMode):
-    """Counts the tensors that are made within it, for as long as they live."""
+    """A context that counts the bytes of the tensors made within it, for as long as they live."""
 
     def __init__(self, earlier: "DryRun | None" = None) -> None:
-        """An `earlier` run lends the shapes that it has worked out."""
+        """Starts a new count, and reuses the result shapes that an `earlier` run has cached."""
         super().__init__()  # type: ignore[no-untyped-call]
         self.used_bytes = self.peak_bytes = 0
         self._shapes: dict[str, Any] = earlier._shapes if earlier else {}
@@ -94,7 +95,7 @@ def untouched_like(like: Tensor) -> Tensor:
 
 
 def mapped(change: Callable[[Tensor], Any], value: Any) -> Any:
-    """Changes the tensors in nested lists and tuples, in a fraction of the time of `tree_map`."""
+    """Applies `change` to each tensor in nested lists and tuples, much faster than `tree_map`."""
     if isinstance(value, list | tuple):
         changed = [mapped(change, each) for each in value]
         return changed if isinstance(value, list) else tuple(changed)
@@ -116,7 +117,10 @@ def _are_small(tensors: list[Tensor]) -> bool:
 
 
 def _stays_small(func: Any, inputs: list[Tensor]) -> bool:
-    """Tells that of elementwise operations, whose meta kernels take longer than the real ones."""
+    """Returns whether an operation is elementwise and has a small result.
+
+    Such an operation is run directly, because its meta kernel takes longer than the real one.
+    """
     if torch.Tag.pointwise not in func.tags:
         return False
     return bool(np.prod(np.broadcast_shapes(*(t.shape for t in inputs))) <= COMPUTED_VALUES_MAX)

@@ -18,18 +18,22 @@ from p2pdiloco.spec import AdapterSpec
 
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 BASE_FOLDER = "base"
-"""In an exported adapter, a base that is not on the hub."""
+"""The folder in which an exported adapter carries a base that is not on the hub."""
 
 _VOCABULARIES = ("tokenizer.json", "vocab*", "*.model", "*.tiktoken", "tekken.json")
 _LORA_MATRIX = re.compile(r".*?([^.]+)(\.base_layer)*\.lora_([AB]\.weight|embedding_[AB])")
 _KEEPS_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
-"""Values of `init_lora_weights`. With others, such as PiSSA, peft changes the base on loading."""
+"""The values of `init_lora_weights` that leave the base as it is. With others, such as PiSSA, peft
+changes the base on loading."""
 _VARIANTS = ("use_dora", "rank_pattern", "layer_replication", "alora_invocation_tokens")
 
 
 def model_below(folder: Path) -> Path | None:
-    """Returns the model in a folder that has none at its top: a trainer's best or else its last
-    checkpoint, or the current snapshot in the hub's cache."""
+    """Finds the model in a subfolder, or returns None if `folder` itself has one or none is found.
+
+    That model is a trainer's best checkpoint, or else its last, or the current snapshot in the
+    hub's cache.
+    """
     if _has_model(folder):
         return None
     steps = {
@@ -51,7 +55,7 @@ def model_below(folder: Path) -> Path | None:
 
 
 def has_tokenizer(folder: Path) -> bool:
-    """Whether a model's folder has a vocabulary, in any format."""
+    """Returns whether a model's folder has a vocabulary, in any format."""
     return any(any(folder.glob(pattern)) for pattern in _VOCABULARIES)
 
 
@@ -85,8 +89,10 @@ def adapter_config(folder: Path) -> dict[str, Any]:
 
 
 def base_of(folder: Path) -> str:
-    """Returns an adapter's base: the one that it carries, the folder that it names, or else a name
-    on the hub. A relative path may start at the working directory, at `folder`, or above that."""
+    """Returns an adapter's base: the copy that it carries, the folder that it names, or a hub name.
+
+    A relative path may start at the working directory, at `folder`, or at any parent of `folder`.
+    """
     name = str(adapter_config(folder).get("base_model_name_or_path") or "")
     roots = [Path(), folder, *Path(os.path.abspath(folder)).parents] if name else []
     for path in (folder / BASE_FOLDER, *(root / os.path.expanduser(name) for root in roots)):
@@ -102,8 +108,11 @@ def base_of(folder: Path) -> str:
 
 
 def as_lora(folder: Path) -> AdapterSpec | None:
-    """Returns the table [adapter] of a run that can continue training this adapter. None if it is
-    more than plain LoRA of one rank, such as DoRA or one that has a whole head."""
+    """Returns the table [adapter] of a run that can continue training this adapter.
+
+    Returns None unless the adapter is plain LoRA of one rank. DoRA and adapters with a fully
+    trained head are not.
+    """
     config = adapter_config(folder)
     matrices = [_LORA_MATRIX.fullmatch(name) for name in tensor_names(folder)]
     is_lora = config.get("peft_type") == "LORA" and not any(map(config.get, _VARIANTS))
@@ -131,5 +140,8 @@ def tensor_names(folder: Path) -> list[str]:
 
 
 def _has_model(folder: Path) -> bool:
-    """Some trainers write the settings at their start, and the weights only at their end."""
+    """Returns whether a folder has weights.
+
+    A config is not enough, since some trainers write it at the start and the weights at the end.
+    """
     return any(any(folder.glob(name)) for name in ("*.safetensors", "*_model*.bin"))

@@ -27,8 +27,10 @@ _MERGE = "`p2pdiloco new --model ADAPTER --adapter none` merges it into its base
 def start_from(
     model: PreTrainedModel, folder: Path, base: str, warn: Callable[[str], None]
 ) -> None:
-    """Sets the model's new adapter so that it computes what the one in `folder` does. Layers that
-    only the new one adapts keep their first weights."""
+    """Sets the model's new adapter so that it computes the same as the adapter in `folder`.
+
+    Layers that only the new adapter covers keep their initial weights.
+    """
     if as_lora(folder) is None:
         raise UserError(f"adapter.start: {folder} is more than plain LoRA; {_MERGE}")
     revision = adapter_config(folder).get("revision")
@@ -50,8 +52,7 @@ def start_from(
 
 
 def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, to: Path) -> None:
-    """Writes the checkpoint `base` with the adapter in `folder` added, its tokenizer and its
-    licence."""
+    """Merges the adapter in `folder` into `base`, and writes it with its tokenizer and licence."""
     config, words = checkpoint.load_config(base), load_tokenizer(tokenizer)
     kind = checkpoint.auto_class(config)
     model = checkpoint.load_weights(kind, base, config, precision, "cpu", lambda _: None)
@@ -75,7 +76,10 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
 
 
 def with_adapter(model: PreTrainedModel, folder: Path) -> PeftModel:
-    """Loads the adapter whole. peft only warns of tensors that find no layer."""
+    """Loads the adapter onto the model, and raises UserError unless all its tensors match.
+
+    peft itself only warns about tensors that match no layer.
+    """
     try:
         with warnings.catch_warnings(action="ignore", category=UserWarning):
             adapted = get_peft_model(model, PeftConfig.from_pretrained(str(folder)))

@@ -11,13 +11,13 @@ _COEFFICIENT_KEYS = ("router_aux_loss_coef", "aux_loss_coef")
 
 
 def expert_modules(model: torch.nn.Module) -> dict[str, torch.nn.Module]:
-    """The modules that hold experts, by name and in the order of the layers."""
+    """Returns the modules that hold experts, by name and in the order of the layers."""
     modules = model.named_modules()
     return {name: each for name, each in modules if type(each).__name__.endswith("Experts")}
 
 
 def stack_names(model: torch.nn.Module) -> frozenset[str]:
-    """The tensors that hold one matrix for each expert."""
+    """Returns the names of the tensors that hold one matrix for each expert."""
     return frozenset(
         name
         for prefix, module in expert_modules(model).items()
@@ -27,13 +27,13 @@ def stack_names(model: torch.nn.Module) -> frozenset[str]:
 
 
 def mixture_names(model: torch.nn.Module) -> frozenset[str]:
-    """All tensors of routers and routed experts; none in a dense model."""
+    """Returns the names of all tensors of routers and routed experts. A dense model has none."""
     names = [name for name, _ in model.named_parameters()] if expert_modules(model) else []
     return frozenset(name for name in names if _MIXTURE_PARTS.intersection(name.split(".")))
 
 
 def balancing_coefficient(model: torch.nn.Module) -> float:
-    """The weight that transformers gives the routers' balancing loss; 0 if there is none."""
+    """Returns the weight that transformers gives the routers' balancing loss, or else 0."""
     config = getattr(model, "config", None)
     holders = (model, getattr(config, "text_config", config))
     values = (getattr(holder, key, None) for holder in holders for key in _COEFFICIENT_KEYS)
@@ -44,7 +44,10 @@ def balancing_coefficient(model: torch.nn.Module) -> float:
 
 
 def balance_on_request(model: torch.nn.Module) -> None:
-    """Leaves out the balancing loss where transformers would. The config keeps its coefficient."""
+    """Turns off the balancing loss unless the config asks for router logits, as transformers does.
+
+    The config keeps its coefficient.
+    """
     config = getattr(model, "config", None)
     holders = (config, getattr(config, "text_config", None))
     if not any(getattr(holder, "output_router_logits", False) for holder in holders):

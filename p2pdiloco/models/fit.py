@@ -1,8 +1,8 @@
-"""Plans a learner's precision, micro-batch and gradient checkpointing.
+"""Plans a learner's *fit*: its precision, micro-batch size and gradient checkpointing.
 
-Each node chooses for itself. Micro-batch and checkpointing leave the gradient as it is, except
-under batch normalization; a lower precision rounds it. This is arithmetic on the spec alone, so a
-node knows before it downloads.
+Each node chooses its own fit. The micro-batch size and checkpointing do not change the gradient,
+except under batch normalization, and a lower precision only rounds it. The plan is computed from
+the spec alone, so a node knows its needs before it downloads anything.
 """
 
 from bisect import bisect_right
@@ -27,56 +27,62 @@ BF16_MIN_PARAMETERS = 5_000_000
 """Below this many parameters bf16 autocast is no faster."""
 
 NF4_BYTES_PER_PARAMETER = 0.57
-"""Four bits, and a float32 scale for every 64."""
+"""The size of a parameter in NF4: four bits, and a float32 scale for every 64 parameters."""
 EXPERT_BYTES_PER_PARAMETER = 0.516
-"""Their scales have 8 bits."""
+"""The size of a quantized expert's parameter, which is smaller because its scales have 8 bits."""
 UNPACKED_VALUES = 1 << 26
-"""The most values of experts that are unpacked at once, unless a single one has more."""
+"""The most values of experts that are dequantized at once, unless a single expert has more."""
 
 HALF_BASE_SHARE = 0.6
 """The activations of a base in 16 bits, as a share of those in float32. Norms keep float32."""
 AUTOCAST_SHARE = 0.75
-"""The same for float32 weights under autocast, where the residual stream keeps it too."""
+"""The activations of float32 weights under autocast, as a share of those in float32. The residual
+stream keeps float32 too."""
 
 LOGIT_COPIES = 3
-"""The backward pass of the loss holds log-probabilities and two gradients of their size."""
+"""The tensors of the logits' size in the loss's backward pass: log-probabilities and two gradients.
+"""
 
 ATTENTION_GRADIENTS = 2
-"""The backward pass of unfused attention adds so many matrices of the size of a layer's weights."""
+"""The matrices that unfused attention adds in its backward pass, each as large as one layer's
+attention weights."""
 
 RECOMPUTED_MARGIN = 1.1
-"""A device's kernels make temporary tensors that the CPU's do not. They count where one layer is
-most of a pass."""
+"""The margin on the peak memory of a checkpointed pass.
+
+A device's kernels make temporary tensors that the CPU's do not. They matter where a single layer
+takes most of a pass's memory.
+"""
 
 USABLE_SHARE = 0.85
 """The share of free memory that a plan takes where it has a choice: allocators waste the rest."""
 
 CPU_MICRO_BATCH_TOKENS = 512
-"""A CPU thread gains no speed from more tokens at once."""
+"""The most tokens in a micro-batch for each CPU thread, which gains no speed from more."""
 
 LOGIT_CHUNK_VALUES = 1 << 25
 """The most logits that the loss of text and chats computes at once: 223 tokens of a vocabulary of
 150,000. It holds three float32 tensors of that size, 0.4 GB, however large the micro-batch is."""
 
 BATCH_TOKENS_MAX = 8192
-"""Tokens per forward pass of an RL run with a new model, which is small."""
+"""The most tokens in a forward pass of an RL run with a new model, which is small."""
 GROUP_TOKENS_MAX = 2048
-"""The same for a pretrained model, counted before prefixes are merged."""
+"""The most tokens in such a pass with a pretrained model, counted before prefixes are merged."""
 
 RL_UNCHECKPOINTED_TOKENS_MAX = 2048
-"""Longer trajectories keep only the inputs of their layers, which costs a second forward pass."""
+"""The longest RL trajectory without gradient checkpointing, which costs a second forward pass."""
 
 CPU_MICRO_BATCH_BYTES = 256_000_000
-"""The corresponding limit for images, by their activations: two images of ViT-Base, or a small
-model's batch."""
+"""The most activations of a micro-batch of images for each CPU thread. That is two images of
+ViT-Base, or a small model's whole batch."""
 
 TOWER_CACHE_BYTES = 500_000_000
 """The host memory in which a learner keeps the tower's output for later epochs. It holds 3,300
 pictures of SmolVLM-256M in float32, or 380 of Gemma 3 4B in 16 bits."""
 
 BATCH_NORM_IMAGES_MIN = 16
-"""With fewer images at once, the statistics of batch normalization get noisy. Only a lack of memory
-or the machine's owner goes below it."""
+"""The fewest images in a micro-batch under batch normalization, whose statistics get noisy with
+fewer. Only a lack of memory or the machine's owner can lower the size further."""
 
 
 class Preferences(BaseModel):
@@ -94,24 +100,27 @@ class Preferences(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class TokenBudget:
-    """The tokens of a pass without checkpointing, padding included."""
+    """The most tokens, including padding, that fit one pass without gradient checkpointing."""
 
     num_tokens: int
     row_tokens_max: int
     padding_tokens: int = 0
-    """As in `PassMemory`."""
+    """The extra tokens that a row may cost, as in `PassMemory`."""
     pair_share: float = 0.0
     """The memory for a pair of tokens in a row, as a share of that for a token."""
     num_sequences: int = 1
     """The sequences that are joined in an example. In a plain pass each is a row of its own."""
 
     def num_rows(self, width: int) -> int:
-        """How many rows of this width it holds; 0 if one is beyond it."""
+        """Returns how many rows of this width fit the budget, which is 0 if even one does not."""
         return self.num_tokens // min(width + self.padding_tokens, self.row_tokens_max)
 
     def num_trees(self, width: int) -> int:
-        """How many prefix trees of this width it holds. They may be wider than the rows that it was
-        planned for, and then each token has more pairs."""
+        """Returns how many prefix trees of this width fit the budget.
+
+        A tree may be wider than the rows that the budget was planned for. Each token then has more
+        pairs, and so costs more.
+        """
         planned_width = min(self.num_tokens, self.row_tokens_max) // self.num_sequences
         growth = (1 + self.pair_share * width) / (1 + self.pair_share * planned_width)
         return int(self.num_tokens / (width * max(1.0, growth)))
@@ -119,13 +128,14 @@ class TokenBudget:
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """A learner's precision, and its micro-batch and checkpointing for the longest rows."""
+    """A learner's precision, with the micro-batch size and checkpointing for its longest rows."""
 
     precision: Precision
     micro_batch_size: int
     gradient_checkpointing: bool = False
     budget: TokenBudget | None = None
-    """With it, a pass takes more rows if they are shorter, and is checkpointed only beyond it."""
+    """If set, a pass takes more rows when they are shorter, and is checkpointed only if it exceeds
+    this budget."""
 
     def smaller(self) -> "Fit | None":
         """Returns the fit to try after running out of memory, or None if this is the smallest."""
@@ -137,7 +147,7 @@ class Fit:
         return replace(self, gradient_checkpointing=True, budget=half)
 
     def at_most(self, size: int) -> "Fit":
-        """Returns it with room for no more than `size` of the longest rows."""
+        """Returns this fit, reduced to at most `size` of the longest rows."""
         if size >= self.micro_batch_size:
             return self
         budget = self.budget and replace(self.budget, num_tokens=size * self.budget.row_tokens_max)
@@ -154,11 +164,14 @@ class Device:
     """None for an accelerator."""
     traits: DeviceTraits = CPU
     prefix_tokens: int = 0
-    """The tokens that its learner's examples usually have in common at their beginning."""
+    """The usual length of the prefix that the learner's examples have in common."""
 
 
 def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
-    """Returns the fastest fit that has room, else the smallest; one size smaller for each OOM."""
+    """Returns the fastest fit that the device has room for, or else the smallest fit.
+
+    The result is one size smaller for each of the `num_failures` times that memory has run out.
+    """
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
     lower = _fallbacks(spec, wanted, device.traits)
@@ -169,6 +182,7 @@ def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: i
 
 
 def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+    """Returns the first fit that has room, trying all sizes of a precision before a lower one."""
     size = min(wanted.micro_batch_size or _useful_size(spec, device), _size_max(spec, device))
     for precision in (wanted.precision or device.fastest, *_fallbacks(spec, wanted, device.traits)):
         fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
@@ -182,7 +196,7 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
 
 
 def _with_budget(fit: Fit, spec: RunSpec, device: Device) -> Fit:
-    """Adds the largest budget that has room, if examples differ in length."""
+    """Adds the largest token budget that the device has room for, if examples differ in length."""
     memory = _pass_memory(spec, fit.precision, device.traits)
     if not (memory and spec.footprint and spec.traits.marks_answers):
         return fit
@@ -215,10 +229,10 @@ def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU)
 
 
 def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Precision]:
-    """Returns the one or two precisions that a node takes in turn if its fastest has no room.
+    """Returns the one or two precisions that a node tries in turn if its fastest does not fit.
 
-    It quantizes a language model if that frees a good part of the memory. In an RL run others
-    would then refuse its rollouts.
+    A language model is quantized if that frees a good part of the memory. That never happens in an
+    RL run, where other members would then refuse the node's rollouts.
     """
     if wanted.precision or not spec.adapter:
         return [wanted.precision or "float32"]
@@ -233,8 +247,10 @@ def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list
 
 
 def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
-    """The memory that a learner takes on its device. Activations count only where the run has a
-    manifest, which says how large they are."""
+    """Returns the peak memory that a learner takes on its device.
+
+    Activations count only if the run has a manifest, which says how large they are.
+    """
     state = state_bytes(spec, fit.precision, traits)
     if spec.genesis is None or spec.footprint is None:
         return state
@@ -263,19 +279,19 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
 
 
 def state_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
-    """The part of `learner_bytes` that outlasts a pass: weights, gradients and moments."""
+    """Returns the part of `learner_bytes` that outlasts a pass: weights, gradients and moments."""
     assert spec.genesis, "a draft has no size yet"
     trained = spec.genesis.num_parameters * trained_bytes_per_parameter(spec)
     return trained + frozen_bytes(spec, precision, traits)
 
 
 def trained_bytes_per_parameter(spec: RunSpec) -> int:
-    """A weight and its gradient in float32, and the state of the run's optimizer."""
+    """Returns the bytes for a weight and its gradient in float32, and for its optimizer state."""
     return 8 + int(OPTIMIZERS[spec.inner.optimizer].bytes_per_parameter)
 
 
 def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
-    """The memory of the base under an adapter."""
+    """Returns the memory of the base under an adapter."""
     if (footprint := spec.footprint) is None:
         return 0
     quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
@@ -289,7 +305,7 @@ def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU
 
 
 def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
-    """The part of `frozen_bytes` that a learner keeps on the host instead of in VRAM."""
+    """Returns the part of `frozen_bytes` that a learner keeps on the host instead of in VRAM."""
     sizes = config_sizes(spec)
     if precision != "4bit" or traits.shares_host_memory:
         return 0
@@ -299,14 +315,16 @@ def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTrai
 
 
 def tower_cache_bytes(spec: RunSpec) -> int:
-    """The host memory for the outputs of a tower. `learner_bytes` includes it where the device
-    shares that memory."""
+    """Returns the host memory for the outputs of a tower. `learner_bytes` includes it where the
+    device shares that memory."""
     return TOWER_CACHE_BYTES if spec.footprint and spec.footprint.tower else 0
 
 
 def stored_precision(spec: RunSpec) -> Precision:
-    """The precision that holds a frozen language model as it is stored, by the size of its files.
-    So bf16 stands for fp16 too. Everything else is held in float32."""
+    """Returns the precision in which a frozen language model is stored, judging by its files' size.
+
+    The size cannot tell bf16 from fp16, so bf16 stands for both. All other models get float32.
+    """
     footprint = spec.footprint
     if not (spec.adapter and footprint and spec.traits.has_sequences) or spec.rolls_out_exactly:
         return "float32"
@@ -322,19 +340,21 @@ def product_type(precision: Precision, traits: DeviceTraits) -> FloatType:
 
 
 def rl_pass_tokens(spec: RunSpec) -> int:
-    """The most tokens that an RL learner takes at once, however much memory it has."""
+    """Returns the most tokens that an RL learner takes at once, however much memory it has."""
     return BATCH_TOKENS_MAX if spec.model.checkpoint is None else GROUP_TOKENS_MAX
 
 
 def rl_micro_batch_size(spec: RunSpec) -> int:
-    """The largest micro-batch of an RL run. It counts trajectories of the greatest length, and
-    takes more of those that are shorter."""
+    """Returns the largest micro-batch of an RL run, in trajectories of the greatest length.
+
+    A micro-batch takes more trajectories if they are shorter.
+    """
     return -(-rl_pass_tokens(spec) // spec.data.sequence_length)
 
 
 def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
-    """Returns the preferences of an RL run: float32 if its rollouts are exact, and checkpointing if
-    they are long."""
+    """Overrides the preferences in RL: exact rollouts need float32, and long ones need
+    checkpointing."""
     if spec.rolls_out_exactly:
         wanted = wanted.model_copy(update={"precision": "float32"})
     if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
@@ -354,8 +374,10 @@ def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
 
 
 def _size_max(spec: RunSpec, device: Device) -> int:
-    """The largest batch that the core may steer a learner to. A CPU has no use at once for more
-    than it takes to spread the overhead of a pass."""
+    """Returns the largest batch that the core may steer a learner to.
+
+    A CPU has no use for more examples at once than it takes to spread the overhead of a pass.
+    """
     if spec.traits.rolls_out:
         return rl_micro_batch_size(spec)
     grows = spec.inner.autoscale and spec.footprint and device.traits != CPU
@@ -364,6 +386,7 @@ def _size_max(spec: RunSpec, device: Device) -> int:
 
 
 def _useful_size(spec: RunSpec, device: Device) -> int:
+    """Returns the micro-batch size beyond which the device gains no speed."""
     if device.cpu_threads is None or spec.footprint is None or spec.traits.rolls_out:
         return _size_max(spec, device)
     if not spec.traits.has_sequences:
@@ -375,6 +398,8 @@ def _useful_size(spec: RunSpec, device: Device) -> int:
 
 
 def _pass_memory(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> PassMemory | None:
+    """Returns the owner's measurement of a pass for this precision and attention, if the run has
+    one."""
     product = product_type(precision, traits)
     wanted = product in HALVES, product in traits.fuses_attention
     passes = spec.footprint.passes if spec.footprint else ()
@@ -384,7 +409,10 @@ def _pass_memory(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> P
 def _measured_bytes(
     spec: RunSpec, memory: PassMemory, num_tokens: int, checkpoints: bool, traits: DeviceTraits
 ) -> int:
-    """The peak of a pass whose rows are as long as they can be: in the loss, or in a layer."""
+    """Returns the peak memory of a pass with rows of the greatest length, from a measurement.
+
+    The peak is either in the loss or in a layer.
+    """
     assert spec.footprint
     longest = min(num_tokens, spec.footprint.example_tokens_max)
     shape = num_tokens, longest // spec.traits.num_sequences
@@ -398,7 +426,7 @@ def _measured_bytes(
 
 
 def _tower_pass_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
-    """The peak of the tower's pass over the largest picture. Unfused attention is in float32."""
+    """Returns the tower's peak memory for the largest picture. Unfused attention is in float32."""
     tower = spec.footprint.tower if spec.footprint else None
     if tower is None:
         return 0
@@ -409,7 +437,10 @@ def _tower_pass_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits)
 
 
 def _unpacked_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
-    """A matrix or a block of experts in 16 bits, and its copy where products are in float32."""
+    """Returns the memory for dequantizing one matrix or one block of experts to 16 bits.
+
+    If products are in float32, this includes a float32 copy.
+    """
     if precision != "4bit" or not spec.footprint:
         return 0
     depth = max(1, config_sizes(spec).num_layers)
@@ -419,7 +450,7 @@ def _unpacked_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -
 
 
 def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTraits) -> int:
-    """The peak of a pass by the bytes per token, for a run whose passes are not measured."""
+    """Estimates a pass's peak from the bytes per token, for a run without measured passes."""
     assert spec.footprint
     sizes, num_tokens = config_sizes(spec), fit.micro_batch_size * spec.footprint.example_tokens_max
     layers = _activation_bytes(spec, fit, is_half) + _attention_bytes(spec, fit, traits)
@@ -431,8 +462,10 @@ def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTrait
 
 
 def _activation_bytes(spec: RunSpec, fit: Fit, is_half: bool) -> int:
-    """The layers' part of the footprint. That is in float32 and has all logits, as older nodes need
-    it."""
+    """Returns the memory of the layers' activations for one micro-batch.
+
+    The footprint counts float32 and includes all logits, as older nodes expect. This corrects both.
+    """
     footprint = spec.footprint
     assert footprint
     per_token = footprint.activation_bytes_per_token
@@ -445,7 +478,10 @@ def _activation_bytes(spec: RunSpec, fit: Fit, is_half: bool) -> int:
 
 
 def _head_bytes(spec: RunSpec, num_tokens: int) -> int:
-    """A chunk of logits, and for a trained head that chunk's gradient and their sum."""
+    """Returns the memory of the loss for one chunk of logits.
+
+    A trained head adds its gradient for that chunk, and the sum of those gradients.
+    """
     num_logits, sizes = num_tokens * _logits_per_token(spec), config_sizes(spec)
     if num_logits <= LOGIT_CHUNK_VALUES:
         return 4 * LOGIT_COPIES * num_logits
@@ -454,13 +490,18 @@ def _head_bytes(spec: RunSpec, num_tokens: int) -> int:
 
 
 def _logits_per_token(spec: RunSpec) -> int:
-    """An RL run has a loss of its own, whose logits its footprint leaves out."""
+    """Returns the logits for each token in the footprint.
+
+    An RL run has a loss of its own, whose logits its footprint leaves out.
+    """
     return 0 if spec.traits.rolls_out else config_sizes(spec).vocabulary_size
 
 
 def _attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
-    """What grows with the square of the length, which the footprint lacks: the weights of unfused
-    attention, always in float32, or else the masks of packed rows."""
+    """Returns the memory that grows with the square of the length, which the footprint leaves out.
+
+    That is the weights of unfused attention, always in float32, or else the masks of packed rows.
+    """
     assert spec.footprint
     sizes, product = config_sizes(spec), product_type(fit.precision, traits)
     length = spec.footprint.example_tokens_max if spec.traits.has_sequences else sizes.num_patches

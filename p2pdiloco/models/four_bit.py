@@ -1,8 +1,8 @@
-"""A frozen base with 4-bit linear layers, by bitsandbytes.
+"""A frozen base whose linear layers are quantized to 4 bits by bitsandbytes.
 
-This is QLoRA (arXiv 2305.14314). A checkpoint may be quantized while it is loaded, or come that
-way. One that comes that way is unpacked for any other precision, so members of every precision
-compute with the same weights.
+This is QLoRA (arXiv 2305.14314). A checkpoint is either quantized while it is loaded, or stored in
+4 bits already. The latter is dequantized for any other precision, so that members of every
+precision compute with the same weights.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -19,7 +19,8 @@ from p2pdiloco.patching import original, patch, patched
 
 _STATE = ".quant_state."
 COLUMN_SCALE_MAX = 4.0
-"""A larger range gains little, and would bring a layer's inputs near the limit of fp16."""
+"""The largest factor by which a column is rescaled. A larger range gains little, and would bring a
+layer's inputs near the limit of fp16."""
 
 
 def quantization_of(config: PretrainedConfig) -> Mapping[str, object]:
@@ -29,12 +30,12 @@ def quantization_of(config: PretrainedConfig) -> Mapping[str, object]:
 
 
 def is_4bit(config: PretrainedConfig) -> bool:
-    """Whether the checkpoint is a 4-bit one of bitsandbytes, NF4 or FP4."""
+    """Returns whether the checkpoint is a 4-bit one of bitsandbytes, NF4 or FP4."""
     return bool(quantization_of(config).get("load_in_4bit"))
 
 
 def nf4(exempt: Collection[str]) -> BitsAndBytesConfig:
-    """The settings that quantize a checkpoint while it is loaded."""
+    """Returns the settings that quantize a checkpoint while it is loaded."""
     return BitsAndBytesConfig(
         load_in_4bit=True, bnb_4bit_quant_type="nf4", llm_int8_skip_modules=list(exempt) or None
     )
@@ -42,8 +43,9 @@ def nf4(exempt: Collection[str]) -> BitsAndBytesConfig:
 
 @contextmanager
 def equalized_columns() -> Iterator[None]:
-    """Makes transformers divide each column of a weight by its mean size before it quantizes. The
-    layer then multiplies its inputs by those sizes.
+    """Makes transformers divide each column of a weight by its mean size before it quantizes.
+
+    The layer then multiplies its inputs by those sizes.
 
     A block of NF4 spans 64 columns and is scaled to its largest value, so a few large columns would
     leave the others no precision. On SmolLM2-135M this removes a third of the divergence from the
@@ -63,13 +65,13 @@ def equalized_columns() -> Iterator[None]:
 
     with patched(Bnb4bitQuantize, "convert", convert):
         yield
-    for layer, scale in scales.items():  # not sooner: loading resets such buffers
+    for layer, scale in scales.items():  # Only now, since loading resets such buffers.
         layer.register_buffer("input_scale", scale, persistent=False)
         layer.register_forward_pre_hook(_scale_input)
 
 
 def prepare_for_training(model: PreTrainedModel, device: str) -> None:
-    """Sets how the 4-bit layers compute by the device, and not by the checkpoint."""
+    """Makes the 4-bit layers compute in the device's best type, whatever the checkpoint says."""
     for layer in _packed_layers(model).values():
         patch(layer, "compute_dtype", float_type(traits_of(device).precision))
         patch(layer, "compute_type_is_set", True)
@@ -90,8 +92,11 @@ def cast_others(model: PreTrainedModel, dtype: torch.dtype) -> None:
 
 
 def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:
-    """Dequantizes the model. transformers turns every layer into a Linear, also a Conv1D, whose
-    weight is the transpose."""
+    """Dequantizes the model in place.
+
+    transformers turns every layer into a Linear, even a Conv1D, whose weight is transposed. Those
+    layers are turned back here.
+    """
     transposed = [name for name, each in _packed_layers(model).items() if each.source_cls is Conv1D]
     model.dequantize(dtype)
     for name in transposed:
@@ -105,7 +110,7 @@ def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:
 
 
 def unpacked(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Tensors of a checkpoint, with each packed weight and its scales as one plain weight."""
+    """Returns a checkpoint's tensors, with each 4-bit weight and its scales as one plain weight."""
     plain = dict(tensors)
     for name in [n.partition(_STATE)[0] for n in tensors if _STATE in n]:
         from bitsandbytes.functional import QuantState, dequantize_4bit  # an optional package

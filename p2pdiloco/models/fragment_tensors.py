@@ -18,6 +18,8 @@ from p2pdiloco.optim.merge import Vector
 
 
 class FragmentAccess(Protocol):
+    """Reads and writes the fragments of a model."""
+
     @property
     def fragments(self) -> tuple[Fragment, ...]: ...
 
@@ -29,11 +31,12 @@ class FragmentAccess(Protocol):
 
 
 class FragmentTensors:
-    """A model's tensors as fragments. They are looked up at every use, since a module may replace
-    its buffers.
+    """Gives access to a model's tensors as fragments.
 
-    What a 16-bit tensor cannot hold of the values written is kept in float32 and added when it is
-    read. Otherwise every outer gradient would contain the anchor's rounding error.
+    The tensors are looked up at every use, since a module may replace its buffers.
+
+    When values are written to a 16-bit tensor, the rounding error is kept in float32, and is added
+    back on reading. Otherwise every outer gradient would contain the anchor's rounding error.
     """
 
     def __init__(self, tensors: Mapping[str, Tensor], fragments: Sequence[Fragment]) -> None:
@@ -81,7 +84,11 @@ class FragmentTensors:
         self._residuals[name] = new - rounded
 
     def _runs(self, p: int, values: Vector) -> Iterator[tuple[list[TensorSlot], Tensor, bool]]:
-        """Yields neighbours that are staged together, or a single slot, with their values."""
+        """Yields groups of slots, each with its part of `values` and whether it is staged.
+
+        Neighbouring slots that can be staged on the same device form one group. Any other slot is a
+        group by itself.
+        """
         fragment = self.fragments[p]
         if values.shape != (fragment.size,) or values.dtype != np.float32:
             raise ValueError(
@@ -100,23 +107,24 @@ class FragmentTensors:
 
 
 def is_sharded(tensor: Tensor) -> bool:
-    """Whether it is a DTensor. Importing that class would take half a second."""
+    """Returns whether a tensor is a DTensor, without the half second that importing that class
+    takes."""
     return hasattr(tensor, "device_mesh")
 
 
 def local_shard(tensor: Tensor) -> Tensor:
-    """This rank's part, detached; writing to it changes the tensor."""
+    """Returns this rank's part of a tensor, detached. Writing to it changes the tensor."""
     detached = tensor.detach()
     return detached.to_local() if is_sharded(tensor) else detached  # type: ignore[attr-defined]
 
 
 def whole(tensor: Tensor) -> Tensor:
-    """All of the tensor, detached."""
+    """Returns the whole tensor, detached. A sharded tensor is gathered from all ranks."""
     return _gathered(local_shard(tensor), tensor)
 
 
 def shard_like(values: Tensor, like: Tensor) -> Tensor:
-    """This rank's part of `values`, cut as `like` is. It needs no communication."""
+    """Returns this rank's part of `values`, sharded as `like` is, without communication."""
     if not is_sharded(like):
         return values
     from torch.distributed.tensor import DTensor, distribute_tensor

@@ -1,7 +1,8 @@
-"""Keeps frozen matrices in 16 bits where they are multiplied in float32, or on the host.
+"""Saves memory on frozen matrices, by storing them in 16 bits or on the host.
 
-In a 4-bit base these are the embedding and the head. They are not quantized, and at 8 B each has a
-quarter of the bytes of all other layers together.
+A matrix in 16 bits can still be multiplied in float32, by *widening* one block of it at a time. In
+a 4-bit base, this concerns the two *ends*: the embedding and the head. They are not quantized, and
+at 8 B each has a quarter of the bytes of all other layers together.
 
 Shapes: H hidden, V vocabulary.
 """
@@ -17,15 +18,17 @@ LAYER_TABLE = "embed_tokens_per_layer"
 """The name of an embedding with a vector for each token and layer: 5.6 GB in Gemma 4 E4B."""
 
 BLOCK_VALUES = 1 << 24
-"""The values of a matrix that exist in float32 at once."""
+"""The most values of a matrix that are widened to float32 at once."""
 
 WIDENED_ROWS_MIN = 32
-"""Fewer inputs are multiplied in bf16 before the weights would be widened."""
+"""The fewest input rows for which widening the weights pays. With fewer, bf16 is faster."""
 
 
 def compute_in_float32(model: PreTrainedModel) -> None:
-    """Widens a model that was loaded in 16 bits, but for the weights of its embedding and head.
-    Most CPUs multiply bf16 matrices ten to a hundred times as slowly."""
+    """Casts a 16-bit model to float32, except for the weights of its embedding and head.
+
+    Most CPUs multiply bf16 matrices ten to a hundred times as slowly.
+    """
     head, narrow = model.get_output_embeddings(), set[Tensor]()
     if type(head) is torch.nn.Linear:
         embedding = model.get_input_embeddings()
@@ -41,32 +44,35 @@ def compute_in_float32(model: PreTrainedModel) -> None:
 
 
 def widen_products(model: PreTrainedModel) -> None:
-    """Makes the frozen linear layers of a bf16 model multiply in float32. For a CPU without bf16,
-    torch has only a plain loop for their backward pass, which takes a hundred times as long."""
+    """Makes the frozen linear layers of a bf16 model multiply in float32.
+
+    On a CPU without bf16, torch has only a plain loop for their backward pass, which takes a
+    hundred times as long.
+    """
     for layer in model.modules():
         if type(layer) is torch.nn.Linear:
             layer.forward = partial(_apply_rounded, layer)  # type: ignore[method-assign]
 
 
 def keep_embedding_on_host(model: PreTrainedModel) -> None:
-    """Frees the device of an embedding that is neither tied nor adapted."""
+    """Moves the embedding from the device to the host, if it is neither tied nor adapted."""
     embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
     if isinstance(embedding, torch.nn.Embedding) and embedding.weight is not head.weight:
         model.set_input_embeddings(HostEmbedding(embedding))
 
 
 def look_up_tables_on_host(model: PreTrainedModel) -> None:
-    """Makes a model on a device use the tables per layer that were loaded on the host."""
+    """Makes a model on a device use its per-layer embeddings, which were loaded on the host."""
     for name, table in _layer_tables(model).items():
         model.set_submodule(name, HostEmbedding(table.requires_grad_(False)))
 
 
 class HostEmbedding(torch.nn.Module):
-    """Looks tokens up on the host, which makes each pass wait once for the device."""
+    """An embedding that stays on the host. Each pass then waits once for the device."""
 
     def __init__(self, embedding: torch.nn.Embedding) -> None:
         super().__init__()
-        self._unregistered = (embedding.cpu(),)  # so `model.to` and `model.device` pass it by
+        self._unregistered = (embedding.cpu(),)  # Hidden from `model.to` and `model.device`.
 
     @property
     def weight(self) -> Tensor:
@@ -98,7 +104,7 @@ def _apply_rounded(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
 
 
 class _BlockProduct(torch.autograd.Function):
-    """Multiplies by a frozen matrix, which both passes widen a block of rows at a time."""
+    """Multiplies by a frozen matrix. Both passes widen it to float32 block by block."""
 
     @staticmethod
     def forward(context: Any, hidden_h: Tensor, weight_vh: Tensor) -> Tensor:

@@ -24,7 +24,8 @@ from p2pdiloco.models.experts import expert_modules
 from p2pdiloco.models.fit import UNPACKED_VALUES
 
 _RANK_MULTIPLE = 8
-"""The rows of a grouped product must be multiples of 16 bytes."""
+"""The multiple to which a rank is padded, as rows of a grouped product must be multiples of 16
+bytes."""
 
 
 def num_packable_values(model: torch.nn.Module) -> int:
@@ -42,7 +43,10 @@ def packing_experts() -> Iterator[None]:
 
 
 def adapt_by_tokens(model: torch.nn.Module) -> None:
-    """Takes over from peft's wrappers of experts, unless grouped products are switched off."""
+    """Makes adapters on experts multiply the tokens, instead of changing a copy of the weights.
+
+    peft's own wrappers still run if grouped products are switched off.
+    """
     for name, experts in expert_modules(model).items():
         wrapper = model.get_submodule(name.partition(".base_layer")[0])
         if wrapper is not experts and _is_standard(experts):
@@ -51,11 +55,12 @@ def adapt_by_tokens(model: torch.nn.Module) -> None:
 
 
 def _is_standard(module: torch.nn.Module) -> bool:
-    """Whether it is experts with the layout that transformers' own kernels rely on."""
+    """Returns whether a module holds experts in the layout that transformers' kernels rely on."""
     return hasattr(module, "has_gate") and hasattr(module, "is_transposed")
 
 
 def _pack(experts: Any, name: str, stack: Tensor) -> Any:
+    """Returns a stack of experts quantized to NF4, or None for any other parameter."""
     if (
         stack.is_meta
         or stack.ndim != 3
@@ -72,7 +77,7 @@ def _pack(experts: Any, name: str, stack: Tensor) -> Any:
     packed = torch.nn.Parameter(
         torch.cat([data for data, _ in parts]).view(len(stack), -1, 1), False
     )
-    # peft takes the shape of an adapter from the first, and transformers would draw new values.
+    # peft reads the shape from `ds_shape`. Without the flag, transformers would draw new values.
     vars(packed).update(ds_shape=stack.shape, _is_hf_initialized=True)
     vars(experts).setdefault("quant_states", {})[name] = [state for _, state in parts]
     experts.forward = partial(_forward, experts)
@@ -91,6 +96,10 @@ def _forward_adapted(wrapper: Any, *inputs: Tensor, **named: Tensor) -> Any:
 
 
 def _forward(experts: Any, *inputs: Tensor, adapters: Sequence[Any] = (), **named: Tensor) -> Any:
+    """Computes a layer of experts that are quantized or have adapters.
+
+    The tokens are sorted by expert, so that each projection is one grouped product.
+    """
     if not (adapters or hasattr(experts, "quant_states")):
         return type(experts).forward(experts, *inputs, **named)
     hidden_th, chosen_tk, weights_tk = *inputs, *named.values()
@@ -144,7 +153,7 @@ def _multiply(
     rows: Tensor,
     is_backward: bool,
 ) -> Tensor:
-    """Multiplies each expert's rows by its matrix. It unpacks no block that has no rows."""
+    """Multiplies each expert's rows by its matrix, and dequantizes only blocks that have rows."""
     from bitsandbytes.functional import dequantize_4bit
 
     products, last = [], 0
@@ -159,7 +168,8 @@ def _multiply(
 
 
 class _PackedProduct(torch.autograd.Function):
-    """Keeps no tensor: the backward pass unpacks the weights again."""
+    """A product with 4-bit experts. It saves no tensor, as the backward pass dequantizes them
+    again."""
 
     @staticmethod
     def forward(context: Any, rows_ni: Tensor, multiply: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Tries whether a device trains with fused attention, where its row in `devices` does not say so.
+"""Probes whether a device can train with fused attention that its row in `devices.py` lacks.
 
 ROCm has experimental kernels for Radeon GPUs, and torch 2.16 has a backward pass for Macs.
 """
@@ -16,13 +16,17 @@ from p2pdiloco.models.devices import FloatType
 from p2pdiloco.models.loader import repeat_grouped_heads
 
 _HEADS, _TOKENS = 2, 136
-"""No head has that size, so the weights can be told by their shape."""
+"""The shape of the probe. No head has the size `_TOKENS`, so attention weights can be recognized by
+their shape."""
 _ROUNDING_SHARE = 0.05
 
 
 def try_fused_attention(device: str, head_size: int) -> tuple[FloatType, ...]:
-    """Returns the types in which attention keeps no weights. If a kernel fails or differs from the
-    unfused result, this process does without. ROCm needs this call before any other attention."""
+    """Returns the types in which attention keeps no weights for the backward pass.
+
+    If a kernel fails or differs from the unfused result, fused attention is turned off in this
+    process. On ROCm, this must be called before any other attention.
+    """
     if torch.version.hip:
         os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
     types: tuple[FloatType, ...] = ("float32", traits_of(device).half)
@@ -39,7 +43,10 @@ def try_fused_attention(device: str, head_size: int) -> tuple[FloatType, ...]:
 
 
 def _is_fused(values: Tensor) -> bool:
-    """Raises RuntimeError for a wrong gradient, with the mask of packed rows or without."""
+    """Returns whether attention saves no weights, both with the mask of packed rows and without.
+
+    Raises RuntimeError if the gradient is wrong.
+    """
     shapes = set[tuple[int, ...]]()
 
     def note(kept: Tensor) -> Tensor:

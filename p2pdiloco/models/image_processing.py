@@ -23,8 +23,10 @@ from p2pdiloco.spec import IMAGE_SIZE_MAX
 
 
 class ImageProcessing:
-    """A split image processor. Raises UserError if it cannot be split, or its output size
-    varies."""
+    """An image processor that is split into `resize` and `normalize`.
+
+    The constructor raises UserError if the processor cannot be split, or if its output size varies.
+    """
 
     def __init__(self, processor: Any) -> None:
         self._processor = processor
@@ -73,6 +75,7 @@ class ImageProcessing:
         return torch.tensor(self._processor(image)["pixel_values"][0], dtype=torch.float32)
 
     def _require_faithful(self) -> None:
+        """Raises UserError unless the two halves reproduce the processor, at one fixed size."""
         noise = Image.fromarray(np.random.default_rng(0).integers(0, 256, (40, 70, 3), np.uint8))
         whole, name = self._whole(noise), type(self._processor).__name__.removesuffix("Pil")
         if whole.shape != (3, *self.size) or max(self.size) > IMAGE_SIZE_MAX:

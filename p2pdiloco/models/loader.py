@@ -15,8 +15,8 @@ BUILT_IN_CODE = {
     "attn_implementation": None,
     "experts_implementation": None,
 }
-"""transformers chooses among its own kernels. A config may name others, which a member lacks or
-which would be downloaded."""
+"""The options that make transformers choose among its own kernels. A config may name others, which
+a member may lack or which would be downloaded."""
 
 
 def load_model(kind: Any, source: PretrainedConfig | Path | str | None, **options: object) -> Any:
@@ -32,8 +32,11 @@ def load_model(kind: Any, source: PretrainedConfig | Path | str | None, **option
 
 @contextmanager
 def unmapped_files() -> Iterator[None]:
-    """Makes transformers read each tensor for itself. Weights that are quantized or moved would
-    otherwise stay mapped, and count as the process's memory, until the last one is loaded."""
+    """Makes transformers read each tensor instead of mapping the checkpoint's files.
+
+    Weights that are quantized or moved would otherwise stay mapped, and count as the process's
+    memory, until the last one is loaded.
+    """
     usual = original(modeling_utils, "safe_open")
 
     def safe_open(path: object, **how: object) -> object:
@@ -45,8 +48,11 @@ def unmapped_files() -> Iterator[None]:
 
 @contextmanager
 def sparing_device(on_host: str | None) -> Iterator[None]:
-    """Makes transformers load modules of the name `on_host` there; by a device map it would move
-    them to the device in each pass. Nor does it reserve room for them or for 16-bit experts."""
+    """Makes transformers load the modules named `on_host` on the host, and reserve no VRAM.
+
+    With a device map, transformers would move those modules to the device in each pass. Its
+    reservation would include room for them, and for experts in 16 bits.
+    """
     place = original(core_model_loading, "get_device")
 
     def get_device(device_map: object, name: str, **how: object) -> object:
@@ -60,6 +66,8 @@ def sparing_device(on_host: str | None) -> Iterator[None]:
 
 
 def repeat_grouped_heads() -> None:
-    """Makes this process's models give each head its own keys and values. Some devices fuse only
-    such attention, and transformers asks for the grouped kind on all."""
+    """Makes this process's models give each attention head its own keys and values.
+
+    Some devices fuse only that kind of attention, but transformers asks for grouped heads on all.
+    """
     patch(sdpa_attention, "use_gqa_in_sdpa", lambda *_: False)

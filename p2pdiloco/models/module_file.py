@@ -25,7 +25,8 @@ LAYOUT_FILE = "module.json"
 FIXED_FILE = "fixed.safetensors"
 
 CARRIED_BYTES_MAX = 64 << 20
-"""The fixed tensors that a run carries, smallest first: two minutes at 5 Mbit/s."""
+"""The most bytes of fixed tensors that a run carries, smallest first. They take two minutes at 5
+Mbit/s."""
 
 _METADATA_KEY = "p2pdiloco"
 
@@ -66,7 +67,10 @@ class ModuleLayout(BaseModel, frozen=True):
 
 
 def describe(model: nn.Module) -> tuple[ModuleLayout, dict[str, Tensor]]:
-    """The layout, and CPU copies of the values for its file. If sharded, all ranks call it."""
+    """Returns a model's layout, and CPU copies of the values that go into its file.
+
+    All ranks of a sharded model must call this together.
+    """
     state, module = ModuleState(model), unwrapped(model)
     roles = {name: state.role(name) for name in state}
     if "trained" not in roles.values():
@@ -95,7 +99,10 @@ def describe(model: nn.Module) -> tuple[ModuleLayout, dict[str, Tensor]]:
 
 
 def digest_of(tensor: Tensor) -> str:
-    """Floats are rounded to bf16 first, since members load a base in either precision."""
+    """Returns the SHA-256 of a tensor's values.
+
+    Floats are rounded to bf16 first, since members may load a base in either precision.
+    """
     values = whole(tensor).cpu()
     values = values.bfloat16() if values.is_floating_point() else values
     return hashlib.sha256(values.reshape(-1).view(torch.uint8).numpy().data).hexdigest()
@@ -110,7 +117,7 @@ def write_module_file(path: Path, layout: ModuleLayout, values: dict[str, Tensor
 
 
 def read_module_file(path: Path) -> tuple[ModuleLayout, dict[str, Tensor]]:
-    """The inverse of `write_module_file`. Raises UserError."""
+    """Reads what `write_module_file` wrote. Raises UserError."""
     try:
         with safe_open(path, "pt") as file:
             layout = ModuleLayout.model_validate_json((file.metadata() or {})[_METADATA_KEY])
@@ -132,6 +139,7 @@ def read_layout(folder: Path) -> ModuleLayout:
 
 
 def _too_large(state: ModuleState, roles: dict[str, Role]) -> set[str]:
+    """Returns the names of the fixed tensors that do not fit within `CARRIED_BYTES_MAX`."""
     sizes = {n: state[n].numel() * state[n].element_size() for n in state if roles[n] == "fixed"}
     total, names = 0, set()
     for name in sorted(sizes, key=lambda name: (sizes[name], name)):
@@ -142,14 +150,16 @@ def _too_large(state: ModuleState, roles: dict[str, Role]) -> set[str]:
 
 
 def _config_of(module: nn.Module) -> str | None:
-    """Returns a transformers model's config; None under an adapter, whose tensors it does not
-    describe."""
+    """Returns a transformers model's config as JSON.
+
+    A model with an adapter gets None, because the config does not describe the adapter's tensors.
+    """
     render = getattr(getattr(module, "config", None), "to_json_string", None)
     return None if render is None or hasattr(module, "peft_config") else str(render())
 
 
 def _source_of(module: nn.Module) -> str | None:
-    """The folder or hub name of a model of transformers."""
+    """Returns the folder or hub name of a model of transformers."""
     name = getattr(getattr(module, "config", None), "name_or_path", None)
     if not (name and isinstance(name, str)):
         return None
@@ -157,7 +167,7 @@ def _source_of(module: nn.Module) -> str | None:
 
 
 def _adapter_of(module: nn.Module, state: ModuleState) -> ModuleAdapter | None:
-    """Returns the model's adapter, if it has just one and peft saves it as some of its tensors."""
+    """Returns the model's adapter, if it has only one and peft saves only the model's tensors."""
     configs = getattr(module, "peft_config", None)
     if not (isinstance(configs, dict) and len(configs) == 1):
         return None

@@ -19,11 +19,15 @@ from p2pdiloco.spec.files import RunFiles
 PROBLEMS_SHOWN = 5
 
 _PEFT_PREFIX = "base_model.model."
-"""A PeftModel puts it before the names that a run's own adapter has."""
+"""The prefix that a PeftModel adds to tensor names. A run with its own adapter has names without
+it."""
 
 
 class MatchedState(Mapping[str, Tensor]):
-    """The model's tensors under the run's names. Raises UserError unless the two agree."""
+    """A script's tensors under the names that the run uses.
+
+    The constructor raises UserError unless the model matches the run.
+    """
 
     def __init__(self, model: nn.Module, spec: RunSpec, layout: ModuleLayout) -> None:
         self._state = state = ModuleState(model)
@@ -63,6 +67,7 @@ class MatchedState(Mapping[str, Tensor]):
         return [name for name in self._layout.names("fixed") if name in self._names]
 
     def _missing(self, spec: RunSpec) -> Iterator[str]:
+        """Yields a problem for each run tensor that the model lacks or has in another form."""
         taken: dict[str, str] = {}
         for name, wanted in self._layout.tensors.items():
             if name not in self._names:
@@ -78,8 +83,11 @@ class MatchedState(Mapping[str, Tensor]):
                 yield f"{name}: the run has floats, the model {self[name].dtype}"
 
     def _surplus(self, spec: RunSpec) -> Iterator[str]:
-        """Yields the model's surplus tensors. A run that nodes build themselves does not list all
-        frozen ones."""
+        """Yields a problem for each tensor of the model that the run lacks.
+
+        If nodes build the model themselves, the run does not list all frozen tensors, so only
+        trained ones are checked.
+        """
         matched = set(self._names.values())
         for name, tensor in self._state.items():
             if name in matched or not (spec.model.module or tensor.requires_grad):
@@ -90,14 +98,18 @@ class MatchedState(Mapping[str, Tensor]):
                 yield f"{name}: the model has it, but the run does not"
 
     def _other_values(self) -> Iterator[str]:
+        """Yields a problem for each frozen tensor whose digest differs from the run's."""
         for name in self._names:
             if (digest := self._layout.tensors[name].digest) and digest != digest_of(self[name]):
                 yield f"{name}: it is frozen, and has other values than in the run"
 
 
 def layout_of(spec: RunSpec, files: RunFiles) -> ModuleLayout:
-    """Returns the layout that a model must have to attach to this run. Of a base under the run's
-    own adapter it lists the vectors, which tell checkpoints apart and survive quantization."""
+    """Returns the layout that a model must have to attach to this run.
+
+    For the base under a run's own adapter, the layout lists only the vectors. They are enough to
+    tell checkpoints apart, and quantization does not change them.
+    """
     assert spec.genesis
     signed = {
         t.name: ModuleTensor(shape=t.shape, role="buffer" if t.is_buffer else "trained")

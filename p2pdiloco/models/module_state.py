@@ -56,6 +56,7 @@ class ModuleState(Mapping[str, Tensor]):
         return len(self._parameters) + len(self._buffers)
 
     def role(self, name: str) -> Role:
+        """Returns the role of the named tensor, as the module's docstring defines it."""
         tensor = self[name]
         if name in self._parameters:
             return "trained" if tensor.requires_grad else "fixed"
@@ -67,7 +68,7 @@ class ModuleState(Mapping[str, Tensor]):
 
 
 def unwrapped(model: nn.Module) -> nn.Module:
-    """The module inside any number of wrappers."""
+    """Returns the module inside any number of wrappers."""
     if isinstance(model, DistributedDataParallel | DataParallel):
         return unwrapped(model.module)
     inner = next((model._modules[name] for name in _WRAPPED_AS if name in model._modules), None)
@@ -75,6 +76,7 @@ def unwrapped(model: nn.Module) -> nn.Module:
 
 
 def _modules(module: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Module]]:
+    """Yields the module and its submodules without wrappers, each with its name's prefix."""
     module = unwrapped(module)
     if "_fsdp_wrapped_module" in module._modules:
         raise UserError(
@@ -88,6 +90,7 @@ def _modules(module: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Module]]:
 
 
 def _own_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """Yields the module's own parameters and persistent buffers, except empty ones."""
     tensors: dict[str, Tensor | None] = {**module._parameters, **module._buffers}
     for name, tensor in tensors.items():
         if tensor is None or name in module._non_persistent_buffers_set:

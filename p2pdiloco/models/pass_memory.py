@@ -1,8 +1,8 @@
 """Measures the memory of a language model's passes, whatever its architecture.
 
-Dry runs of three shapes give a fixed cost, one per token and one per pair of tokens in a row. Each
-takes one layer of every kind forward and backward, which shows the peak both with gradient
-checkpointing and without. The loss is left to `fit`.
+Dry runs of three shapes give a fixed cost, a cost for each token, and a cost for each pair of
+tokens in a row. Each dry run takes one layer of every kind forward and backward, which shows the
+peak both with and without gradient checkpointing. `fit.py` adds the memory of the loss.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -25,17 +25,20 @@ from p2pdiloco.models.probes import PROBE_TOKENS, is_recurrent
 from p2pdiloco.spec.genesis import Cost, PassMemory
 
 LENGTH_MAX = 4096
-"""The costs of longer rows are extrapolated, since recurrent layers loop over the tokens."""
+"""The longest row that is measured. Longer ones are extrapolated, since recurrent layers loop over
+the tokens."""
 NUM_ROWS = 2
 
 Shape = tuple[int, int]
-"""Rows, and tokens in each."""
+"""The number of rows, and the number of tokens in each."""
 
 
 def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[PassMemory, ...]:
-    """Returns the costs of rows of up to `length` tokens, for a model in float32 on the CPU. If the
-    task `packs` rows, attention needs masks. Recurrent layers rule that out,
-    and may pad a row to whole chunks."""
+    """Returns the memory costs of rows of up to `length` tokens, for each precision and attention.
+
+    The model must be in float32 on the CPU. If the task `packs` rows, attention needs masks.
+    Recurrent layers rule out packing, and may pad a row to whole chunks.
+    """
     pads = is_recurrent(model)
     length = max(2, min(length, LENGTH_MAX))
     shapes = [(1, length), (NUM_ROWS, length), (NUM_ROWS, length // 2)]
@@ -58,7 +61,10 @@ def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[Pa
 
 
 def bytes_per_token(passes: Sequence[PassMemory], length: int, num_logits: int) -> dict[str, int]:
-    """Returns the keys of a `Footprint` with which any release plans enough for these passes."""
+    """Returns the per-token keys of a `Footprint`, which older releases use in place of `passes`.
+
+    The values are large enough that any release plans enough memory.
+    """
 
     def covering(cost: Callable[[PassMemory], Cost]) -> int:
         rows = (cost(p).of(length, length) / (HALF_BASE_SHARE if p.is_half else 1) for p in passes)
@@ -71,7 +77,10 @@ def bytes_per_token(passes: Sequence[PassMemory], length: int, num_logits: int) 
 
 
 def _fitted(shapes: Sequence[Shape], num_bytes: Sequence[int]) -> Cost:
-    """Solves for the three costs. None is negative, and the longest rows come out as measured."""
+    """Solves for the fixed cost, the cost per token and the cost per pair.
+
+    No cost is negative, and together they reproduce the measurement of the longest rows.
+    """
     (num_rows, long), (_, short) = shapes[1:3]
     one, several, shorter = num_bytes[:3]
     fixed = max(0, min(several, one - (several - one) // (num_rows - 1)))
@@ -82,18 +91,22 @@ def _fitted(shapes: Sequence[Shape], num_bytes: Sequence[int]) -> Cost:
 
 @dataclass(frozen=True, slots=True)
 class _Layer:
+    """The measurement of one kind of layer."""
+
     kept_bytes: int
     peak_bytes: int
     outputs: Any
-    """In their shapes, without memory."""
+    """Stand-ins for the layer's outputs, which have their shapes but take no memory."""
 
 
 class _ReachedHead(Exception):
+    """Ends a dry run when the model calls its head."""
+
     pass
 
 
 class _Probe:
-    """Runs a model as under checkpointing, and adds up what its layers would keep without."""
+    """Runs a model as if it were checkpointed, and adds up what its layers would otherwise keep."""
 
     def __init__(self, model: PreTrainedModel, packs: bool) -> None:
         self._model, self._packs, self._run = model, packs, DryRun()
@@ -151,6 +164,7 @@ class _Probe:
         }
 
     def _measure_layer(self, layer: torch.nn.Module, args: Any, options: dict[str, Any]) -> _Layer:
+        """Runs one layer forward and backward, and measures its kept and peak memory."""
         run = self._run
         run.peak_bytes = before = run.used_bytes
         first = mapped(_leaf, args[:1])
@@ -174,7 +188,7 @@ def _layers_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
 
 
 def _kind_of(layer: torch.nn.Module) -> str:
-    """Layers of one kind differ only in their numbers, such as their weights and their index."""
+    """Returns a key shared by layers that differ only in numbers, such as weights or index."""
     shapes = [(name, each.shape, each.requires_grad) for name, each in layer.named_parameters()]
     values = (value for module in layer.modules() for value in vars(module).values())
     return repr((shapes, [value for value in values if isinstance(value, str | bool | None)]))
@@ -182,7 +196,7 @@ def _kind_of(layer: torch.nn.Module) -> str:
 
 @contextmanager
 def _in_bf16(model: PreTrainedModel) -> Iterator[None]:
-    """Makes the model compute as a learner's in 16 bits does, with zeros for its frozen weights."""
+    """Makes the model compute as in a 16-bit learner, with zeros for its frozen weights."""
     with ExitStack() as undo, torch.autocast("cpu", torch.bfloat16, cache_enabled=False):
 
         def change(owner: object, name: str, value: object) -> None:

@@ -39,7 +39,7 @@ _TOWERS: WeakKeyDictionary[torch.nn.Module, "PictureTower"] = WeakKeyDictionary(
 def split_off_tower(
     model: PreTrainedModel, processor: PictureProcessor, cache_bytes: int = TOWER_CACHE_BYTES
 ) -> None:
-    """Takes the towers out of a whole model, and keeps that of pictures for `tower_of`."""
+    """Removes the towers from a whole model, and keeps the tower of pictures for `tower_of`."""
     takes_outputs = "mm_encoder_outputs" in signature(model.forward).parameters
     if not (takes_outputs and hasattr(model.base_model, "get_image_features")):
         raise UserError(
@@ -56,7 +56,10 @@ def tower_of(model: torch.nn.Module) -> "PictureTower":
 
 
 class PictureTower:
-    """Its methods take the model that it came from, which it must not keep alive."""
+    """Encodes pictures for one model, and caches the results.
+
+    The methods take that model as an argument, because the tower must not keep it alive.
+    """
 
     def __init__(
         self, parts: Mapping[str, torch.nn.Module], processor: PictureProcessor, cache_bytes: int
@@ -66,7 +69,7 @@ class PictureTower:
         self._processor = processor
         self._cache = OutputCache(cache_bytes)
         self.num_passes = 0
-        """The pictures that it has computed, as opposed to finding them in its cache."""
+        """The number of pictures that were computed, as opposed to found in the cache."""
 
     def inputs(
         self, model: PreTrainedModel, examples: Sequence[Example], tokens_bs: Tensor
@@ -76,7 +79,7 @@ class PictureTower:
         outputs = []
         for example in examples:
             if not isinstance(example, PictureExample):
-                continue  # It is a probe of the learner's.
+                continue  # The learner's own probes have no pictures.
             own = [self._cached_output(model, jpeg) for jpeg in example.pictures]
             num_filled = sum(each.num_slots for each in own)
             num_slots = self._processor.num_slots(example.tokens[:-1])
@@ -119,7 +122,7 @@ class PictureTower:
             ) from error
 
     def added_to(self, footprint: Footprint, model: PreTrainedModel) -> Footprint:
-        """Returns the text model's footprint with this tower, whose weights may be a skeleton's."""
+        """Returns the text model's footprint with this tower added. The tower may be a skeleton."""
         side = self._processor.settings.side_max
         inputs = self._processor(self._processor.placeholder, [Image.new("RGB", (side, side))])
 

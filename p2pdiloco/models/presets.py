@@ -58,11 +58,11 @@ _NOT_ARCHITECTURE = ("architectures", "dtype", "transformers_version", "_name_or
 
 
 def build_model(spec: ModelSpec, seed: int, sequence_length: int) -> torch.nn.Module:
-    """The model with float32 weights on the CPU, in training mode.
+    """Builds the model with float32 weights on the CPU, in training mode.
 
-    New weights depend on the seed alone on one machine, but not across instruction sets: a run's
-    genesis weights are made once and handed out as data. `sequence_length` is the trained length;
-    a preset knows no positions beyond it, because RoPE does not reach beyond what was trained.
+    On one machine, new weights depend only on the seed, but they differ between instruction sets. A
+    run's initial weights are therefore made once, and handed out as data. `sequence_length` is the
+    trained length. A preset has no positions beyond it, because RoPE does not extrapolate.
     """
     config = build_config(spec, sequence_length)
     model: torch.nn.Module
@@ -83,7 +83,7 @@ def build_as_checkpoint(
 
 
 def build_config(spec: ModelSpec, sequence_length: int) -> PretrainedConfig:
-    """The transformers configuration of a preset, a `config` table or a checkpoint."""
+    """Returns the transformers configuration of a preset, a `config` table or a checkpoint."""
     if spec.preset is None:
         config = (
             _config_from_table(spec.config) if spec.config else load_config(str(spec.checkpoint))
@@ -101,7 +101,7 @@ def build_config(spec: ModelSpec, sequence_length: int) -> PretrainedConfig:
 
 
 def config_table(model: torch.nn.Module) -> dict[str, JsonValue]:
-    """The model's configuration as `ModelSpec.config` takes it."""
+    """Returns the model's configuration as `ModelSpec.config` takes it."""
     table = json.loads(model.config.to_json_string(use_diff=True))  # type: ignore[union-attr, operator]
     return {name: value for name, value in table.items() if name not in _NOT_ARCHITECTURE}
 
@@ -111,34 +111,38 @@ def has_adapter(model: torch.nn.Module) -> bool:
 
 
 def cast(model: torch.nn.Module, dtype: torch.dtype) -> None:
-    """Casts the weights, also those of an adapter. A weight that has this type or is quantized is
-    not copied, and buffers such as RoPE's frequencies keep their precision."""
+    """Casts the weights in place, including those of an adapter.
+
+    A weight that is quantized or already has this type is not copied. Buffers, such as RoPE's
+    frequencies, keep their precision.
+    """
     for parameter in model.parameters():
         if parameter.is_floating_point():
             parameter.data = parameter.data.to(dtype)
 
 
 def trained_parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-    """The tensors that make up the fragments: under an adapter its own, else all."""
+    """Returns the tensors that make up the fragments: an adapter's trained ones, or else all."""
     return {
         name: p for name, p in model.named_parameters() if p.requires_grad or not has_adapter(model)
     }
 
 
 def parameter_shapes(model: torch.nn.Module) -> dict[str, tuple[int, ...]]:
-    """Name and shape of every trained tensor; tied tensors appear once, under their first name."""
+    """Returns each trained tensor's shape. Tied tensors appear once, under their first name."""
     return {name: tuple(parameter.shape) for name, parameter in trained_parameters(model).items()}
 
 
 def num_parameters(model: torch.nn.Module) -> int:
-    """Trained scalars; tied tensors count once."""
+    """Counts the trained scalars. Tied tensors count once."""
     return sum(parameter.numel() for parameter in trained_parameters(model).values())
 
 
 def embedding_names(model: torch.nn.Module) -> frozenset[str]:
-    """The tensors with a row per token or position: embeddings and, where it is not tied, the head.
+    """Returns the names of the trained tensors that have a row for each token or position.
 
-    Rows of one token point the same way on all learners, so these tensors are merged by plain mean.
+    These are the embeddings, and the head if it is not tied. The rows of one token point the same
+    way on all learners, so these tensors are merged by a plain mean.
     """
     tables = [module for module in model.modules() if isinstance(module, torch.nn.Embedding)]
     weights = [table.weight for table in tables] + _head_weights(model)
@@ -173,6 +177,7 @@ def _config_from_table(table: Mapping[str, object]) -> PretrainedConfig:
 
 
 def any_config(table: Mapping[str, object]) -> PretrainedConfig:
+    """Builds the transformers configuration of any architecture from a table. Raises UserError."""
     options = PretrainedConfig._decode_special_floats(dict(table))
     model_type = options.pop("model_type", None)
     if not isinstance(model_type, str):

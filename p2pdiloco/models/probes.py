@@ -22,16 +22,18 @@ from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.spec import Footprint
 
 PROBE_TOKENS = 8
-"""The shortest sequence that a spec allows."""
+"""The length of a probe, which is the shortest sequence that a spec allows."""
 
 PROBE_IMAGES = 2
-"""Batch normalization needs more than one."""
+"""The number of images in a probe. Batch normalization needs more than one."""
 
 
 @torch.no_grad()
 def probe_logits(model: PreTrainedModel) -> Tensor:
-    """float32 [PROBE_TOKENS, V] for fixed tokens. Raises UserError unless they are finite and
-    causal."""
+    """Returns the logits for fixed tokens, as float32 [PROBE_TOKENS, V].
+
+    Raises UserError unless the logits are finite and the model is causal.
+    """
     tokens = _probe(model)
     half = PROBE_TOKENS // 2
     changed = torch.cat([tokens[:, :half], tokens[:, :half]], dim=1)
@@ -50,7 +52,10 @@ def probe_logits(model: PreTrainedModel) -> Tensor:
 
 @torch.no_grad()
 def probe_image_logits(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
-    """float32 [PROBE_IMAGES, classes] for fixed images. Raises UserError unless they are finite."""
+    """Returns the logits for fixed images, as float32 [PROBE_IMAGES, classes].
+
+    Raises UserError unless they are finite.
+    """
     logits: Tensor = model.eval()(pixel_values=_probe_images(model, size)).logits.float()
     model.train()
     _require_finite(logits)
@@ -59,8 +64,10 @@ def probe_image_logits(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
 
 @torch.no_grad()
 def overflows_fp16(model: PreTrainedModel, precision: Precision) -> bool:
-    """Whether a language model in this precision computes in fp16, and gets logits that are not
-    finite. Some that were trained in bf16, such as Gemma 3, do so for any input."""
+    """Returns whether a language model computes in fp16 in this precision, and overflows there.
+
+    Some models that were trained in bf16, such as Gemma 3, overflow for any input.
+    """
     if product_type(precision, traits_of(model.device)) != "fp16":
         return False
     was_training = model.training
@@ -71,7 +78,10 @@ def overflows_fp16(model: PreTrainedModel, precision: Precision) -> bool:
 
 
 def require_same_logits(rebuilt: PreTrainedModel, logits: Tensor, expected: Tensor) -> float:
-    """The largest difference from the original's logits; UserError beyond rounding."""
+    """Returns the largest difference between the logits and the `expected` ones of the original.
+
+    Raises UserError if the difference is more than rounding explains.
+    """
     difference = float((logits - expected).abs().max())
     if not _close(logits, expected, rebuilt):
         raise UserError(
@@ -82,8 +92,8 @@ def require_same_logits(rebuilt: PreTrainedModel, logits: Tensor, expected: Tens
 
 
 def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
-    """Raises UserError for a key of `model.config` that nothing reads; transformers keeps it
-    silently."""
+    """Raises UserError for a key of `model.config` that nothing reads, which transformers would
+    accept."""
     modules = {kind.__module__ for kind in (type(model), *type(model.config).__mro__[:-1])}
     source = "".join(inspect.getsource(sys.modules[name]) for name in modules)
     defaults = type(model.config)()
@@ -99,20 +109,23 @@ def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
 
 @torch.no_grad()
 def num_embeddings(model: PreTrainedModel) -> int:
-    """The tokens that the model has a row for, also where an adapter wraps the embedding."""
+    """Returns the number of rows in the model's embedding, even if an adapter wraps it."""
     return len(model.get_input_embeddings().weight)
 
 
 def is_recurrent(model: torch.nn.Module) -> bool:
-    """Whether it has a convolution over its tokens, as state-space and linear attention have."""
+    """Returns whether the model convolves its tokens, as state-space and linear attention layers
+    do."""
     return any(isinstance(each, torch.nn.Conv1d) for each in model.modules())
 
 
 def measure_footprint(
     model: PreTrainedModel, example_tokens_max: int, *, keeps_logits: bool = True
 ) -> Footprint:
-    """Counts what autograd keeps for the backward pass. `fit.learner_bytes` corrects that for
-    the precision, the device's attention and the chunks of the loss."""
+    """Measures a language model's footprint, by counting what autograd keeps for the backward pass.
+
+    `fit.learner_bytes` corrects it for the precision, the device's attention and the chunked loss.
+    """
 
     def count(num_rows: int) -> tuple[int, int]:
         with _counting_activations(model) as kept:
@@ -133,7 +146,8 @@ def measure_footprint(
 
 
 def measure_image_footprint(model: PreTrainedModel, size: tuple[int, int]) -> Footprint:
-    """Like `measure_footprint`, with an image as the token and no saving from checkpointing."""
+    """Measures a classifier's footprint. An image counts as a token, and checkpointing saves
+    nothing."""
     with _counting_activations(model) as kept:
         model.eval()(pixel_values=_probe_images(model, size))  # leaves the statistics alone
     model.train()
@@ -143,7 +157,8 @@ def measure_image_footprint(model: PreTrainedModel, size: tuple[int, int]) -> Fo
 
 @contextmanager
 def _counting_activations(model: PreTrainedModel) -> Iterator[dict[StorageWeakRef, int]]:
-    """Gives the number of values in each storage that autograd would keep, weights aside."""
+    """Yields a dictionary of the number of values in each storage that autograd keeps, except
+    weights."""
     weights = set(map(_storage_of, model.parameters()))
     kept: dict[StorageWeakRef, int] = {}
 
@@ -156,7 +171,8 @@ def _counting_activations(model: PreTrainedModel) -> Iterator[dict[StorageWeakRe
 
 
 def _storage_of(tensor: Tensor) -> StorageWeakRef:
-    """Identifies the storage without keeping its data, as its address would have to."""
+    """Returns a key for a tensor's storage. Unlike an address, it stays unique after the data is
+    freed."""
     return StorageWeakRef(tensor.untyped_storage())  # type: ignore[no-untyped-call]
 
 

@@ -1,7 +1,7 @@
-"""The model that a run began with, on the base that the trained model has loaded.
+"""The reference model of DPO: the model that a run began with, sharing the trained model's base.
 
-A new adapter adds nothing, so the reference is the base. If the run began with an earlier adapter,
-its files have a copy of that adapter.
+A new adapter adds nothing, so the reference is usually just the base. If the run began with an
+earlier adapter, the run's files include a copy of that adapter.
 """
 
 import copy
@@ -20,27 +20,31 @@ _FILE = "reference.safetensors"
 
 
 def save_reference(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
-    """Writes the adapter's first weights, if the run needs them."""
+    """Writes the adapter's initial weights, if the run needs them as its reference."""
     if spec.traits.has_reference and spec.adapter and spec.adapter.start:
         trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
         save_file(trained, files.model / _FILE)
 
 
 class Reference:
-    """Exchanges modules rather than values, which FSDP2 and autocast keep copies of."""
+    """Temporarily turns the trained model into the reference.
+
+    It swaps modules rather than values, because FSDP2 and autocast keep copies of the values.
+    """
 
     def __init__(self, model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
         self._model, self._path = model, files.model / _FILE
         self._is_base = not listed(spec, f"model/{_FILE}")
 
     def in_place(self) -> AbstractContextManager[None]:
-        """Within the block, the model computes what the reference does."""
+        """Makes the model compute as the reference does within the `with` block."""
         if self._is_base:
             return without_adapter(self._model)
         return with_modules(self._model, self._first_modules)
 
     @cached_property
     def _first_modules(self) -> dict[str, torch.nn.Module]:
+        """Frozen copies of the adapter's modules with their initial weights, by name."""
         modules = {}
         for name, value in load_file(self._path).items():
             path, _, leaf = name.rpartition(".")

@@ -1,6 +1,7 @@
-"""Explains why a would-be checkpoint cannot be trained, and what to do.
+"""Explains why a supposed checkpoint cannot be trained, and what the user can do instead.
 
-Each answer continues a sentence that begins with the checkpoint's name. None is no objection.
+Each function returns an *objection*, which continues a sentence that begins with the checkpoint's
+name, or None if it finds no problem.
 """
 
 from collections.abc import Collection, Mapping
@@ -39,7 +40,8 @@ _OTHER_FORMATS = {
 }
 
 _UNPACKING_CONFIGS = {"mxfp4": "Mxfp4Config", "fp8": "FineGrainedFP8Config"}
-"""Some models are published in these alone, so there is no original to name."""
+"""The configs of transformers that dequantize these formats. Some models are published only in
+them, so the user has no original to name."""
 
 
 def objection_to_path(path: Path) -> str | None:
@@ -61,7 +63,10 @@ def objection_to_path(path: Path) -> str | None:
 
 
 def objection_to_files(files: Collection[str], base: str | None = None) -> str | None:
-    """Returns the objection to a folder or repository of these files; `base` is an adapter's."""
+    """Returns the objection to a folder or repository that has these files.
+
+    If the files are an adapter's, `base` is the name of its base.
+    """
     if ADAPTER_CONFIG in files and matching(files, _WEIGHTS):
         return (
             f"has a whole model and an adapter's {ADAPTER_CONFIG}, and does not tell whether the "
@@ -93,7 +98,7 @@ def objection_to_family(table: Mapping[str, object]) -> str | None:
 
 
 def objection_to_quantization(config: PretrainedConfig) -> str | None:
-    """Objects to all but 4-bit bitsandbytes, which alone passes a gradient on every device."""
+    """Objects to any quantization but 4-bit bitsandbytes, which alone trains on every device."""
     table = quantization_of(config)
     if is_4bit(config):
         if find_spec("bitsandbytes"):

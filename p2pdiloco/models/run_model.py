@@ -34,10 +34,12 @@ _FIXED = "fixed.safetensors"
 _GENERATION = "generation_config.json"
 
 BlocksOf = Callable[[Tensor], Iterable[Tensor]]
-"""Gives the value of a model's tensor, in blocks of rows."""
+"""A function that takes a tensor of the model, and yields its values in blocks of rows."""
 
 
 def in_memory(tensor: Tensor) -> list[Tensor]:
+    """Returns the tensor as a single block. This is the `BlocksOf` of a model that holds its
+    weights."""
     return [tensor.detach()]
 
 
@@ -57,8 +59,10 @@ class RunModel:
         self.adapter.save_pretrained(folder, save_embedding_layers=False)
 
     def merged(self, blocks_of: BlocksOf = in_memory) -> tuple[PreTrainedModel, BlocksOf]:
-        """Returns the plain model, and `blocks_of` with the adapter added in float32. The base is
-        neither changed nor copied."""
+        """Returns the model without its adapter, and a `BlocksOf` that adds the adapter in float32.
+
+        The base's weights are neither changed nor copied.
+        """
         if self.adapter is None:
             return self.model, blocks_of
         name = self.adapter.active_adapter
@@ -96,8 +100,10 @@ def rebuild_model(
     device: str = "cpu",
     base: PreTrainedModel | None = None,
 ) -> RunModel:
-    """Builds the model, but for the values of its trained tensors. `precision` is that of the
-    frozen base, which is loaded unless it is given."""
+    """Builds the run's model. The caller must still set the values of its trained tensors.
+
+    The frozen base is loaded in `precision`, unless it is passed as `base`.
+    """
     assert spec.genesis
     genesis, adapter = spec.genesis, None
     if spec.adapter:
@@ -123,8 +129,10 @@ def rebuild_model(
 
 
 def load_generation_config(files: RunFiles) -> GenerationConfig:
-    """Loads the generation settings. transformers would report a missing folder as a wrong hub
-    name."""
+    """Loads the generation settings, and raises UserError if their file is missing.
+
+    transformers itself would report a missing folder as a wrong name on the hub.
+    """
     if not (path := files.model / _GENERATION).exists():
         raise UserError(f"{path} is missing; start the node anew, and it fetches the file again")
     return GenerationConfig.from_pretrained(files.model)
@@ -171,7 +179,7 @@ def require_layout(shapes: Mapping[str, tuple[int, ...]], spec: RunSpec) -> None
 
 
 def _delta(layer: Any, adapter: str, rows: slice) -> Tensor:
-    """Returns these rows of peft's `get_delta_weight`, which for an embedding takes gigabytes."""
+    """Returns these rows of peft's `get_delta_weight`, whose whole result can take gigabytes."""
     if adapter in layer.lora_embedding_A:
         left, right = layer.lora_embedding_A[adapter].T, layer.lora_embedding_B[adapter].T
     elif isinstance(layer.get_base_layer(), torch.nn.Linear):

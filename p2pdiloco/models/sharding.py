@@ -30,14 +30,14 @@ def shard_model(model: torch.nn.Module, device: str) -> None:
 
 
 def reshard(model: torch.nn.Module) -> None:
-    """Frees the gathered weights that passes without a backward pass leave."""
+    """Frees the gathered weights that remain after a forward pass without a backward pass."""
     for module in model.modules():
         if isinstance(module, FSDPModule):
             module.reshard()
 
 
 def blocks_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    """The members of the outermost lists, such as a transformer's layers."""
+    """Yields the members of the outermost module lists, such as a transformer's layers."""
     for child in module.children():
         is_container = isinstance(child, torch.nn.ModuleList | torch.nn.ModuleDict)
         if isinstance(module, torch.nn.ModuleList) and not is_container:
@@ -47,6 +47,8 @@ def blocks_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
 
 
 def _uses(module: torch.nn.Module) -> Counter[int]:
+    """Counts how often each parameter occurs in the module, by its id. A tied one occurs
+    repeatedly."""
     return Counter(id(each) for _, each in module.named_parameters(remove_duplicate=False))
 
 

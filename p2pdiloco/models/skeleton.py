@@ -1,9 +1,9 @@
-"""A checkpoint's model without its weights, from the headers of its files.
+"""Builds a *skeleton*: a checkpoint's model without its weights, from the headers of its files.
 
-A skeleton is the float32 model on the CPU in all but its values: the weights are views of one block
-of zeros, whose pages take no memory while nothing writes to them. Unlike a model on the meta device
-it runs, with the real kernels. So it shows which parts text uses, where an adapter goes and what a
-backward pass keeps, on a machine that could not hold the model.
+A skeleton equals the float32 model on the CPU in everything but its values. Its weights are views
+of one block of zeros, whose pages take no memory while nothing writes to them. Unlike a model on
+the meta device, it runs with the real kernels. It thus shows which parts text uses, where an
+adapter goes and what a backward pass keeps, even on a machine that could not hold the model.
 """
 
 import re
@@ -80,7 +80,10 @@ def load_skeleton(
 
 
 class _Stored:
-    """A checkpoint's tensors. The files are not mapped: Linux refuses that beyond the memory."""
+    """The shapes of a checkpoint's tensors, and access to their values.
+
+    The files are read and not mapped, because Linux refuses to map more than its memory.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.shapes: dict[str, list[int]] = {}
@@ -95,7 +98,7 @@ class _Stored:
                         )
 
     def has_twice(self, shape: list[int]) -> bool:
-        """Whether two tensors of this shape are equal."""
+        """Returns whether two tensors of this shape are equal."""
         names = [name for name in self.shapes if self.shapes[name] == shape]
         return any(torch.equal(*map(self._read, pair)) for pair in combinations(names, 2))
 
@@ -106,8 +109,11 @@ class _Stored:
 
 
 def _tie_equal_tensors(model: PreTrainedModel, stored: _Stored) -> None:
-    """Where a checkpoint has both of two tied tensors, transformers ties them if they are equal,
-    which it cannot tell on the meta device."""
+    """Ties the tensors that transformers would tie if it had their values.
+
+    If a checkpoint stores both of two tied tensors, transformers ties them only if they are equal.
+    It cannot tell that on the meta device.
+    """
     for target, source in list(model.all_tied_weights_keys.items()):
         tensor = model.get_parameter_or_buffer(source)
         is_tied = model.get_parameter_or_buffer(target) is tensor
@@ -124,8 +130,11 @@ def _generation_config(folder: Path) -> GenerationConfig:
 
 
 def _fill(model: PreTrainedModel) -> None:
-    """Gives the tensors values. Buffers get ones, since some are divisors. By `.data`, autograd
-    does not take peft's handling of one weight for a change of all."""
+    """Fills the model's weights with zeros, and its buffers with ones, as some are divisors.
+
+    The weights share one block. Taking `.data` keeps autograd from treating peft's change to one
+    weight as a change to all.
+    """
     zeros = torch.from_numpy(np.zeros(max(map(Tensor.numel, model.parameters())), np.float32))
     weights = {
         each: torch.nn.Parameter(zeros[: each.numel()].view(each.shape).to(each.dtype).data, False)

@@ -1,8 +1,9 @@
 """Copies many tensors between an accelerator and one host vector in few transfers.
 
-Each transfer waits for the device, and an adapter has hundreds of small tensors. They pass through
-one bounded buffer on either side. Where the device has no room for its own, they go one by one,
-and the host does the arithmetic. So a merge needs no memory on the device.
+Each transfer waits for the device, and an adapter has hundreds of small tensors. They are therefore
+*staged*: they pass through one bounded buffer on each side. If the device has no room for its
+buffer, the tensors are copied one by one, and the host does the arithmetic. A merge thus never
+depends on free memory on the device.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,10 +15,12 @@ from torch import Tensor
 from p2pdiloco.models.accelerators import traits_of
 
 STAGE_VALUES_MAX = 1 << 23
-"""32 MiB, which take a bus far longer than starting the transfer does."""
+"""The size of a buffer. Its 32 MiB take far longer to cross a bus than a transfer takes to start.
+"""
 
 
 def can_stage(tensor: Tensor) -> bool:
+    """Returns whether a tensor is contiguous float32 on an accelerator."""
     return tensor.device.type != "cpu" and tensor.dtype == torch.float32 and tensor.is_contiguous()
 
 
@@ -35,7 +38,7 @@ def upload(tensors: Sequence[Tensor], values: Tensor, share: float) -> None:
 
 
 def assign(tensor: Tensor, values: Tensor, share: float) -> None:
-    """Sets a tensor to `values` plus `share` times itself, computed where `values` are."""
+    """Sets a tensor to `values` plus `share` times itself, computing on the device of `values`."""
     if share:  # zero times NaN would stay NaN
         values = tensor.to(values.device).mul_(share).add_(values)
     tensor.copy_(values)
@@ -84,10 +87,12 @@ def _transfers(tensors: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], slice]
 
 
 def _buffers(size: int, device: torch.device) -> tuple[Tensor | None, Tensor | None]:
-    """Returns a buffer on the device if it has room, and a pinned one if that helps and the host
-    has room. torch's allocators cache both."""
+    """Returns a buffer on the device and a pinned one on the host. torch caches both.
+
+    A buffer is None if there is no room for it, and the pinned one also if pinning does not help.
+    """
     stage = pinned = None
-    with suppress(RuntimeError):  # only some allocators have a type for it
+    with suppress(RuntimeError):  # Only some allocators have a type for out of memory.
         stage = torch.empty(size, dtype=torch.float32, device=device)
         if traits_of(device).pins_memory:
             pinned = torch.empty(size, dtype=torch.float32, device="cpu", pin_memory=True)

@@ -1,4 +1,4 @@
-"""What a frozen tower makes of a picture, and a cache of that for later epochs."""
+"""The output of a frozen tower for one picture, and a cache of such outputs for later epochs."""
 
 import hashlib
 from collections.abc import Sequence
@@ -18,13 +18,14 @@ class TowerOutput:
     kind: type
     """The class of transformers in which the model takes `features`."""
     features: dict[str, Any]
-    """Each is a tensor, a list of one tensor, or such a list for each of several layers."""
+    """The tower's results by name. Each is a tensor, a list of one tensor, or such a list for each
+    of several layers."""
     layout: dict[str, Tensor]
     """Inputs of the model from which it numbers the picture's positions."""
     token_types: dict[str, Tensor]
     """For each input that tells pictures from text, the tokens that it marks."""
     num_slots: int
-    """The tokens whose embeddings it replaces."""
+    """The number of tokens whose embeddings the picture replaces."""
 
     @property
     def num_bytes(self) -> int:

@@ -21,8 +21,11 @@ def is_multimodal(config: PretrainedConfig) -> bool:
 def drop_towers(
     model: PreTrainedModel, trained: Collection[str] = ()
 ) -> dict[str, torch.nn.Module]:
-    """Replaces each tower by None, and returns them by name. One that holds a `trained` tensor
-    stays: runs of earlier releases have signed those of their towers."""
+    """Replaces each tower with None, and returns the removed towers by name.
+
+    A tower that holds a `trained` tensor stays, because runs of earlier releases list the tensors
+    of their towers in the signed spec.
+    """
     if not is_multimodal(model.config):
         return {}
     towers = {}
@@ -51,8 +54,10 @@ def dropped_towers(model: torch.nn.Module) -> list[str]:
 
 @torch.no_grad()
 def _used_by_text(model: PreTrainedModel) -> set[torch.nn.Module]:
-    """Returns the modules that a token passes through, with every layer of their stacks: another
-    token may take other experts."""
+    """Returns the modules that a pass on text uses.
+
+    If one member of a module list is used, all count, since another token may take other experts.
+    """
     used: set[torch.nn.Module] = set()
     with ExitStack() as undo:
         undo.callback(model.train, model.training)
@@ -71,7 +76,7 @@ def _used_by_text(model: PreTrainedModel) -> set[torch.nn.Module]:
 
 
 def _unused(module: torch.nn.Module, prefix: str, used: set[torch.nn.Module]) -> Iterator[str]:
-    """The outermost modules with weights of which nothing is used."""
+    """Yields the names of the outermost modules that have weights and are entirely unused."""
     for name, child in module.named_children():
         if not used.isdisjoint(child.modules()):
             yield from _unused(child, f"{prefix}{name}.", used)

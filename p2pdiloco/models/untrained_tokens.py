@@ -17,10 +17,12 @@ from p2pdiloco.models.adapters import linear_layers
 from p2pdiloco.models.checkpoint import weight_files
 
 SAMPLE_ROWS = 1024
-"""Their mean is within a few percent of the rows' usual distance from the true one."""
+"""The number of rows that are sampled from the head. The error of their mean is a few percent of a
+row's usual distance from the mean."""
 
 NEAR_CENTRE, NEAR_OTHER = 0.2, 0.02
-"""Distances, as shares of that usual one, within which a row counts as untrained."""
+"""A row counts as untrained within `NEAR_CENTRE` of the mean or of zero, or within `NEAR_OTHER` of
+another row. Both are shares of a row's usual distance from the mean."""
 
 _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
@@ -28,8 +30,10 @@ _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 def untrained_tokens(
     model: PreTrainedModel, folder: Path, tokens: Sequence[int], added: Collection[int]
 ) -> list[int]:
-    """Returns those of `tokens` that the checkpoint in `folder` has never learnt. `added` are the
-    tokenizer's added tokens. The model need not have weights."""
+    """Returns those of `tokens` that the checkpoint in `folder` has never learnt.
+
+    `added` holds the tokenizer's added tokens. The model need not have weights.
+    """
     size = len(model.get_output_embeddings().weight)
     tokens, sample = [t for t in tokens if t < size], range(0, size, -(-size // SAMPLE_ROWS))
     others = {*(token for token in added if token < size), *range(size)[-8:], *sample}
@@ -59,7 +63,10 @@ def targets_with_head(adapted: PreTrainedModel) -> tuple[str, ...]:
 
 
 def _head_rows(model: PreTrainedModel, folder: Path, tokens: list[int]) -> Tensor | None:
-    """Reads the embedding in place of a head that is tied to it, or packed in 4 bits."""
+    """Reads the head's rows for these tokens from the checkpoint, or returns None if it cannot.
+
+    The embedding stands in for a head that is tied to it, or that is packed in 4 bits.
+    """
     shape = list(model.get_output_embeddings().weight.shape)
     for end in (model.get_output_embeddings(), model.get_input_embeddings()):
         ending = f".{_leaf(model, end)}.weight"
@@ -71,7 +78,11 @@ def _head_rows(model: PreTrainedModel, folder: Path, tokens: list[int]) -> Tenso
 
 
 def _rows_in(file: BinaryIO, ending: str, shape: list[int], tokens: list[int]) -> Tensor | None:
-    """Seeks by itself, since safetensors maps the whole file or reads the whole tensor."""
+    """Reads rows of the tensor with this shape whose name has this `ending`, if the file has it.
+
+    This seeks in the file directly, since safetensors maps the whole file or reads the whole
+    tensor.
+    """
     header = json.loads(file.read(min(int.from_bytes(file.read(8), "little"), 1 << 27)))
     start, rows = file.tell(), bytearray()
     for key, stored in header.items():
@@ -85,5 +96,6 @@ def _rows_in(file: BinaryIO, ending: str, shape: list[int], tokens: list[int]) -
 
 
 def _leaf(model: PreTrainedModel, module: torch.nn.Module) -> str:
+    """Returns the last part of the module's name in the model."""
     path: str = next(name for name, each in model.named_modules() if each is module)
     return path.rpartition(".")[2]

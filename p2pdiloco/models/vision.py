@@ -30,13 +30,16 @@ if TYPE_CHECKING:
     from peft import PeftModel
 
 USUAL_SIDE_MAX = 64
-"""A new model's images are no larger unless the spec says so: a CPU would take seconds per step."""
+"""The largest default side of a new model's images. With more, a CPU would take seconds per step.
+"""
 
 CONVOLUTION_SIDE_MIN = 32
-"""A ResNet halves its input up to five times."""
+"""The smallest default side for a convolutional model. A ResNet halves its input up to five times.
+"""
 
 NEW_HEAD_STD = 1e-3
-"""A new head starts near chance, so that its first gradients do not disturb what is pretrained."""
+"""The standard deviation of a new head's weights. The head starts near chance, so that its first
+gradients do not disturb the pretrained layers."""
 
 _PRESETS: Mapping[str, Mapping[str, Any]] = {
     "tiny-vit": {
@@ -58,7 +61,7 @@ _PRESETS: Mapping[str, Mapping[str, Any]] = {
 
 
 def stated_side(spec: ModelSpec) -> int | None:
-    """The `image_size` of a new model's config, if it has one."""
+    """Returns the `image_size` of a new model's config, if it has one."""
     side = (spec.config or {}).get("image_size")
     if side is not None and not isinstance(side, int):
         raise UserError(f"model.config.image_size: expected one whole number, got {side!r:.40}")
@@ -66,7 +69,7 @@ def stated_side(spec: ModelSpec) -> int | None:
 
 
 def side_for(spec: ModelSpec, usual_side: int) -> int:
-    """The side in pixels at which a new model sees images that mostly have `usual_side`."""
+    """Returns the side in pixels at which a new model sees images that mostly have `usual_side`."""
     table, side = _table(spec), min(USUAL_SIDE_MAX, usual_side)
     if table["model_type"] != "vit":
         side = max(CONVOLUTION_SIDE_MIN, side)
@@ -76,7 +79,8 @@ def side_for(spec: ModelSpec, usual_side: int) -> int:
 
 
 def new_config(spec: ModelSpec, side: int) -> PretrainedConfig:
-    """The configuration of a preset or a `config` table, for square images and without classes."""
+    """Returns the configuration of a preset or a `config` table, for square images and without
+    classes."""
     table = _table(spec)
     model_type = table["model_type"]
     if model_type == "vit":
@@ -93,19 +97,19 @@ def new_config(spec: ModelSpec, side: int) -> PretrainedConfig:
 
 
 def checkpoint_config(source: str) -> PretrainedConfig:
-    """The configuration of a pretrained classifier or backbone."""
+    """Returns the configuration of a pretrained classifier or backbone."""
     if is_4bit(config := read_config(source)):
         raise UserError(f"model.checkpoint {source!r} is quantized; name the original classifier")
     return _usable(config, f"model.checkpoint {source!r}")
 
 
 def classes_of(config: PretrainedConfig) -> list[str]:
-    """The names of the model's outputs."""
+    """Returns the names of the model's outputs."""
     return [str(name) for _, name in sorted(config.id2label.items())]
 
 
 def with_classes(config: PretrainedConfig, classes: Sequence[str]) -> PretrainedConfig:
-    """A copy of the configuration that has these outputs, of which one is right."""
+    """Returns a copy of the configuration for single-label classification with these classes."""
     config = copy.deepcopy(config)
     config.id2label = dict(enumerate(classes))
     config.label2id = {name: index for index, name in enumerate(classes)}
@@ -114,7 +118,7 @@ def with_classes(config: PretrainedConfig, classes: Sequence[str]) -> Pretrained
 
 
 def new_classifier(config: PretrainedConfig, seed: int) -> PreTrainedModel:
-    """The model with new float32 weights on the CPU, in training mode."""
+    """Builds a classifier with new float32 weights on the CPU, in training mode."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         return load_model(AutoModelForImageClassification, config, dtype=torch.float32).train()
@@ -128,7 +132,10 @@ def pretrained_classifier(
     device: str = "cpu",
     warn: Callable[[str], None] = lambda _: None,
 ) -> PreTrainedModel:
-    """The checkpoint with the classes of `config`. Its head is new unless it has just those."""
+    """Loads a checkpoint as a classifier for the classes of `config`.
+
+    The output layer is initialized anew, unless the checkpoint has exactly those classes.
+    """
     with torch.device("meta"):
         head = _head_of(new_classifier(copy.deepcopy(config), seed))
     with torch.random.fork_rng(devices=[]):
@@ -149,7 +156,7 @@ def adapt(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> "PeftModel":
 
 
 def merged_buffers(model: PreTrainedModel) -> dict[str, torch.Tensor]:
-    """The state without a gradient, such as the statistics of batch normalization."""
+    """Returns the buffers that the run merges, such as the statistics of batch normalization."""
     saved = () if has_adapter(model) else model.state_dict().keys()
     return {n: b for n, b in model.named_buffers() if n in saved and b.is_floating_point()}
 
@@ -163,8 +170,10 @@ def save_untrained_classifier(model: PreTrainedModel, spec: RunSpec, files: RunF
 def rebuild_classifier(
     spec: RunSpec, files: RunFiles, precision: Precision = "float32", device: str = "cpu"
 ) -> RunModel:
-    """Builds the classifier, but for the values of its merged tensors. `precision` is that of a
-    frozen base."""
+    """Builds the run's classifier. The caller must still set the values of its merged tensors.
+
+    `precision` applies to a frozen base.
+    """
     config, adapter = checkpoint_config(str(files.model)), None
     if spec.adapter:
         model = pretrained_classifier(str(files.base), config, spec.seed, precision, device)
@@ -186,13 +195,16 @@ def _patches_per_side(side: int) -> int:
 
 
 def _patch_for(side: int) -> int:
-    """The divisor of the side that is nearest to the ideal patch, if one is near enough."""
+    """Returns the divisor of `side` that is nearest to the ideal patch size, or else that size
+    itself."""
     ideal = min(16, side // _patches_per_side(side))
     near = [size for size in range(-(-2 * ideal // 3), 2 * ideal) if side % size == 0]
     return min(near, key=lambda size: abs(size - ideal), default=ideal)
 
 
 def _usable(config: PretrainedConfig, what: str) -> PretrainedConfig:
+    """Returns the config if it describes a supported image classifier, and otherwise raises
+    UserError."""
     if config.model_type == "timm_wrapper":
         raise UserError(
             f"{what} is a model of timm, which needs torchvision; choose one of transformers, such "
@@ -212,6 +224,7 @@ def _usable(config: PretrainedConfig, what: str) -> PretrainedConfig:
 
 
 def _head_of(model: PreTrainedModel) -> list[str]:
+    """Returns the names of the top-level modules that form the classifier's head."""
     return [
         name
         for name, module in model.named_children()
