@@ -13,7 +13,12 @@ from typing import Any
 
 from pydantic import BaseModel, Field
 from transformers import AutoImageProcessor
-from transformers.utils import IMAGE_PROCESSOR_NAME, PROCESSOR_NAME, cached_file
+from transformers.utils import (
+    AUDIO_TOKENIZER_NAME,
+    IMAGE_PROCESSOR_NAME,
+    PROCESSOR_NAME,
+    cached_file,
+)
 
 from p2pdiloco.errors import UserError, install_command, one_line
 from p2pdiloco.spec.data import IMAGE_SIZE_MAX
@@ -51,6 +56,7 @@ class PictureSettings:
     def __init__(self, source: str, side_max: int | None = None) -> None:
         self._source = source
         with loading_processor(source):
+            _refuse_audio_tokenizer(source)
             self.image_processor = AutoImageProcessor.from_pretrained(
                 source, backend="pil", trust_remote_code=False
             )
@@ -97,6 +103,17 @@ def loading_processor(source: str) -> Iterator[None]:
             f"no processor of pictures can be loaded from {source} ({one_line(error)}); chats with "
             "pictures need a vision-language model, such as HuggingFaceTB/SmolVLM-256M-Instruct"
         ) from error
+
+
+def _refuse_audio_tokenizer(source: str) -> None:
+    """Raises ValueError if the processor's files name an audio tokenizer.
+
+    That is a model of its own, which transformers would fetch and load from wherever the files
+    say. A member gets these files from the owner, and loads no model but the run's.
+    """
+    is_named_inline = "audio_tokenizer" in _read_json(source, PROCESSOR_NAME)
+    if is_named_inline or _read_json(source, AUDIO_TOKENIZER_NAME):
+        raise ValueError("it names an audio tokenizer, which is a second model")
 
 
 def _read_json(source: str, name: str) -> dict[str, Any]:

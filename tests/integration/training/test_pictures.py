@@ -15,10 +15,10 @@ from peft import PeftModel
 from PIL import Image
 from tiny_checkpoint import write_checkpoint
 from tiny_vlm import write_labelled_pictures, write_picture, write_vlm
-from transformers import AutoModelForImageTextToText, AutoProcessor
+from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
 from p2pdiloco.data.pictures.picture import load_picture
-from p2pdiloco.data.pictures.processor import without_video_part
+from p2pdiloco.data.pictures.processor import PictureProcessor, without_video_part
 from p2pdiloco.data.records import PictureExample
 from p2pdiloco.data.row_formats import PictureRowFormat
 from p2pdiloco.data.shards import Shard
@@ -350,3 +350,17 @@ def test_a_model_without_a_tower_is_told_apart(capsys: pytest.CaptureFixture[str
         assert "the data has pictures, but base reads only text" in capsys.readouterr().err
     with pytest.raises(UserError, match="need a vision-language model"):
         start()
+
+
+@pytest.mark.parametrize("name", ["processor_config.json", "audio_tokenizer_config.json"])
+def test_a_processor_that_names_a_second_model_is_refused(name: str, tmp_path: Path) -> None:
+    folder = write_vlm(tmp_path / "model")
+    second: dict[str, Any] = {
+        "audio_tokenizer_class": "LlamaForCausalLM",
+        "audio_tokenizer_name_or_path": str(write_checkpoint(tmp_path / "second")),
+    }
+    if name == "processor_config.json":
+        second = json.loads((folder / name).read_text()) | {"audio_tokenizer": second}
+    (folder / name).write_text(json.dumps(second))
+    with pytest.raises(UserError, match="names an audio tokenizer"):
+        PictureProcessor(AutoTokenizer.from_pretrained(folder))
