@@ -161,7 +161,7 @@ def main() -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("arms", nargs="+", type=_arm, metavar="ARM")
     parser.add_argument("--model", default=MODEL, help="SmolVLM, or another model of Idefics3")
-    parser.add_argument("--train", type=int, default=300, help="pictures to train on")
+    parser.add_argument("--train", type=int, default=200, help="pictures to train on")
     parser.add_argument("--test", type=int, default=400, help="pictures to score on")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--output", type=Path, default=RESULTS / "pictures")
