@@ -439,11 +439,13 @@ class Checkers:
     def kept_pace(self, before: Sequence[Sight]) -> None:
         """Checks that no learner has waited for anything since the observations `before`.
 
-        A faulty learner may rest, because nobody merges its tokens and so it uses up its allowance.
+        A faulty learner may rest. Merges leave it out, so it soon has more tokens than the next
+        merge could count.
         """
         for earlier in before:
             machine = self.world.machines[PeerId(earlier.name)]
-            if machine.is_observer or (machine.is_faulty and machine.learner.rests):
+            has_rested = machine.learner.rests or machine.learner.rest_ended_at > earlier.at
+            if machine.is_observer or (machine.is_faulty and has_rested):
                 continue
             step_s = machine.learner.step_s * machine.learner.slowdown
             due = PACE * (self.world.now - earlier.at) / step_s - machine.learner.update_steps

@@ -96,6 +96,7 @@ class Training:
         was_resting = learner.rests
         learner.tokens_max = tokens
         if was_resting and not learner.rests:
+            learner.rest_ended_at = self.world.now
             self._soon(machine, HANDOVER_S, lambda: self._boundary_if_idle(machine))
 
     def cut_short(self, machine: Machine) -> None:

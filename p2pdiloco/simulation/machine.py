@@ -191,6 +191,8 @@ class LearnerModel:
     """The tokens that this process has trained."""
     tokens_max: int | None = None
     """The core's limit on `tokens_trained`."""
+    rest_ended_at: float = 0.0
+    """The time at which a higher limit last ended a rest."""
     dealt: list[Span] = field(default_factory=list)
     """The blocks of data that the learner reads next."""
     begun: list[Span] = field(default_factory=list)

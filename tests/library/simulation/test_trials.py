@@ -99,6 +99,13 @@ def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
     run_default_trial(seed)
 
 
+def test_a_banned_member_may_rest_for_a_part_of_the_watched_time() -> None:
+    world = run_default_trial(27)
+    banned = world.machines[name(0)]
+    assert banned.is_faulty
+    assert banned.learner.rest_ended_at > 0
+
+
 @pytest.mark.parametrize("seed", [1012, 1050, 1060])
 def test_members_agree_although_one_has_missed_the_last_witnessed_merge(
     seed: int, monkeypatch: pytest.MonkeyPatch
