@@ -95,7 +95,9 @@ class ClassNumber(int):
 
 def _json_float(text: str) -> float:
     """Parses a JSON float, and keeps its text if Python would drop trailing zeros."""
-    return WrittenNumber(text) if text.endswith("0") and "e" not in text.lower() else float(text)
+    if text.endswith("0") and "e" not in text.lower():
+        return WrittenNumber(text)
+    return float(text)
 
 
 def _without_duplicates(pairs: list[tuple[str, JsonValue]]) -> dict[str, JsonValue]:
@@ -128,12 +130,13 @@ def parse_json(text: str, what: str) -> JsonValue:
 def json_problem(error: ValueError | RecursionError, what: str) -> str:
     """Returns the cause of a failure to parse JSON, in words for the user."""
     if isinstance(error, json.JSONDecodeError):
-        return (
-            f"{what} is not valid JSON ({error.msg.removesuffix(' at').removesuffix(' starting')})"
-        )
+        cause = error.msg.removesuffix(" at").removesuffix(" starting")
+        return f"{what} is not valid JSON ({cause})"
     if isinstance(error, RecursionError):
         return TOO_DEEP
-    return str(error) if isinstance(error, RowError) else "a number has too many digits"
+    if isinstance(error, RowError):
+        return str(error)
+    return "a number has too many digits"
 
 
 def structured(value: JsonValue, what: str) -> JsonValue:
@@ -155,7 +158,8 @@ def check_value(value: object, depth: int = 1) -> None:
     elif isinstance(value, list | dict):
         if depth > NESTING_MAX:
             raise RowError(TOO_DEEP)
-        for item in (*value, *value.values()) if isinstance(value, dict) else value:
+        items = [*value, *value.values()] if isinstance(value, dict) else value
+        for item in items:
             check_value(item, depth + 1)
     elif not (value is None or isinstance(value, int | float)):
         raise RowError(f"a value is of type {type(value).__name__}, not text")
@@ -164,14 +168,15 @@ def check_value(value: object, depth: int = 1) -> None:
 def as_text(value: JsonValue, what: str) -> str:
     """Returns a single value as text, or "" if it is missing. A list or object raises RowError."""
     if isinstance(value, list | dict):
-        raise RowError(
-            f"{what} is {'a list' if isinstance(value, list) else 'an object'}, not text"
-        )
+        kind = "a list" if isinstance(value, list) else "an object"
+        raise RowError(f"{what} is {kind}, not text")
     if isinstance(value, WrittenNumber):
         return value.text
     if isinstance(value, float):
         return format(Decimal(repr(value)), "f") if math.isfinite(value) else ""
-    return json.dumps(value) if isinstance(value, int) else value or ""
+    if isinstance(value, int):
+        return json.dumps(value)
+    return value or ""
 
 
 def as_stored(value: JsonValue) -> JsonValue:
@@ -196,4 +201,7 @@ def is_blank(value: JsonValue) -> bool:
 
 def take(fields: dict[str, JsonValue], *keys: str) -> JsonValue:
     """Removes the first of `keys` that `fields` has and returns its value, or else returns None."""
-    return next((fields.pop(key) for key in keys if key in fields), None)
+    for key in keys:
+        if key in fields:
+            return fields.pop(key)
+    return None

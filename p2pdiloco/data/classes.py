@@ -21,7 +21,8 @@ OTHERS_SHARE_MAX = 0.1
 """The most answers that are not classes, such as those of damaged rows, that a classifier's data
 may have, relative to the answers that are classes."""
 
-GROUPS_SHOWN, SPELLINGS_SHOWN = 5, 4
+GROUPS_SHOWN = 5
+SPELLINGS_SHOWN = 4
 """The most classes, and spellings of each, that a warning shows, so that it stays a few lines long.
 `check --json` lists all classes."""
 
@@ -34,7 +35,8 @@ def count_answer(conversation: Conversation, answers: Answers) -> None:
     """Counts the conversation's last answer in `answers`, or each label if the answer is a list."""
     if conversation.rejected:
         return
-    for label in _labels(str(conversation.messages[-1].get("content") or "")):
+    answer = str(conversation.messages[-1].get("content") or "")
+    for label in _labels(answer):
         has_room = label in answers.counts or len(answers.counts) < CLASSES_MAX
         if has_room and 0 < len(label) <= CLASS_CHARACTERS_MAX:
             answers.counts[label] = answers.counts.get(label, 0) + 1
@@ -49,8 +51,9 @@ def classes_among(answers: Answers) -> dict[str, int]:
     """
     counts = answers.counts
     total = sum(counts.values())
-    repeats = 2 * len(set(map(_folded, counts))) <= total
-    if len(counts) < 2 or not repeats or answers.num_others > OTHERS_SHARE_MAX * total:
+    num_classes = len({_folded(answer) for answer in counts})
+    answers_repeat = 2 * num_classes <= total
+    if len(counts) < 2 or not answers_repeat or answers.num_others > OTHERS_SHARE_MAX * total:
         return {}
     return dict(sorted(counts.items(), key=lambda item: -item[1]))
 
@@ -60,9 +63,10 @@ def spelling_warnings(classes: Mapping[str, int]) -> Iterator[str]:
     spellings = defaultdict[str, list[str]](list)
     for name, count in classes.items():
         spellings[_folded(name)].append(f"{name!r} ({count:,})")
-    groups = [" and ".join(same[:SPELLINGS_SHOWN]) for same in spellings.values() if same[1:]]
+    groups = [" and ".join(same[:SPELLINGS_SHOWN]) for same in spellings.values() if len(same) > 1]
     if groups:
-        more = f"; and {len(groups) - GROUPS_SHOWN:,} more" if groups[GROUPS_SHOWN:] else ""
+        num_more = len(groups) - GROUPS_SHOWN
+        more = f"; and {num_more:,} more" if num_more > 0 else ""
         yield (
             "some classes differ only in case, blanks or punctuation, and are learnt as different "
             f"answers: {'; '.join(groups[:GROUPS_SHOWN])}{more}. If they mean the same, spell them "
@@ -88,6 +92,7 @@ def _folded(name: str) -> str:
     name = unicodedata.normalize("NFKC", name).casefold().strip()
     if _NUMBER.fullmatch(name):
         return str(Decimal(name).as_integer_ratio())
+    # The split leaves the meaningful punctuation at the odd indexes, where it is kept.
     pieces = _MEANINGFUL.split(name)
     pieces[::2] = ["".join(filter(_is_written, piece)) for piece in pieces[::2]]
     return "".join(pieces) or name

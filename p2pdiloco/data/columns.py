@@ -91,7 +91,8 @@ def choose_columns(
         refusal = sample.error if examples else ""
         return ColumnChoice(named, examples=examples, is_found=not examples, refusal=refusal)
     table = Table(sample.rows)
-    return replace(_choice(table, sample, named, wants_pairs), examples=table.examples)
+    choice = _choose_by_rule(table, sample, named, wants_pairs)
+    return replace(choice, examples=table.examples)
 
 
 def names_in(keys: Keys) -> list[str]:
@@ -104,7 +105,8 @@ def names_under(key: str, keys: Keys) -> list[str]:
     value = keys.get(key, [])
     if isinstance(value, bool):
         return []
-    return list(map(column_name, [value] if isinstance(value, str) else value))
+    names = [value] if isinstance(value, str) else value
+    return [column_name(name) for name in names]
 
 
 def as_flags(keys: Keys) -> str:
@@ -118,38 +120,46 @@ def as_flags(keys: Keys) -> str:
 
 def exchange(inputs: Sequence[str], answer: str) -> Keys:
     """Returns the keys with which the model learns to answer the inputs."""
-    return _prompt(inputs) | {"completion_column": answer}
+    return _prompt_keys(inputs) | {"completion_column": answer}
 
 
 def pair(inputs: Sequence[str], chosen: str, rejected: str) -> Keys:
     """Returns the keys of preference pairs. Without inputs, both sides begin with the prompt."""
-    return _prompt(inputs) | {"chosen_column": chosen, "rejected_column": rejected}
+    return _prompt_keys(inputs) | {"chosen_column": chosen, "rejected_column": rejected}
 
 
-def _prompt(inputs: Sequence[str]) -> Keys:
-    return {"prompt_column": list(inputs) if inputs[1:] else inputs[0]} if inputs else {}
+def _prompt_keys(inputs: Sequence[str]) -> Keys:
+    if not inputs:
+        return {}
+    if len(inputs) == 1:
+        return {"prompt_column": inputs[0]}
+    return {"prompt_column": list(inputs)}
 
 
-def _choice(table: Table, sample: TableSample, named: Keys, wants_pairs: bool) -> ColumnChoice:
+def _choose_by_rule(
+    table: Table, sample: TableSample, named: Keys, wants_pairs: bool
+) -> ColumnChoice:
     """Chooses the columns by the rule that fits the named keys and the shape of the rows."""
     shape = sample.usual_shape
     has_answer = bool(named.keys() & {"completion_column", "text_column", "messages_column"})
     has_sides = bool(named.keys() & _SIDE_KEYS or set(shape) & {*CHOSEN})
     is_recognized = bool(shape) and (not wants_pairs or bool(_present(REJECTED, table)))
-    if not named and is_recognized and shape[1:]:
-        return _usual(table, shape)
-    if not has_answer and (has_sides or (wants_pairs and (named or not is_recognized))):
-        return _pairs(table, named)
+    if not named and is_recognized and len(shape) > 1:
+        return _choose_for_usual_shape(table, shape)
+    needs_sides = wants_pairs and (bool(named) or not is_recognized)
+    if not has_answer and (has_sides or needs_sides):
+        return _choose_pairs(table, named)
     if named:
-        return _completed(table, named)
+        return _complete_named(table, named)
     if shape or not table.candidates:
         return ColumnChoice()
-    if chats := [each for each in table.candidates if each.holds_chats]:
+    chats = [each for each in table.candidates if each.holds_chats]
+    if chats:
         return ColumnChoice({"messages_column": chats[0].name}, is_clear=len(chats) == 1)
-    return _unnamed(table)
+    return _choose_unnamed(table)
 
 
-def _usual(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
+def _choose_for_usual_shape(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
     """Chooses for rows whose prompt and answer the reader recognizes by their column names.
 
     The only open question is whether further columns belong to the prompt.
@@ -157,7 +167,8 @@ def _usual(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
     prompt, answer = shape
     if not any(isinstance(row.get(prompt), str) for row in table.rows):
         return ColumnChoice()  # The prompt is a chat, which needs no further input.
-    inputs = [prompt, *(name for name in CONTEXTS if table.examples.get(name) and name != prompt)]
+    contexts = [name for name in CONTEXTS if table.examples.get(name) and name != prompt]
+    inputs = [prompt, *contexts]
     unused = [
         each
         for each in table.columns
@@ -165,10 +176,14 @@ def _usual(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
         and not (each.is_bookkeeping or is_a_note(each.name))
     ]
     further = _further_inputs(table, inputs, answer, unused)
-    if any(each.name == prompt == "user" and not each.is_prose for each in table.columns):
+    prompt_holds_user_names = prompt == "user" and any(
+        each.name == "user" and not each.is_prose for each in table.columns
+    )
+    if prompt_holds_user_names:
         texts = [each for each in unused if each.is_prose and not each.is_named_answer]
-        further = [c.name for c in texts if not table.repeats_others(c.name, shape)] or further
-        inputs.remove(prompt)  # The column holds the names of users, not their messages.
+        messages = [each.name for each in texts if not table.repeats_others(each.name, shape)]
+        further = messages or further
+        inputs.remove(prompt)
     if not further:
         return ColumnChoice()
     inputs += further
@@ -209,43 +224,47 @@ def _is_named_like_an_input(column: Column) -> bool:
     return names_an_input(column.name) and (column.is_prose or bool(_OPTION.fullmatch(column.name)))
 
 
-def _completed(table: Table, named: Keys) -> ColumnChoice:
+def _complete_named(table: Table, named: Keys) -> ColumnChoice:
     """Finds the input for a named answer, or the answer for named inputs."""
     has_prompt = "prompt_column" in named
-    if has_prompt == ("completion_column" in named):
+    has_answer = "completion_column" in named
+    if has_prompt == has_answer:
         return ColumnChoice(named)
     rest = [each for each in table.candidates if each.name not in names_in(named)]
     main = [each for each in rest if not each.is_descriptive]
-    fitting = [each for each in main if each.is_answer == has_prompt] or main or rest
+    in_missing_role = [each for each in main if each.is_answer == has_prompt]
+    fitting = in_missing_role or main or rest
     if not fitting:
         return ColumnChoice(named)
     name = fitting[0].name
-    keys = named | {"completion_column": name} if has_prompt else _prompt([name]) | named
+    keys = named | {"completion_column": name} if has_prompt else _prompt_keys([name]) | named
     return ColumnChoice(keys, is_clear=len(fitting) == 1)
 
 
-def _unnamed(table: Table) -> ColumnChoice:
+def _choose_unnamed(table: Table) -> ColumnChoice:
     """Finds the input and the answer where the reader recognizes at most a column `text`."""
-    prompt = min(table.candidates, key=lambda c: (c.is_named_answer, not c.is_named_prompt))
+    prompt = _likeliest_prompt(table.candidates)
     others = [each for each in table.candidates if each is not prompt]
     if prompt.name == "text" and not any(each.is_named_answer for each in others):
         has_documents = prompt.length >= DOCUMENT_CHARACTERS and len(table.columns) > 2
         if has_documents or all(each.is_descriptive for each in others):
-            return _plain_text(table, prompt, has_documents=has_documents)
+            return _choose_plain_text(table, prompt, has_documents=has_documents)
     if not others:
         is_clear = len(table.columns) == 1 and not prompt.is_answer
         return ColumnChoice({"text_column": prompt.name}, is_clear)
-    rivals = [each for each in others if not (each.is_descriptive and each.repeats)]
-    answer = _likeliest_answer(rivals or others)
+    possible_answers = [each for each in others if not (each.is_descriptive and each.repeats)]
+    answer = _likeliest_answer(possible_answers or others)
     is_named = answer.is_named_answer or prompt.is_named_prompt
     is_class = answer.is_answer and answer.num_distinct < prompt.num_distinct
-    is_clear = rivals == [answer] and (is_named or is_class) and not prompt.is_named_answer
-    if not is_clear and not any(c.is_answer or c.is_named_prompt for c in table.candidates):
+    is_only_answer = possible_answers == [answer]
+    is_clear = is_only_answer and (is_named or is_class) and not prompt.is_named_answer
+    has_hint = any(each.is_answer or each.is_named_prompt for each in table.candidates)
+    if not is_clear and not has_hint:  # The column that comes first is taken for the prompt.
         prompt, answer = sorted((prompt, answer), key=table.columns.index)
     return ColumnChoice(exchange([prompt.name], answer.name), is_clear)
 
 
-def _plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnChoice:
+def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnChoice:
     """Chooses to learn the column `text` alone, unless another column could be its answer."""
     others = [each for each in table.columns if each is not text and not each.is_bookkeeping]
     answers = [each for each in others if each.may_be_learnt and not each.is_descriptive]
@@ -262,11 +281,15 @@ def _plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnCho
     return ColumnChoice(keys, is_clear=False)
 
 
+def _likeliest_prompt(columns: Sequence[Column]) -> Column:
+    return min(columns, key=lambda each: (each.is_named_answer, not each.is_named_prompt))
+
+
 def _likeliest_answer(columns: Sequence[Column]) -> Column:
     return min(columns, key=lambda each: (not each.is_named_answer, not each.is_answer))
 
 
-def _pairs(table: Table, named: Keys) -> ColumnChoice:
+def _choose_pairs(table: Table, named: Keys) -> ColumnChoice:
     """Finds the two sides of preference pairs, and their prompt."""
     inputs = names_under("prompt_column", named)
     chosen = names_under("chosen_column", named) or _present(CHOSEN, table)
@@ -280,34 +303,47 @@ def _pairs(table: Table, named: Keys) -> ColumnChoice:
     ]
     if not (chosen and rejected):
         guess = _guessed_sides(rest, inputs, chosen, rejected) or ColumnChoice(named)
-        refusal = "" if named.keys() & _SIDE_KEYS else _varying_winner(table, guess.keys)
-        return replace(guess, refusal=refusal)
+        if named.keys() & _SIDE_KEYS:
+            return guess
+        return replace(guess, refusal=_varying_winner_refusal(table, guess.keys))
     sides = (chosen[0], rejected[0])
     if inputs or _USER_MESSAGE.search(str(table.rows[0].get(sides[0]))):
         return ColumnChoice(pair(inputs, *sides) if named else {})
+    return _choose_pair_prompt(table, named, sides, rest)
+
+
+def _choose_pair_prompt(
+    table: Table, named: Keys, sides: tuple[str, str], rest: list[Column]
+) -> ColumnChoice:
+    """Finds the prompt of pairs among the columns `rest`, unless the `sides` begin with it."""
     begin_alike = _begin_alike(table, *sides)
     prompts = [each for each in rest if each.is_named_prompt]
     if not (prompts or (begin_alike and named)):  # Naming only the sides implies no prompt column.
-        texts = [c for c in rest if c.is_prose or not (begin_alike or c.repeats or c.is_numeric)]
+        texts = [
+            each
+            for each in rest
+            if each.is_prose or not (begin_alike or each.repeats or each.is_numeric)
+        ]
         prompts = [each for each in texts if not table.repeats_others(each.name, sides)]
     if not prompts:
         return ColumnChoice(pair([], *sides) if named else {})
     prompt = min(prompts, key=lambda each: (each.repeats, -each.length))
-    rest.remove(prompt)
-    further = _further_inputs(table, [prompt.name], sides[0], rest)
-    is_alone = prompt.is_prose and not (rest or prompt.repeats or begin_alike)
+    unused = [each for each in rest if each is not prompt]
+    further = _further_inputs(table, [prompt.name], sides[0], unused)
+    is_alone = prompt.is_prose and not (unused or prompt.repeats or begin_alike)
     is_clear = (prompt.is_named_prompt and not further) or is_alone
     return ColumnChoice(pair([prompt.name, *further], *sides), is_clear)
 
 
-def _varying_winner(table: Table, guess: Keys) -> str:
+def _varying_winner_refusal(table: Table, guess: Keys) -> str:
     """Returns a refusal if a column says for each row which of the guessed sides is better."""
     worse = names_under("rejected_column", guess)
     if not worse or worse[0] in REJECTED or _WORSE.search(worse[0]):
         return ""
     for column in table.columns:
         names_sides = all(
-            _SIDE.fullmatch(v) or column_name(v) in table.examples for v in column.values
+            _SIDE.fullmatch(value) or column_name(value) in table.examples
+            for value in column.values
         )
         is_verdict = names_sides or (_VERDICT.search(column.name) and not column.is_prose)
         if is_verdict and column.num_distinct > 1 and not column.is_bookkeeping:
@@ -326,17 +362,27 @@ def _guessed_sides(
 
     Returns None if there are too few columns.
     """
-    num_missing = (not chosen) + (not rejected)
-    rest = [each for each in rest if each.is_prose or each.is_named_prompt] or rest
-    answers = [each.name for each in rest if not each.is_named_prompt][-num_missing:]
+    num_missing = sum(not names for names in (chosen, rejected))
+    texts = [each for each in rest if each.is_prose or each.is_named_prompt]
+    columns = texts or rest
+    possible_answers = [each.name for each in columns if not each.is_named_prompt]
+    answers = possible_answers[-num_missing:]
     if len(answers) < num_missing:
         return None
-    others = sorted((c for c in rest if c.name not in answers), key=lambda c: not c.is_named_prompt)
-    is_named = all(each.is_named_answer for each in rest if each.name in answers)
-    is_clear = num_missing == 1 and (not others if inputs else is_named and len(others) == 1)
+    others = [each for each in columns if each.name not in answers]
+    others.sort(key=lambda each: not each.is_named_prompt)
+    if num_missing > 1:
+        is_clear = False
+    elif inputs:
+        is_clear = not others
+    else:
+        is_named = all(each.is_named_answer for each in columns if each.name in answers)
+        is_clear = is_named and len(others) == 1
     answers.sort(key=lambda name: bool(_WORSE.search(name)))
-    sides = (chosen or answers)[0], (rejected or answers)[-1]
-    return ColumnChoice(pair(inputs or [each.name for each in others[:1]], *sides), is_clear)
+    better = chosen[0] if chosen else answers[0]
+    worse = rejected[-1] if rejected else answers[-1]
+    prompts = inputs or [each.name for each in others[:1]]
+    return ColumnChoice(pair(prompts, better, worse), is_clear)
 
 
 def _begin_alike(table: Table, chosen: str, rejected: str) -> bool:

@@ -15,6 +15,7 @@ E = TypeVar("E")
 E_co = TypeVar("E_co", covariant=True)
 
 _CURSORS = 1 << 62
+"""The number of values that a cursor can have. A cursor wraps around, so that it fits an int64."""
 
 
 class Source(Protocol[E_co]):
@@ -38,12 +39,12 @@ class Source(Protocol[E_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class _Place(Generic[E]):
+class _State(Generic[E]):
     """The state of a `DealtStream` between two batches."""
 
-    hand: tuple[Span, ...] = ()
+    unread: tuple[Span, ...] = ()
     """The assigned blocks that have not been read yet."""
-    rest: tuple[E, ...] = ()
+    leftover: tuple[E, ...] = ()
     """The examples that are left over from the last block of the last batch."""
     begun: tuple[Span, ...] = ()
     """The blocks that the last batch has begun."""
@@ -59,9 +60,9 @@ class DealtStream(Generic[E]):
 
     def __init__(self, source: Source[E]) -> None:
         self._source = source
-        self._place: _Place[E] = _Place()
-        self._before: tuple[int, int, _Place[E]] | None = None
-        """This stream's cursor, the source's cursor and the place, as they were before the last
+        self._state: _State[E] = _State()
+        self._before: tuple[int, int, _State[E]] | None = None
+        """This stream's cursor, the source's cursor and the state, as they were before the last
         batch."""
         self._begun: list[Span] = []
 
@@ -72,60 +73,76 @@ class DealtStream(Generic[E]):
         Setting it to its previous value undoes the last batch. Any other value only moves the
         source, since a restarted learner is assigned new blocks.
         """
-        return (self._source.cursor + self._place.checksum) % _CURSORS
+        return (self._source.cursor + self._state.checksum) % _CURSORS
 
     @cursor.setter
     def cursor(self, value: int) -> None:
         if self._before and self._before[0] == value:
-            _, self._source.cursor, self._place = self._before
+            _, self._source.cursor, self._state = self._before
         else:
-            self._source.cursor, self._place = value, replace(self._place, checksum=0)
+            self._source.cursor = value
+            self._state = replace(self._state, checksum=0)
 
     @property
     def begun(self) -> tuple[Span, ...]:
         """The blocks that the last batch has begun."""
-        return self._place.begun
+        return self._state.begun
 
     @property
     def turns(self) -> list[int]:
         """The turn in which each assigned span begins."""
-        return [start // SHARD_BLOCKS for start, _ in self._place.hand]
+        return [start // SHARD_BLOCKS for start, _ in self._state.unread]
 
     def deal(self, spans: Iterable[Span]) -> None:
         """Replaces the unread blocks with `spans`, except for blocks that were recently begun."""
-        hand = Spans([*self._begun, *self._place.begun]).outside(spans)
-        self._place, self._before = replace(self._place, hand=tuple(hand)), None
+        unread = Spans([*self._begun, *self._state.begun]).outside(spans)
+        self._state = replace(self._state, unread=tuple(unread))
+        self._before = None
 
     def next_batch(self, n: int) -> list[E]:
         """Returns `n` examples from the assigned blocks, or from the source if those run out."""
-        place = self._place
-        self._before = self.cursor, self._source.cursor, place
-        examples, hand, begun = list(place.rest), list(place.hand), list[Span]()
-        while len(examples) < n and (drawn := self._draw(hand, n - len(examples))):
-            begun.append(drawn[0])
-            examples += drawn[1]
+        state = self._state
+        self._before = (self.cursor, self._source.cursor, state)
+        examples = list(state.leftover)
+        unread = list(state.unread)
+        begun: list[Span] = []
+        while len(examples) < n:
+            taken = self._take_blocks(unread, n - len(examples))
+            if taken is None:
+                break
+            span, span_examples = taken
+            begun.append(span)
+            examples += span_examples
         if len(examples) < n:
             examples += self._source.next_examples(n - len(examples))
-        self._begun = joined([*self._begun, *place.begun])[-BEGUN_KEPT:]
-        checksum = place.checksum + sum(start + stop for start, stop in begun)
-        self._place = _Place(tuple(hand), tuple(examples[n:]), tuple(joined(begun)), checksum)
+        self._begun = joined([*self._begun, *state.begun])[-BEGUN_KEPT:]
+        self._state = _State(
+            unread=tuple(unread),
+            leftover=tuple(examples[n:]),
+            begun=tuple(joined(begun)),
+            checksum=state.checksum + sum(start + stop for start, stop in begun),
+        )
         return examples[:n]
 
-    def _draw(self, hand: list[Span], n: int) -> tuple[Span, Sequence[E]] | None:
-        """Removes whole blocks of one shard from `hand`, and returns their span and their examples.
+    def _take_blocks(self, unread: list[Span], n: int) -> tuple[Span, Sequence[E]] | None:
+        """Removes whole blocks of one shard from `unread`, and returns their span and examples.
 
         It takes enough blocks for `n` examples, unless the span or the shard ends earlier. Returns
-        None if `hand` has no block of a shard that this node holds.
+        None if `unread` has no block of a shard that this node holds.
         """
-        for i, (start, stop) in enumerate(hand):
-            turn, first = divmod(start, SHARD_BLOCKS)
-            if (size := self._source.num_examples(turn)) is None:
+        for index, (start, stop) in enumerate(unread):
+            turn, first_block = divmod(start, SHARD_BLOCKS)
+            shard_size = self._source.num_examples(turn)
+            if shard_size is None:
                 continue
-            begin = first * size // SHARD_BLOCKS
-            enough = -(-(begin + n) * SHARD_BLOCKS // size)
-            last = min(enough, SHARD_BLOCKS, first + stop - start)
-            end = start + last - first
-            hand[i : i + 1] = [(end, stop)] if end < stop else []
-            places = range(begin, last * size // SHARD_BLOCKS)
+            first_example = first_block * shard_size // SHARD_BLOCKS
+            needed_end_block = -(-(first_example + n) * SHARD_BLOCKS // shard_size)  # rounded up
+            end_block = min(needed_end_block, SHARD_BLOCKS, first_block + stop - start)
+            end = start + end_block - first_block
+            if end < stop:
+                unread[index] = (end, stop)
+            else:
+                del unread[index]
+            places = range(first_example, end_block * shard_size // SHARD_BLOCKS)
             return (start, end), self._source.shared_examples(turn, places)
         return None

@@ -81,7 +81,8 @@ def to_examples(
     If `task` is None, the kind of record that has the most text in the first batch decides it. The
     iterator raises UserError if no record is usable.
     """
-    task, encoder, numbered = choose_encoder(zip(repeat(0), records), data, task, tokenizer, report)
+    from_one_source = zip(repeat(0), records)
+    task, encoder, numbered = choose_encoder(from_one_source, data, task, tokenizer, report)
     pieces = encoder.pieces(record for _, record in numbered)
     return task, nonempty(encoder.examples(pieces), report)
 
@@ -117,14 +118,20 @@ def choose_encoder(
     """
     if task is None:
         head = next(_batches(records, lambda item: num_characters(item[1])), [])
-        in_chats = sum(num_characters(r) for _, r in head if isinstance(r, Conversation))
-        task = "chat" if 2 * in_chats > sum(num_characters(r) for _, r in head) else "text"
+        task = _guess_task([record for _, record in head])
         records = chain(head, records)
         if not TRAITS[task].marks_answers:
             return task, TextEncoder(data, tokenizer, report, is_guessed=True), records
     path = TRAITS[task].encoder
     assert path, f"{task} is not made of text"
     return task, load(path)(data, tokenizer, report), records
+
+
+def _guess_task(records: list[Record]) -> DataFormat:
+    """Returns "chat" if most of the records' text is in conversations, and otherwise "text"."""
+    in_chats = sum(num_characters(each) for each in records if isinstance(each, Conversation))
+    total = sum(num_characters(each) for each in records)
+    return "chat" if 2 * in_chats > total else "text"
 
 
 def nonempty(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
@@ -148,9 +155,11 @@ class ChatEncoder:
         self._tokenizer = tokenizer
         self._report = report
         self._unknown = UnknownTokens(tokenizer)
-        self._stripping = {i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip}
-        self._enough = data.sequence_length + SPARE_TOKENS
-        self._cuts = [self._enough * size for size in CHARACTERS_PER_TOKEN]
+        self._space_stripping_ids = {
+            i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip
+        }
+        self._num_tokens_needed = data.sequence_length + SPARE_TOKENS
+        self._character_limits = [self._num_tokens_needed * size for size in CHARACTERS_PER_TOKEN]
 
     def pieces(self, records: Iterable[Record]) -> Iterator[Record]:
         return iter(records)
@@ -160,11 +169,13 @@ class ChatEncoder:
 
     def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
         for batch in _batches(self._rendered(pieces), lambda chat: len(chat.text)):
-            for chat, encoding in zip(batch, self._encode(batch, self._cuts[0]), strict=True):
+            encodings = self._encode(batch, self._character_limits[0])
+            for chat, encoding in zip(batch, encodings, strict=True):
                 try:
                     yield self._example(chat, encoding)
                 except UnusableChatError as error:
                     self._skip(str(error), chat.conversation)
+            del encodings  # Encodings are large, so two batches of them must not coexist.
         self._unknown.require_mostly_known()
 
     def _encode(self, chats: list[RenderedChat], cut: int) -> list[Encoding]:
@@ -180,7 +191,8 @@ class ChatEncoder:
                 self._report.warn(_CHOSEN_ONLY, record.origin)
             if isinstance(record, Conversation):
                 try:
-                    yield self._template.render(shortened(record, self._enough, self._cuts[-1]))
+                    short = shortened(record, self._num_tokens_needed, self._character_limits[-1])
+                    yield self._template.render(short)
                 except UnusableChatError as error:
                     self._skip(str(error), record)
             else:
@@ -197,16 +209,19 @@ class ChatEncoder:
 
         `encoding` may cover only the start of the chat. More is tokenized if that is too short.
         """
-        for cut, longer in pairwise(self._cuts):
-            if len(chat.text) > cut and len(encoding) < self._enough:
+        for cut, longer in pairwise(self._character_limits):
+            if len(chat.text) > cut and len(encoding) < self._num_tokens_needed:
                 [encoding] = self._encode([chat], longer)
-        ids, offsets = encoding.ids, encoding.offsets
-        length, origin = self._data.sequence_length, chat.conversation.origin
+        ids = encoding.ids
+        offsets = encoding.offsets
+        length = self._data.sequence_length
+        origin = chat.conversation.origin
         limit = f"data.sequence_length = {length} tokens"
-        is_long = len(ids) > length or len(chat.text) > self._cuts[-1]
-        if is_long:  # only its start may have been tokenized
-            needed = len(ids) * len(chat.text) // max(1, offsets[-1][1] if offsets else 0)
-            self._report.note_long(needed, num_characters(chat.conversation))
+        is_long = len(ids) > length or len(chat.text) > self._character_limits[-1]
+        if is_long:  # Only the chat's start may have been tokenized, so its length is estimated.
+            num_tokenized = offsets[-1][1] if offsets else 0
+            num_tokens = len(ids) * len(chat.text) // max(1, num_tokenized)
+            self._report.note_long(num_tokens, num_characters(chat.conversation))
         if is_long and self._data.long_rows == "skip":
             raise UnusableChatError(f"longer than {limit}")
         is_target = self._mask(chat, ids, offsets[:length])
@@ -217,8 +232,10 @@ class ChatEncoder:
             )
         if is_long:
             self._report.warn(f"truncated to {limit}", origin)
-            share = 1 - offsets[:length][-1][1] / len(chat.text)
-            self._report.num_characters_lost += round(share * num_characters(chat.conversation))
+            _, num_kept = offsets[:length][-1]
+            share_lost = 1 - num_kept / len(chat.text)
+            num_lost = round(share_lost * num_characters(chat.conversation))
+            self._report.num_characters_lost += num_lost
         # The template's own tokens would dilute the share of unknown ones.
         self._unknown.count(example.tokens[example.is_target][:-1], origin)
         if self._unknown.id in ids:
@@ -244,9 +261,11 @@ class ChatEncoder:
             first = bisect_right(offsets, start, key=itemgetter(1))
             if first == len(offsets):
                 break
-            if ids[first] in self._stripping and not chat.text[start : offsets[first][1]].strip():
+            overlap = chat.text[start : offsets[first][1]]
+            if ids[first] in self._space_stripping_ids and not overlap.strip():
                 first += 1  # This role token has absorbed the white space that follows it.
-            is_target[max(first, 1) : bisect_left(offsets, end, key=itemgetter(0))] = True
+            stop = bisect_left(offsets, end, key=itemgetter(0))
+            is_target[max(first, 1) : stop] = True
         return is_target
 
 
@@ -276,27 +295,29 @@ class TextEncoder:
         self._report = report
         self._is_bytes = is_byte_tokenizer(tokenizer)
         self._unknown = UnknownTokens(tokenizer)
-        self._end = end_of_document_id(tokenizer)
-        probe = tokenizer("a", return_special_tokens_mask=True)
-        self._start: list[int] = probe["input_ids"][: [*probe["special_tokens_mask"], 0].index(0)]
-        self._inside_character = continuation_ids(tokenizer)
+        self._end_id = end_of_document_id(tokenizer)
+        self._start_ids = _leading_special_ids(tokenizer)
+        self._continuation_ids = continuation_ids(tokenizer)
 
     def pieces(self, records: Iterable[Record]) -> Iterator[tuple[str, Document]]:
         """Yields the documents in chunks, each paired with the text that precedes it."""
-        return _chunks(_as_documents(records, self._template, self._report, warn=self._is_guessed))
+        documents = _as_documents(records, self._template, self._report, warn=self._is_guessed)
+        return _chunks(documents)
 
     def num_characters(self, piece: tuple[str, Document]) -> int:
         return len(piece[1].text)
 
     def examples(self, pieces: Iterable[tuple[str, Document]]) -> Iterator[Example]:
         """Yields examples of at most the sequence length, which are cut between characters."""
-        length, is_target = self._length, np.ones(self._length, np.bool_)
+        is_target = np.ones(self._length, np.bool_)
         is_target.flags.writeable = False
         rest: Tokens = np.empty(0, np.int64)
         for document, new in self._encoded(pieces):
-            tokens, start = np.concatenate([rest, new]) if len(rest) else new, 0
-            while (end := start + length) < len(tokens):
-                if tokens.item(end) in self._inside_character:
+            tokens = np.concatenate([rest, new]) if len(rest) else new
+            start = 0
+            while start + self._length < len(tokens):
+                end = start + self._length
+                if tokens.item(end) in self._continuation_ids:
                     end = self._character_start(tokens, end)
                 yield Continued(tokens[start:end], is_target[: end - start])
                 start = end
@@ -309,8 +330,10 @@ class TextEncoder:
 
     def _character_start(self, tokens: Tokens, end: int) -> int:
         """Moves a cut at `end` back to the first token of its UTF-8 character, if that is near."""
-        nearby = range(end - 1, end - 4, -1)
-        return next((i for i in nearby if tokens.item(i) not in self._inside_character), end)
+        for index in range(end - 1, end - 4, -1):
+            if tokens.item(index) not in self._continuation_ids:
+                return index
+        return end
 
     def _encoded(self, chunks: Iterable[tuple[str, Document]]) -> Iterator[tuple[Document, Tokens]]:
         """Yields each chunk with its tokens, including a document's start and end tokens."""
@@ -321,8 +344,9 @@ class TextEncoder:
         for batch in _batches(chunks, self.num_characters):
             encoded = self._encode([context + chunk.text for context, chunk in batch])
             for (context, chunk), with_context in zip(batch, encoded, strict=True):
-                ids = self._without(context, with_context, chunk.text)
-                if self._unknown.count(np.array(ids, np.int64), chunk.origin):
+                ids = self._without_context(context, with_context, chunk.text)
+                num_unknown = self._unknown.count(np.array(ids, np.int64), chunk.origin)
+                if num_unknown:
                     self._report.warn(UNKNOWN_TEXT, chunk.origin)
                 yield chunk, np.array(self._with_special_tokens(chunk, ids), np.int64)
         self._unknown.require_mostly_known()
@@ -333,23 +357,32 @@ class TextEncoder:
         )
         return list(encoded["input_ids"])
 
-    def _without(self, context: str, ids: list[int], text: str) -> list[int]:
+    def _without_context(self, context: str, ids: list[int], text: str) -> list[int]:
         """Removes the tokens of `context` from the start of `ids`.
 
         If a token spans both the context and the text, `text` is tokenized on its own instead.
         """
-        before = self._encode([context])[0] if context else []
-        return ids[len(before) :] if ids[: len(before)] == before else self._encode([text])[0]
+        context_ids = self._encode([context])[0] if context else []
+        if ids[: len(context_ids)] == context_ids:
+            return ids[len(context_ids) :]
+        return self._encode([text])[0]
 
     def _with_special_tokens(self, chunk: Document, ids: list[int]) -> list[int]:
         """Adds the start tokens to a document's first chunk, and the end token to its last."""
         is_chat = isinstance(chunk, _ChatText)
-        if chunk.is_first and not is_chat and ids[: len(self._start)] != self._start:
-            ids = self._start + ids
+        if chunk.is_first and not is_chat and ids[: len(self._start_ids)] != self._start_ids:
+            ids = self._start_ids + ids
         last = ids[-3:] if is_chat else ids[-1:]  # Templates write white space after the end token.
-        if chunk.is_last and self._end is not None and self._end not in last:
-            ids = [*ids, self._end]
+        if chunk.is_last and self._end_id is not None and self._end_id not in last:
+            ids = [*ids, self._end_id]
         return ids
+
+
+def _leading_special_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Returns the special tokens that the tokenizer puts before every text."""
+    probe = tokenizer("a", return_special_tokens_mask=True)
+    num_leading = [*probe["special_tokens_mask"], 0].index(0)
+    return list(probe["input_ids"][:num_leading])
 
 
 def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
@@ -357,19 +390,32 @@ def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
 
     Yields pairs of a chunk's context, which is the text just before it, and the chunk.
     """
-    context = rest = ""
+    context = ""
+    rest = ""
     for document in _terminated(documents):
-        text, start = rest + document.text, 0
+        text = rest + document.text
+        start = 0
         while len(text) - start > 2 * CHUNK_CHARACTERS:
-            end = start + CHUNK_CHARACTERS
-            end = next((m.end() for p in _WORD_ENDS if (m := p.match(text, start, end))), end)
+            end = _chunk_end(text, start)
             chunk = replace(document, text=text[start:end], is_first=not context, is_last=False)
             yield context, chunk
-            context, start = chunk.text[-CONTEXT_CHARACTERS:], end
+            context = chunk.text[-CONTEXT_CHARACTERS:]
+            start = end
         rest = text[start:]
         if document.is_last and rest:
             yield context, type(document)(rest, document.origin, is_first=not context)
-            context = rest = ""
+            context = ""
+            rest = ""
+
+
+def _chunk_end(text: str, start: int) -> int:
+    """Returns where the chunk that begins at `start` ends, which is after a word if possible."""
+    limit = start + CHUNK_CHARACTERS
+    for pattern in _WORD_ENDS:
+        match = pattern.match(text, start, limit)
+        if match:
+            return match.end()
+    return limit
 
 
 def _terminated(documents: Iterable[Document]) -> Iterator[Document]:
@@ -419,10 +465,10 @@ def _as_documents(
 def _plain_text(conversation: Conversation) -> str:
     """Joins the tools and the messages of a conversation with blank lines, without a template."""
     keys = (*REASONING_KEYS, "content", "tool_calls")
-    turns = (turn.get(key) for turn in conversation.messages for key in keys)
-    parts = filter(None, [conversation.tools, *turns])
+    values = (message.get(key) for message in conversation.messages for key in keys)
+    parts = filter(None, [conversation.tools, *values])
     return "\n\n".join(
-        p if isinstance(p, str) else json.dumps(p, ensure_ascii=False) for p in parts
+        part if isinstance(part, str) else json.dumps(part, ensure_ascii=False) for part in parts
     )
 
 
@@ -432,13 +478,15 @@ def num_characters(record: Record) -> int:
 
 def _batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[list[_Item]]:
     """Groups items into batches that end at `BATCH_CHARACTERS` or `BATCH_ROWS`."""
-    batch, total = [], 0
+    batch: list[_Item] = []
+    total = 0
     for item in items:
         batch.append(item)
         total += size(item)
         if total >= BATCH_CHARACTERS or len(batch) == BATCH_ROWS:
             yield batch
-            batch, total = [], 0
+            batch = []
+            total = 0
     if batch:
         yield batch
 
@@ -448,7 +496,6 @@ def _require_first(examples: Iterator[Example], report: DataReport) -> Iterator[
     first = next(examples, None)
     if first is None:
         causes = DataReport(skipped=report.skipped).lines() or ["it is empty"]
-        raise UserError(
-            "\n  ".join(["nothing in the data can be trained on:", *causes, *length_advice(report)])
-        )
+        lines = ["nothing in the data can be trained on:", *causes, *length_advice(report)]
+        raise UserError("\n  ".join(lines))
     yield first

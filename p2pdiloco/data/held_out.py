@@ -18,7 +18,8 @@ DISTINCT_MIN = 200
 """The fewest distinct rows from which any are held out. In smaller data every row is meant to be
 learnt, and an evaluation on three rows would say next to nothing."""
 
-WINDOWS_MIN, TEXT_TOKENS_MIN = 10, 50_000
+WINDOWS_MIN = 10
+TEXT_TOKENS_MIN = 50_000
 """Text with at least this many windows and tokens can spare a window, even if its windows are so
 long that there are fewer than `DISTINCT_MIN`."""
 
@@ -35,8 +36,9 @@ ALL_TRAINED = (
     "is measured on training examples, and says nothing about others"
 )
 
-_RUN_BYTES, _STRIDE = 48, 16
-"""`Copies` indexes a run of `_RUN_BYTES` at every `_STRIDE` bytes of a row, so it finds every
+_KEY_BYTES = 48
+_STRIDE = 16
+"""`Copies` indexes a key of `_KEY_BYTES` at every `_STRIDE` bytes of a row, so it finds every
 overlap that is as long as their sum."""
 
 
@@ -49,26 +51,33 @@ class Copies:
 
     def __init__(self, rows: Iterable[bytes], tokens_of: Callable[[bytes], bytes]) -> None:
         self._tokens_of = tokens_of
-        self._runs = defaultdict[bytes, list[tuple[bytes, bytes, int]]](list)
+        self._index = defaultdict[bytes, list[tuple[bytes, bytes, int]]](list)
+        """For each key: the rows that contain it, each with its tokens and the key's position."""
         for row in rows:
             tokens = tokens_of(row)
-            for start in range(0, max(0, len(tokens) - _RUN_BYTES) + 1, _STRIDE):
-                self._runs[tokens[start : start + _RUN_BYTES]].append((row, tokens, start))
+            last_start = max(0, len(tokens) - _KEY_BYTES)
+            for start in range(0, last_start + 1, _STRIDE):
+                key = tokens[start : start + _KEY_BYTES]
+                self._index[key].append((row, tokens, start))
 
     def repeated_by(self, row: bytes) -> set[bytes]:
         """Returns the indexed rows that `row` repeats.
 
         Only the two ends of `row` are looked up, since every overlap includes one of them.
         """
-        tokens, found = self._tokens_of(row), set[bytes]()
-        starts = range(max(0, len(tokens) - _RUN_BYTES) + 1)
+        tokens = self._tokens_of(row)
+        found: set[bytes] = set()
+        last_start = max(0, len(tokens) - _KEY_BYTES)
+        starts = range(last_start + 1)
         for start in {*starts[:_STRIDE], *starts[-_STRIDE:]}:
-            run = tokens[start : start + _RUN_BYTES]
-            for ours, our_tokens, our_start in self._runs.get(run, ()):
-                before = min(start, our_start)
-                one, other = tokens[start - before :], our_tokens[our_start - before :]
+            key = tokens[start : start + _KEY_BYTES]
+            for indexed_row, indexed_tokens, indexed_start in self._index.get(key, ()):
+                # Align the two rows at the key, and compare all that overlaps.
+                before = min(start, indexed_start)
+                one = tokens[start - before :]
+                other = indexed_tokens[indexed_start - before :]
                 if one.startswith(other) or other.startswith(one):
-                    found.add(ours)
+                    found.add(indexed_row)
         return found
 
 
@@ -82,17 +91,20 @@ def hold_out(
     """
     rows = distinct(spool, DISTINCT_MIN)
     is_much_text = text_width and sum(map(len, rows)) >= text_width * TEXT_TOKENS_MIN
-    if len(rows) < (WINDOWS_MIN if is_much_text else DISTINCT_MIN):
+    rows_min = WINDOWS_MIN if is_much_text else DISTINCT_MIN
+    if len(rows) < rows_min:
         return []
     count = min(HELD_OUT_MAX, max(1, round(spool.num_rows * HELD_OUT_SHARE)))
     candidates = list(dict.fromkeys(spread(spool, count)))
     copies = Copies(candidates, tokens_of)
-    cost = Counter(each for row in spool for each in copies.repeated_by(row))
-    chosen, num_left = set[bytes](), max(1, 2 * HELD_OUT_SHARE * spool.num_rows)
-    for row in sorted(candidates, key=cost.__getitem__):
-        if cost[row] <= min(num_left, REPEATS_MAX * min(cost.values())):
+    occurrences = Counter(each for row in spool for each in copies.repeated_by(row))
+    occurrences_max = REPEATS_MAX * min(occurrences.values())
+    chosen: set[bytes] = set()
+    num_left = max(1, 2 * HELD_OUT_SHARE * spool.num_rows)
+    for row in sorted(candidates, key=occurrences.__getitem__):
+        if occurrences[row] <= min(num_left, occurrences_max):
             chosen.add(row)
-            num_left -= cost[row]
+            num_left -= occurrences[row]
     return [row for row in candidates if row in chosen]
 
 
@@ -118,5 +130,7 @@ def distinct(rows: Iterable[bytes], count: int) -> list[bytes]:
 
 def spread(spool: Spool, count: int) -> list[bytes]:
     """Returns `count` evenly spaced rows, ordered so that every prefix is evenly spread too."""
-    strata = sorted(range(count), key=lambda i: f"{i:016b}"[::-1])
-    return spool.rows_at([(2 * i + 1) * spool.num_rows // (2 * count) for i in strata])
+    # Sorting by the reversed bits gives an order such as 0, 4, 2, 6, 1, 5, 3, 7.
+    strata = sorted(range(count), key=lambda stratum: f"{stratum:016b}"[::-1])
+    middles = [(2 * stratum + 1) * spool.num_rows // (2 * count) for stratum in strata]
+    return spool.rows_at(middles)

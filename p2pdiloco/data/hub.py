@@ -116,12 +116,13 @@ def _download(url: str, start: int, end: int) -> bytes:
             max_wait_time=RETRY_PAUSE_MAX_S,
         )
         hf_raise_for_status(response)
-    except Exception as error:  # whichever HTTP library the hub client uses
+    except Exception as error:  # The type depends on the HTTP library that the hub client uses.
         raise UserError(
             f"{url} cannot be downloaded: {one_line(error)}; check the connection and repeat the "
             "command, which resumes where it stopped"
         ) from error
-    return response.content if response.status_code == 206 else response.content[start:end]
+    is_partial = response.status_code == 206  # A server may ignore the range, and send everything.
+    return response.content if is_partial else response.content[start:end]
 
 
 @contextmanager

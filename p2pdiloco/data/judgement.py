@@ -18,29 +18,33 @@ class Judge:
     """Collects statistics on the examples that pass through `observed`, and derives warnings."""
 
     def __init__(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> None:
-        self._ends = end_of_turn_ids(tokenizer) if TRAITS[task].imitates_answers else []
-        self._added = list(tokenizer.added_tokens_decoder)
-        self._examples_with = np.zeros(max(tokenizer.get_vocab().values()) + 1, np.int64)
-        self._num_examples = self._num_endless = 0
-        self._is_whole = False
+        self._end_ids = end_of_turn_ids(tokenizer) if TRAITS[task].imitates_answers else []
+        self._added_ids = list(tokenizer.added_tokens_decoder)
+        id_max = max(tokenizer.get_vocab().values())
+        self._num_examples_by_target = np.zeros(id_max + 1, np.int64)
+        self._num_examples = 0
+        self._num_without_end = 0
+        self._has_seen_all = False
         self._has_chats = TRAITS[task].marks_answers
 
     def observed(self, examples: Iterable[Example]) -> Iterator[Example]:
         """Yields the examples unchanged, and counts their targets and their missing end tokens."""
         for example in examples:
             targets = example.tokens[1:][example.is_target[1:]]
-            self._examples_with[targets] += 1
+            self._num_examples_by_target[targets] += 1
             self._num_examples += 1
-            self._num_endless += bool(self._ends) and targets[-1] not in self._ends
+            if self._end_ids and targets[-1] not in self._end_ids:
+                self._num_without_end += 1
             yield example
-        self._is_whole = True
+        self._has_seen_all = True
 
     def key_tokens(self) -> list[int]:
         """Returns the targets that a model must be able to write: added tokens and common
         tokens."""
-        matters = self._examples_with >= max(1, NOTABLE_SHARE * self._num_examples)
-        matters[self._added] = self._examples_with[self._added] > 0
-        return np.flatnonzero(matters).tolist()
+        counts = self._num_examples_by_target
+        is_key = counts >= max(1, NOTABLE_SHARE * self._num_examples)
+        is_key[self._added_ids] = counts[self._added_ids] > 0
+        return np.flatnonzero(is_key).tolist()
 
     def warnings(self, report: DataReport, data: DataSpec, positions: int | None) -> Iterator[str]:
         """Yields the warnings about the examples so far. `positions` is the model's longest input.
@@ -49,16 +53,16 @@ class Judge:
         """
         yield from loss_warnings(report, self._num_examples, positions)
         yield from spelling_warnings(classes_among(report.answers))
-        if data.max_tokens and not self._is_whole:
+        if data.max_tokens and not self._has_seen_all:
             yield (
                 f"only the first {data.max_tokens:,} tokens of the data are trained on; leave out "
                 "--max-tokens (data.max_tokens) for all. An example's length is --max-length"
             )
         if data.system and not (self._has_chats or data.prompt_column):
             yield "plain text gets no system message, so --system (data.system) is for chats only"
-        if self._num_endless >= max(1, NOTABLE_SHARE * self._num_examples):
+        if self._num_without_end >= max(1, NOTABLE_SHARE * self._num_examples):
             yield (
-                f"{self._num_endless:,} of {self._num_examples:,} examples lack the end token of "
-                "their last answer, so the model may not stop; if they are truncated, raise "
+                f"{self._num_without_end:,} of {self._num_examples:,} examples lack the end token "
+                "of their last answer, so the model may not stop; if they are truncated, raise "
                 'data.sequence_length or set data.long_rows = "skip"'
             )

@@ -31,15 +31,15 @@ _ROW = re.compile(r", (line|row) \d+($| = | \()")
 
 def loss_warnings(report: DataReport, num_examples: int, positions: int | None) -> Iterator[str]:
     """Yields a warning for each large loss of data. `positions` is the model's longest input."""
-    rows = {why: note.count for why, note in report.skipped.items() if _ROW.search(note.places[0])}
-    if rows.get(EMPTY_TEXT, 0) < num_examples:
-        rows.pop(EMPTY_TEXT, None)
-    of_rows = sum(rows.values()) / max(1, sum(rows.values()) + num_examples)
-    of_text = report.num_characters_lost / max(1, report.num_characters)
-    if (share := max(of_rows, of_text)) >= NOTABLE_SHARE:
+    skipped_rows = _skipped_rows(report, num_examples)
+    num_skipped = sum(skipped_rows.values())
+    share_of_rows = num_skipped / max(1, num_skipped + num_examples)
+    share_of_text = report.num_characters_lost / max(1, report.num_characters)
+    share = max(share_of_rows, share_of_text)
+    if share >= NOTABLE_SHARE:
         causes = length_advice(report, positions)
-        counts = rows or {why: note.count for why, note in report.skipped.items()}
-        if counts and (of_rows >= NOTABLE_SHARE or not causes):
+        counts = skipped_rows or {cause: note.count for cause, note in report.skipped.items()}
+        if counts and (share_of_rows >= NOTABLE_SHARE or not causes):
             causes.insert(0, f"the usual cause: {max(counts, key=counts.__getitem__)}")
         lost = f"about {share:.0%} of the data is skipped or cut off, and is not trained on"
         yield "; ".join([lost, *causes])
@@ -62,10 +62,12 @@ def length_advice(report: DataReport, positions: int | None = None) -> list[str]
 
     The list is empty if little of the text is too long.
     """
-    lengths, total = sorted(report.lengths), sum(report.lengths.values())
+    total = sum(report.lengths.values())
     if total <= NOTABLE_SHARE * report.num_characters:
         return []
-    fitting = zip(lengths, accumulate(map(report.lengths.__getitem__, lengths)), strict=True)
+    lengths = sorted(report.lengths)
+    sizes_that_fit = accumulate(report.lengths[length] for length in lengths)
+    fitting = zip(lengths, sizes_that_fit, strict=True)
     length = next(length for length, size in fitting if size >= (1 - NOTABLE_SHARE) * total)
     if positions and length > positions:
         return [
@@ -83,20 +85,36 @@ def unlearnt_labels(data: DataSpec, base: Path) -> Iterator[str]:
     if is_named or "text_column" in data.model_fields_set or not data.paths:
         return
     choice = choose_columns(data, base, {}, wants_pairs=False, may_lack_header=True)
-    empty = (name for name, example in choice.examples.items() if not example)
-    for name in filter(CLASS_NAME.fullmatch, empty if "text" in choice.examples else ()):
-        yield shown(
-            f"column {name} has no values, and is not learnt; if it holds formulas, open and save "
-            "the workbook, which stores their results"
-        )
+    has_text_column = "text" in choice.examples
+    for name, example in choice.examples.items():
+        if has_text_column and not example and CLASS_NAME.fullmatch(name):
+            yield shown(
+                f"column {name} has no values, and is not learnt; if it holds formulas, open and "
+                "save the workbook, which stores their results"
+            )
     keys = choice.keys or choice.other_reading
     if "completion_column" in keys:  # The reader itself warns of pairs without their prompt.
         *inputs, answer = names_in(keys)
-        values = (f"data.{key} = {json.dumps(v, ensure_ascii=False)}" for key, v in keys.items())
+        settings = [
+            f"data.{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in keys.items()
+        ]
         yield shown(
             f"the model does not learn to answer column {' and '.join(inputs)} with {answer}; for "
-            f"that, set {' and '.join(values)} ({as_flags(keys)})"
+            f"that, set {' and '.join(settings)} ({as_flags(keys)})"
         )
+
+
+def _skipped_rows(report: DataReport, num_examples: int) -> dict[str, int]:
+    """Returns the number of skipped rows for each cause.
+
+    Empty rows count only if there are at least as many of them as there are examples.
+    """
+    counts = {
+        cause: note.count for cause, note in report.skipped.items() if _ROW.search(note.places[0])
+    }
+    if counts.get(EMPTY_TEXT, 0) < num_examples:
+        counts.pop(EMPTY_TEXT, None)
+    return counts
 
 
 def _largest(tally: Tally) -> str:

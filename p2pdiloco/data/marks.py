@@ -31,18 +31,26 @@ def read_marks(fields: Mapping[str, JsonValue]) -> dict[str, bool]:
 
     A field whose value is neither yes nor no, such as a weight of 0.5, is left out.
     """
-    return {
-        name: said == meaning
-        for name, value in fields.items()
-        if (meaning := mark_meaning(name)) is not None and (said := truth(value)) is not None
-    }
+    marks: dict[str, bool] = {}
+    for name, value in fields.items():
+        meaning = mark_meaning(name)
+        if meaning is None:
+            continue
+        said = truth(value)
+        if said is not None:
+            marks[name] = said == meaning
+    return marks
 
 
 @lru_cache(1024)
 def mark_meaning(name: str) -> bool | None:
     """Returns the value with which a mark of this name says to learn, or None if it is no mark."""
     letters = re.sub("[-_]", "", name)
-    return True if _LEARN.fullmatch(letters) else False if _LEAVE_OUT.fullmatch(letters) else None
+    if _LEARN.fullmatch(letters):
+        return True
+    if _LEAVE_OUT.fullmatch(letters):
+        return False
+    return None
 
 
 def truth(value: JsonValue) -> bool | None:

@@ -34,7 +34,8 @@ def pack(
 
     Each window begins with the last token of the previous one, so every token is a target once.
     """
-    stride, rest = length * width, b""
+    stride = length * width
+    rest = b""
     for tokens in _joined(examples, tokenizer):
         text = rest + tokens.astype(f"<u{width}").tobytes()
         starts = range(0, len(text) - stride - width, stride)
@@ -50,7 +51,9 @@ def _joined(
     """Joins documents, with a blank line between them where they have no end token."""
     needs_separator = end_of_document_id(tokenizer) is None
     separator = np.array(tokenizer.encode("\n\n", add_special_tokens=False), np.int64)
-    parts, num_tokens, has_ended = [], 0, False
+    parts: list[npt.NDArray[np.int64]] = []
+    num_tokens = 0
+    has_ended = False
     for example in examples:
         if has_ended and needs_separator:
             parts.append(separator)
@@ -59,6 +62,7 @@ def _joined(
         has_ended = not isinstance(example, Continued)
         if num_tokens >= RUN_TOKENS:
             yield np.concatenate(parts)
-            parts, num_tokens = [], 0
+            parts = []
+            num_tokens = 0
     if parts:
         yield np.concatenate(parts)

@@ -51,7 +51,8 @@ def rejected_column(cells: Cells, names: Sequence[str], *, has_chosen: bool) -> 
     if has_chosen:
         present = (name for name in (*filled, *names) if name in cells)
         return next(present, names[0])
-    if not filled or (filled == ["rejected"] and truth(cells["rejected"]) is not None):
+    is_flag = filled == ["rejected"] and truth(cells["rejected"]) is not None
+    if not filled or is_flag:
         return None
     return filled[0]
 
@@ -80,18 +81,18 @@ def prompt_doubt(
     if isinstance(chosen, Document):
         other = rejected.text if isinstance(rejected, Document) else ""
         prompt = chosen.text[: num_shared(chosen.text, other)].strip()
-        is_slight = not share_a_prompt(chosen.text, other)
+        is_weak_prompt = not share_a_prompt(chosen.text, other)
     elif _said_by("user", chosen):
         return None
     else:
         prompt = _said_by("system", chosen).removeprefix((system or "").strip())
-        is_slight = True
+        is_weak_prompt = True
     column = _likely_prompt(unused, prompt)
-    if not prompt or (is_slight and column):
+    if not prompt or (is_weak_prompt and column):
         return PromptDoubt(f"{NO_PROMPT}; {_advice(column)}", is_certain=True)
-    if column or is_slight:
-        has = "the start that they share" if column else "a system message or a word or two"
-        text = f"chosen and rejected have no other prompt than {has}; {_advice(column)}"
+    if column or is_weak_prompt:
+        found = "the start that they share" if column else "a system message or a word or two"
+        text = f"chosen and rejected have no other prompt than {found}; {_advice(column)}"
         return PromptDoubt(text, is_certain=False)
     return None
 

@@ -43,12 +43,14 @@ class PairEncoder:
         self._data = data
         self._tokenizer = tokenizer
         self._report = report
-        self._of_pair = DataReport()
+        self._pair_report = DataReport()
         """The warnings about the current pair. Each is reported once, and only if the pair is
         kept."""
-        self._template = ChatTemplate(tokenizer, self._of_pair) if tokenizer.chat_template else None
-        ends = self._template.end_ids() if self._template else []
-        self._turn_ends = tokenizer.convert_ids_to_tokens(ends)
+        self._template = (
+            ChatTemplate(tokenizer, self._pair_report) if tokenizer.chat_template else None
+        )
+        end_ids = self._template.end_ids() if self._template else []
+        self._turn_ends = tokenizer.convert_ids_to_tokens(end_ids)
         self._special_ids = set(tokenizer.all_special_ids)
         self._unknown = UnknownTokens(tokenizer)
         self._characters_max = data.sequence_length * CHARACTERS_PER_TOKEN[-1]
@@ -67,13 +69,13 @@ class PairEncoder:
         for record in pieces:
             self._num_records += 1
             self._report.num_characters += self.num_characters(record)
-            self._of_pair.warnings.clear()
+            self._pair_report.warnings.clear()
             try:
                 example = self._example(record)
             except UnusableChatError as error:
                 self._skip(record, str(error))
                 continue
-            for warning in self._of_pair.warnings:
+            for warning in self._pair_report.warnings:
                 self._report.warn(warning, record.origin)
             yield example
         self._require_prompts()
@@ -97,35 +99,37 @@ class PairEncoder:
 
     def _example(self, record: Record) -> Example:
         """Returns a pair's example, cut to the sequence length, or raises UnusableChatError."""
-        prompt, chosen, rejected = self._tokens(record)
+        prompt, chosen, rejected = self._encode_pair(record)
         length = self._data.sequence_length
         longest = max(len(chosen), len(rejected))
         limit = f"data.sequence_length = {length} tokens"
-        if longest > length:
+        is_long = longest > length
+        if is_long:
             self._report.note_long(longest, self.num_characters(record))
-        if longest > length and self._data.long_rows == "skip":
+        if is_long and self._data.long_rows == "skip":
             raise UnusableChatError(f"longer than {limit}")
-        sides = chosen[:length], rejected[:length]
+        sides = (chosen[:length], rejected[:length])
         if sides[0] == sides[1]:
-            raise UnusableChatError(f"{_EQUAL} within {limit}" if longest > length else _EQUAL)
+            raise UnusableChatError(f"{_EQUAL} within {limit}" if is_long else _EQUAL)
         start = num_shared(prompt, *(side[:-1] for side in sides))
         if self._special_ids.issuperset(chosen[:start]):
             raise UnusableChatError(NO_PROMPT)
-        if longest > length:
-            self._of_pair.warn(f"truncated to {limit}", record.origin)
-            kept = sum(map(len, sides)) / (len(chosen) + len(rejected))
-            self._report.num_characters_lost += round(self.num_characters(record) * (1 - kept))
+        if is_long:
+            self._pair_report.warn(f"truncated to {limit}", record.origin)
+            share_kept = sum(map(len, sides)) / (len(chosen) + len(rejected))
+            num_lost = round(self.num_characters(record) * (1 - share_kept))
+            self._report.num_characters_lost += num_lost
         sequences = [Example(np.array(each), np.arange(len(each)) >= start) for each in sides]
         self._unknown.count(sequences[0].tokens[start:], record.origin)
         if any(self._unknown.id in side for side in sides):
-            self._of_pair.warn(UNKNOWN_TEXT, record.origin)
+            self._pair_report.warn(UNKNOWN_TEXT, record.origin)
         return Example.joined(sequences)
 
-    def _tokens(self, chosen: Record) -> list[list[int]]:
+    def _encode_pair(self, chosen: Record) -> list[list[int]]:
         """Returns the tokens of the prompt, and those of each side with its prompt."""
         rejected = chosen.rejected
         if isinstance(chosen, Document) and isinstance(rejected, Document):
-            return self._texts(chosen, rejected)
+            return self._encode_documents(chosen, rejected)
         if not (isinstance(chosen, Conversation) and isinstance(rejected, Conversation)):
             raise UnusableChatError(rejected if isinstance(rejected, str) else _NO_PAIR)
         if chosen.messages == rejected.messages:
@@ -137,19 +141,21 @@ class PairEncoder:
         if not (str(answers[0]["content"]).strip() or answers[0].get("tool_calls")):
             raise UnusableChatError(_EMPTY)
         has_one_answer = len(chosen.messages) == len(rejected.messages) == first + 1
-        if has_one_answer and (question := self._plain_question(chosen, first)):
-            return self._plain(question, *(f"{question}{each['content']}" for each in answers))
-        return self._chats(chosen, rejected, first)
+        question = self._plain_question(chosen, first) if has_one_answer else None
+        if question:
+            sides = [f"{question}{answer['content']}" for answer in answers]
+            return self._encode_plain(question, *sides)
+        return self._encode_chats(chosen, rejected, first)
 
-    def _texts(self, chosen: Document, rejected: Document) -> list[list[int]]:
+    def _encode_documents(self, chosen: Document, rejected: Document) -> list[list[int]]:
         """Encodes a pair whose prompt is the start that its two texts share."""
         text = chosen.text.rstrip()
-        is_unanswered = text.endswith(":")  # as a transcript that ends with "Assistant:"
+        is_unanswered = text.endswith(":")  # For example, a transcript may end with "Assistant:".
         if is_unanswered and rejected.text.startswith(text):
             raise UnusableChatError(_EMPTY)
         if self._data.system:
-            self._of_pair.warn(_NO_SYSTEM, chosen.origin)
-        return self._plain(chosen.text, chosen.text, rejected.text)
+            self._pair_report.warn(_NO_SYSTEM, chosen.origin)
+        return self._encode_plain(chosen.text, chosen.text, rejected.text)
 
     def _plain_question(self, chat: Conversation, first: int) -> str | None:
         """Returns the prompt if it is a single question that needs no chat template, or else None.
@@ -164,35 +170,39 @@ class PairEncoder:
         if not is_rendered or any(each["role"] != "system" for each in before):
             return None
         if any(str(each["content"]).strip() not in question for each in before):
-            self._of_pair.warn(_NO_SYSTEM, chat.origin)
+            self._pair_report.warn(_NO_SYSTEM, chat.origin)
         return question
 
-    def _chats(self, chosen: Conversation, rejected: Conversation, first: int) -> list[list[int]]:
+    def _encode_chats(
+        self, chosen: Conversation, rejected: Conversation, first: int
+    ) -> list[list[int]]:
         """Renders and tokenizes the prompt and both sides. The answers begin at message `first`."""
         if self._template is None:
             raise UnusableChatError("a conversation needs a template (see data.chat_template)")
         if chosen.context_parts or rejected.context_parts:
-            self._of_pair.warn("answers are compared whole, despite their marks", chosen.origin)
+            self._pair_report.warn("answers are compared whole, despite their marks", chosen.origin)
         compared = [*chosen.messages[first:], *rejected.messages[first:]]
         if any(message["role"] != "assistant" for message in compared):
-            self._of_pair.warn(_SEVERAL_TURNS, chosen.origin)
+            self._pair_report.warn(_SEVERAL_TURNS, chosen.origin)
         whole = replace(chosen, context_turns=frozenset(range(first)), context_parts={})
         chat = self._template.render(whole)
         other = self._template.render(rejected)
         start, _ = next(self._template.answer_spans(chat))
         if any(reasoning_of(each) not in other.text for each in rejected.messages[first:]):
-            self._of_pair.warn(NO_REASONING, chosen.origin)
+            self._pair_report.warn(NO_REASONING, chosen.origin)
         return [self._encode(text) for text in (chat.text[:start], chat.text, other.text)]
 
-    def _plain(self, prompt: str, *sides: str) -> list[list[int]]:
+    def _encode_plain(self, prompt: str, *sides: str) -> list[list[int]]:
         """Tokenizes the prompt and the sides as plain text, and adds missing start and end
         tokens."""
-        end, begin = self._tokenizer.eos_token or "", self._tokenizer.bos_token
-        texts = [prompt, *(each if each.rstrip().endswith(end) else each + end for each in sides)]
-        is_bare = not (begin and prompt.startswith(begin))
-        return [self._encode(text, is_bare=is_bare) for text in texts]
+        end = self._tokenizer.eos_token or ""
+        begin = self._tokenizer.bos_token
+        ended = [side if side.rstrip().endswith(end) else side + end for side in sides]
+        has_begin = bool(begin and prompt.startswith(begin))
+        return [self._encode(text, add_special_tokens=not has_begin) for text in (prompt, *ended)]
 
-    def _encode(self, text: str, *, is_bare: bool = False) -> list[int]:
-        """Tokenizes as much of a text as a sequence can use. `is_bare` adds the special tokens."""
+    def _encode(self, text: str, *, add_special_tokens: bool = False) -> list[int]:
+        """Tokenizes as much of a text as a sequence can use."""
         start = text[: self._characters_max]
-        return list(self._tokenizer.encode(start, add_special_tokens=is_bare, verbose=False))
+        ids = self._tokenizer.encode(start, add_special_tokens=add_special_tokens, verbose=False)
+        return list(ids)

@@ -43,7 +43,8 @@ def find_files(
     files: dict[tuple[int, int], Path] = {}
     for pattern in patterns:
         for path in _expand(pattern, base, report, split, sifts):
-            if (identity := _identity(path)) in files:
+            identity = _identity(path)
+            if identity in files:
                 report.skip("the same file a second time", shown(path))
             else:
                 files[identity] = path
@@ -67,58 +68,88 @@ def _expand(pattern: str, base: Path, report: DataReport, split: str, sifts: boo
     """
     path = locate(pattern, base)
     if path is not None and not path.is_dir():
-        if cause := _unusable(path):
+        cause = _why_unusable(path)
+        if cause:
             raise UserError(f"{shown(path)}: {cause}; name another file")
         return [path]
     search = Search(report, split)
     found = list(search.below(path, ())) if path else search.glob(pattern, base)
+    files = _data_files_among(found, pattern, report, split, sifts)
+    if files:
+        return files
+    if path:
+        raise UserError(f"{shown(path)}: the folder has no data files{skipped_lines(report)}")
+    raise _not_found(pattern, base, report)
+
+
+def _data_files_among(
+    found: list[Path], pattern: str, report: DataReport, split: str, sifts: bool
+) -> list[Path]:
+    """Returns the files that are not metadata or, with `sifts`, by-products such as logs.
+
+    The other files are noted in `report`.
+    """
     metadata = exclusions.metadata_names(file.name for file in found)
     metadata.pop(Path(pattern).name, None)
     left_out: dict[PurePath, tuple[str, PurePath]] = {
         file: (metadata[file.name], file) for file in found if file.name in metadata
     }
     if sifts:
-        left_out |= by_products([f for f in found if f not in left_out], os.listdir, split)
+        remaining = [file for file in found if file not in left_out]
+        left_out |= by_products(remaining, os.listdir, split)
     for cause, place in dict.fromkeys(left_out.values()):
         report.skip(cause, shown(place))
-    if files := [file for file in found if file not in left_out]:
-        doubtful = [file for file in left_out if left_out[file][0] in MAY_BE_DATA]
-        if doubtful and sum(map(os.path.getsize, doubtful)) > sum(map(os.path.getsize, files)):
-            report.warn(_MOSTLY_LEFT_OUT, shown(left_out[max(doubtful, key=os.path.getsize)][1]))
-        return files
-    if path:
-        raise UserError(f"{shown(path)}: the folder has no data files{skipped_lines(report)}")
+    files = [file for file in found if file not in left_out]
+    doubtful = [file for file, (cause, _) in left_out.items() if cause in MAY_BE_DATA]
+    if files and doubtful and _total_bytes(doubtful) > _total_bytes(files):
+        _, place_of_largest = left_out[max(doubtful, key=os.path.getsize)]
+        report.warn(_MOSTLY_LEFT_OUT, shown(place_of_largest))
+    return files
+
+
+def _total_bytes(files: Sequence[PurePath]) -> int:
+    return sum(os.path.getsize(file) for file in files)
+
+
+def _not_found(pattern: str, base: Path, report: DataReport) -> UserError:
+    """Returns the error for a path that does not exist, or a pattern that matches no data."""
     what = "no file matches" if _is_glob(pattern) else "no such file or folder"
     is_absolute = os.path.isabs(os.path.expanduser(pattern))
     where = "" if is_absolute else f" in {base.absolute()} or the working directory"
     advice = "write / in place of backslashes" if "\\" in pattern else "correct the path"
-    raise UserError(f"{shown(pattern)}: {what}{where}; {advice}{skipped_lines(report)}")
+    return UserError(f"{shown(pattern)}: {what}{where}; {advice}{skipped_lines(report)}")
 
 
 class Search:
     """One walk through folders. Unlike `glob`, it follows links without running in circles."""
 
     def __init__(self, report: DataReport, split: str) -> None:
-        self._report, self._split = report, split
+        self._report = report
+        self._split = split
         self._visited: set[tuple[tuple[int, int], tuple[str, ...]]] = set()
 
     def glob(self, pattern: str, base: Path) -> list[Path]:
         """Returns the files that match, relative to `base` or else to the working directory."""
-        for root in (base, Path()) if _is_glob(pattern) else ():
+        if not _is_glob(pattern):
+            return []
+        for root in (base, Path()):
             whole = root / os.path.expanduser(pattern)
             start = next(parent for parent in whole.parents if os.path.isdir(parent))
-            if found := sorted(set(self.below(start, whole.relative_to(start).parts))):
-                return found
+            found = set(self.below(start, whole.relative_to(start).parts))
+            if found:
+                return sorted(found)
         return []
 
     def below(self, path: Path, parts: tuple[str, ...]) -> Iterator[Path]:
         """Yields the files below `path` that match the glob's `parts`, or all files without
         `parts`."""
-        parts = () if parts == ("**",) else parts
+        if parts == ("**",):
+            parts = ()
         if os.path.isdir(path):
             yield from self._in_folder(path, parts)
         elif not parts:
-            if cause := _unusable(path) or _linked_into_peer(path):
+            cause = _why_unusable(path) or _linked_into_peer(path)
+            if cause:
                 self._report.skip(cause, shown(path))
             else:
                 yield path
@@ -137,13 +168,15 @@ class Search:
             elif has_splits and name != self._split:
                 self._report.skip(f'not part of data.split "{self._split}"', shown(folder / name))
             else:
-                yield from self.below(folder / name, parts if part == "**" else parts[1:])
+                remaining_parts = parts if part == "**" else parts[1:]
+                yield from self.below(folder / name, remaining_parts)
 
     def names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
         """Returns the sorted names in a folder, or reports why it is skipped and returns none."""
-        if (visit := (_identity(folder), parts)) in self._visited:
+        visit = (_identity(folder), parts)
+        if visit in self._visited:
             cause = "the same folder a second time"
-        elif _is_peer(folder):
+        elif _is_peer_directory(folder):
             cause = exclusions.PEER_DIRECTORY
         elif len(folder.parts) > FOLDER_DEPTH_MAX:
             cause = f"a folder more than {FOLDER_DEPTH_MAX} levels deep"
@@ -157,7 +190,7 @@ class Search:
         return []
 
 
-def _unusable(path: Path) -> str | None:
+def _why_unusable(path: Path) -> str | None:
     """Returns the reason why a file must not be read as data, or None."""
     if not os.path.exists(path):
         return "a link to nothing" if os.path.islink(path) else "a file that cannot be reached"
@@ -167,11 +200,11 @@ def _unusable(path: Path) -> str | None:
 
 
 def _linked_into_peer(path: Path) -> str | None:
-    is_inside = path.is_symlink() and any(map(_is_peer, path.resolve().parents))
+    is_inside = path.is_symlink() and any(map(_is_peer_directory, path.resolve().parents))
     return f"a link into {exclusions.PEER_DIRECTORY}" if is_inside else None
 
 
-def _is_peer(folder: Path) -> bool:
+def _is_peer_directory(folder: Path) -> bool:
     """Returns whether a folder is the directory of a p2pdiloco peer."""
     return any(os.path.exists(folder / name) for name in exclusions.PEER_FILES)
 

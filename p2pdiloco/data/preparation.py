@@ -52,7 +52,10 @@ class Preparation:
         report: DataReport,
         folder: Path | None = None,
     ) -> None:
-        self._data, self._task, self._tokenizer, self._report = data, task, tokenizer, report
+        self._data = data
+        self._task = task
+        self._tokenizer = tokenizer
+        self._report = report
         self._reader = reader_for(task, data, tokenizer)
         self._sources = self._reader.sources(base, report)
         self.validation = Validation(data, base, task, tokenizer) if data.eval_paths else None
@@ -69,13 +72,14 @@ class Preparation:
 
         `data.max_tokens` only reduces the total that `progress` gets. `write_shards` enforces it.
         """
-        meter = _Meter(progress, self._data.max_tokens)
+        meter = _ProgressMeter(progress, self._data.max_tokens)
         task, encoder, records = choose_encoder(
             self._records(meter), self._data, self._task, self._tokenizer, self._report
         )
-        return task, nonempty(meter.counted(self._resumed(encoder, records, meter)), self._report)
+        examples = meter.counted(self._resumed(encoder, records, meter))
+        return task, nonempty(examples, self._report)
 
-    def _records(self, meter: "_Meter", start: int = 0) -> Iterator[tuple[int, Record]]:
+    def _records(self, meter: "_ProgressMeter", start: int = 0) -> Iterator[tuple[int, Record]]:
         """Yields the records from source `start` on, without copies of validation records."""
         report = self._report
         for index, record in self._reader.records(self._sources, report, meter.on_bytes, start):
@@ -83,21 +87,22 @@ class Preparation:
                 yield index, record
 
     def _resumed(
-        self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]], meter: "_Meter"
+        self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]], meter: "_ProgressMeter"
     ) -> Iterator[Example]:
         """Yields the examples of the saved segments, and then tokenizes the rest of the data."""
-        notes = None
-        for position, notes, examples in self._log.read() if self._log else ():
+        saved_report = None
+        segments = self._log.read() if self._log else ()
+        for position, saved_report, examples in segments:
             self._position = position
-            self._report.restore(notes)
+            self._report.restore(saved_report)
             yield from examples
         pieces = self._pieces(encoder, records)
-        if notes:
+        if saved_report:
             start = self._position
             self._report.restore(DataReport())  # The saved report covers what is reread.
             pieces = self._pieces(encoder, self._records(meter, start.source))
-            deque(islice(pieces, start.num_pieces), maxlen=0)
-            self._report.restore(notes)
+            deque(islice(pieces, start.num_pieces), maxlen=0)  # Skip the pieces that were saved.
+            self._report.restore(saved_report)
         yield from self._tokenized(encoder, pieces)
 
     def _pieces(
@@ -105,7 +110,8 @@ class Preparation:
     ) -> Iterator[Any]:
         """Yields the encoder's pieces, and keeps `_position` just after the latest piece."""
         for source, group in groupby(records, itemgetter(0)):
-            for number, piece in enumerate(encoder.pieces(map(itemgetter(1), group)), 1):
+            source_records = map(itemgetter(1), group)
+            for number, piece in enumerate(encoder.pieces(source_records), 1):
                 self._position = Position(source, number)
                 yield piece
 
@@ -125,7 +131,8 @@ class Preparation:
                     return
 
         for first in pieces:
-            num_characters, examples = 0, []
+            num_characters = 0
+            examples = []
             for example in encoder.examples(segment(first)):
                 examples.append(example)
                 yield example
@@ -142,21 +149,22 @@ class Preparation:
         inputs = [
             [version(name) for name in ("p2pdiloco", "transformers")],
             [self._data.model_dump(exclude={"max_tokens"}), self._task, self._sources],
-            self.validation and self.validation.sources,
+            self.validation.sources if self.validation else None,
             [rules, tokenizer.chat_template, tokenizer.special_tokens_map],
         ]
         text = json.dumps(inputs, sort_keys=True, default=repr)
         return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-class _Meter:
+class _ProgressMeter:
     """Reports progress in bytes read.
 
     With `max_tokens`, the total is the number of bytes that those tokens need at the rate so far.
     """
 
     def __init__(self, progress: Progress | None, max_tokens: int | None) -> None:
-        self._progress, self._max_tokens = progress, max_tokens
+        self._progress = progress
+        self._max_tokens = max_tokens
         self._num_tokens = 0
 
     def counted(self, examples: Iterator[Example]) -> Iterator[Example]:
@@ -165,8 +173,16 @@ class _Meter:
             yield example
 
     def on_bytes(self, done: int, total: int | None) -> None:
-        if self._max_tokens and total:
-            needed = done * self._max_tokens // self._num_tokens if self._num_tokens else None
-            total = needed and min(total, max(done, needed))
         if self._progress:
-            self._progress(done, total)
+            self._progress(done, self._bytes_to_read(done, total))
+
+    def _bytes_to_read(self, done: int, total: int | None) -> int | None:
+        """Estimates how many of the `total` bytes will be read, or returns None if unknown."""
+        if not (self._max_tokens and total):
+            return total
+        if not self._num_tokens:
+            return None
+        needed = done * self._max_tokens // self._num_tokens
+        if not needed:
+            return 0
+        return min(total, max(done, needed))

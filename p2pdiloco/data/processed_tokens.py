@@ -31,8 +31,8 @@ def processed_per_target(spec: RunSpec, files: RunFiles) -> float | None:
         examples = Shard(files.data / shard_name(indexes[0]))[:EXAMPLES_SAMPLED]
     except StoreError:  # The learner, which needs the shard, reports this.
         return None
-    count = spec.traits.num_sequences
-    sequences = [sequence for example in examples for sequence in example.sequences(count)]
+    per_example = spec.traits.num_sequences
+    sequences = [sequence for example in examples for sequence in example.sequences(per_example)]
     num_targets = sum(sequence.num_targets for sequence in sequences)
     num_tokens = sum(len(sequence.tokens) for sequence in sequences)
     return num_tokens / num_targets if num_targets else None

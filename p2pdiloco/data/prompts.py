@@ -40,7 +40,8 @@ def read_prompts(
     if data.encoding is not None:
         check_encoding(data.encoding)
     rows = _PromptReader(data, report, needs_prompt).files([name], base)
-    if (first := next(rows, None)) is None:
+    first = next(rows, None)
+    if first is None:
         raise UserError(f"{shown(name)}: there are no prompts{skipped_lines(report)}")
     yield first
     yield from rows
@@ -69,24 +70,27 @@ class _PromptReader(FileReader[PromptRow]):
 
     def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[PromptRow]:
         lines = enumerate(split_lines(chunks, place), 1)
-        rows = ((f"{place}, line {n}", line.strip()) for n, line in lines if line.strip())
+        rows = ((f"{place}, line {number}", line.strip()) for number, line in lines if line.strip())
         return self._from_rows(rows, place, f"text {how}, one prompt per line")
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[PromptRow]:
-        num_good, num_bad, first = 0, 0, ""
+        num_good = 0
+        num_bad = 0
+        first_error = ""
         for origin, row in rows:
             try:
                 yield self._row(row, origin)
                 num_good += 1
             except RowError as error:
                 self._report.skip(str(error), origin)
-                num_bad, first = num_bad + 1, first or f"{origin}: {error}"
+                num_bad += 1
+                first_error = first_error or f"{origin}: {error}"
                 if num_bad >= BAD_ROWS_MAX and num_bad > num_good:
                     break
         if num_bad > num_good:
             raise UserError(
                 f"{num_bad:,} of the {num_bad + num_good:,} rows read cannot be used; correct or "
-                f"remove them. The first is {first}"
+                f"remove them. The first is {first_error}"
             )
         self._report.note_read(how, place)
 
@@ -95,18 +99,24 @@ class _PromptReader(FileReader[PromptRow]):
             raise value
         check_value(value)
         cells = value if isinstance(value, dict) else {"prompt": value}
-        row = {"prompt" if column_name(n) == "prompt" else n: cell for n, cell in cells.items()}
-        row = {name: cell for name, cell in row.items() if not UNNAMED.fullmatch(name)}
+        row: PromptRow = {}
+        for name, cell in cells.items():
+            if column_name(name) == "prompt":
+                row["prompt"] = cell
+            elif not UNNAMED.fullmatch(name):
+                row[name] = cell
         # Reward functions may take any value, but an empty cell that stands in for an error would
         # mislead them.
         checked = [name for name, cell in row.items() if name == "prompt" or cell == ""]
         for warning in value_warnings(row, checked, ["prompt"]):
             self._report.warn(warning, origin)
-        if not is_blank(prompt := row.get("prompt")):
+        prompt = row.get("prompt")
+        if not is_blank(prompt):
             row["prompt"] = self._prompt(prompt, origin)
         elif self._needs_prompt:
             raise RowError("its prompt is empty" if "prompt" in row else self._shapes.mismatch(row))
-        if len(json.dumps(row, ensure_ascii=False).encode()) > ROW_BYTES_MAX:
+        num_bytes = len(json.dumps(row, ensure_ascii=False).encode())
+        if num_bytes > ROW_BYTES_MAX:
             raise RowError(f"it has more than {ROW_BYTES_MAX:,} bytes")
         if len(self._columns.union(row)) > COLUMNS_MAX:
             raise RowError(f"with it there would be more than {COLUMNS_MAX} columns")
@@ -117,6 +127,7 @@ class _PromptReader(FileReader[PromptRow]):
         if not isinstance(value, list) and not holds_messages(value):
             return as_text(value, "column prompt")
         turns = read_turns([value] if isinstance(value, dict) else value, "prompt")
-        for warning in dict.fromkeys(warning for each in turns for warning in each.warnings):
+        warnings = [warning for turn in turns for warning in turn.warnings]
+        for warning in dict.fromkeys(warnings):
             self._report.warn(warning, origin)
-        return [each.message for each in turns]
+        return [turn.message for turn in turns]

@@ -99,8 +99,10 @@ class Example:
 
         They are padded to the same length, so shards and streams need not know where each ends.
         """
-        shape = len(sequences), max(len(each.tokens) for each in sequences)
-        tokens, is_target = np.zeros(shape, np.int64), np.zeros(shape, np.bool_)
+        longest = max(len(each.tokens) for each in sequences)
+        shape = (len(sequences), longest)
+        tokens = np.zeros(shape, np.int64)
+        is_target = np.zeros(shape, np.bool_)
         for index, each in enumerate(sequences):
             tokens[index, : len(each.tokens)] = each.tokens
             is_target[index, 1 : len(each.tokens)] = each.is_target[1:]
@@ -110,9 +112,9 @@ class Example:
         """Splits a joined example into its `count` sequences. Each ends at its last target."""
         if count == 1:
             return [self]
-        rows, masks = np.array_split(self.tokens, count), np.array_split(self.is_target, count)
-        trimmed = zip(rows, (np.trim_zeros(mask, "b") for mask in masks), strict=True)
-        return [Example(tokens[: len(mask)], mask) for tokens, mask in trimmed]
+        rows = np.array_split(self.tokens, count)
+        masks = [np.trim_zeros(mask, "b") for mask in np.array_split(self.is_target, count)]
+        return [Example(row[: len(mask)], mask) for row, mask in zip(rows, masks, strict=True)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +223,7 @@ class DataReport:
         self.lengths[length] = self.lengths.get(length, 0) + num_characters
 
     def note_read(self, how: str, place: str) -> None:
-        _add(self.read, how, place)
+        _add_note(self.read, how, place)
 
     def note_roles(self, roles: Mapping[str, Role]) -> None:
         """Records how columns are used. A column counts as left out only if no row has used it."""
@@ -232,10 +234,10 @@ class DataReport:
                 self.roles[key] = role
 
     def skip(self, cause: str, place: str) -> None:
-        _add(self.skipped, cause, place)
+        _add_note(self.skipped, cause, place)
 
     def warn(self, what: str, place: str) -> None:
-        _add(self.warnings, what, place)
+        _add_note(self.warnings, what, place)
 
     def restore(self, earlier: "DataReport") -> None:
         """Replaces all notes by those of `earlier`."""
@@ -272,14 +274,16 @@ class DataReport:
         return [*skipped, *warned]
 
 
-def _add(notes: dict[str, Note], what: str, place: str) -> None:
-    note = notes.setdefault(what if what in notes or len(notes) < NOTES_MAX else "other", Note())
+def _add_note(notes: dict[str, Note], what: str, place: str) -> None:
+    key = what if what in notes or len(notes) < NOTES_MAX else "other"
+    note = notes.setdefault(key, Note())
     note.count += 1
     if len(note.places) < PLACES_MAX:
         note.places.append(place)
 
 
 def _places(note: Note) -> str:
-    more = note.count - len(note.places)
+    num_more = note.count - len(note.places)
+    more = f"; and {num_more:,} more" if num_more else ""
     total = f" ({note.count:,} in all)" if note.count > 1 else ""
-    return "; ".join(note.places) + (f"; and {more:,} more" if more else "") + total
+    return "; ".join(note.places) + more + total

@@ -50,7 +50,8 @@ class RowFormat:
 
     def is_row_size(self, num_bytes: int) -> bool:
         """Returns whether a row of two or more tokens can have exactly this size."""
-        return self.tokens_in_bytes(num_bytes) >= 2 and 8 * num_bytes % self.bits_per_token < 8
+        num_spare_bits = 8 * num_bytes % self.bits_per_token
+        return self.tokens_in_bytes(num_bytes) >= 2 and num_spare_bits < 8
 
     def num_tokens(self, row: bytes) -> int:
         return self.tokens_in_bytes(len(row))
@@ -75,7 +76,8 @@ class RowFormat:
             sizes = Counter(map(len, rows))
             num_tokens = sum(self.tokens_in_bytes(size) * count for size, count in sizes.items())
             return num_tokens, num_tokens - len(rows)
-        num_tokens = num_targets = 0
+        num_tokens = 0
+        num_targets = 0
         for example in map(self.decode, rows):
             num_tokens += sum(len(each.tokens) for each in example.sequences(self.num_sequences))
             num_targets += example.num_targets
@@ -98,7 +100,8 @@ class PictureRowFormat(RowFormat):
         return self.width, self.KIND
 
     def num_tokens(self, row: bytes) -> int:
-        return self.tokens_in_bytes(_PICTURE_HEADER.unpack_from(row)[0])
+        token_bytes, _ = _PICTURE_HEADER.unpack_from(row)
+        return self.tokens_in_bytes(token_bytes)
 
     def tokens_of(self, row: bytes) -> bytes:
         """Returns a digest of the pictures, followed by the tokens.

@@ -91,8 +91,8 @@ class Shapes:
         self.rejected = (column_name(data.rejected_column),) if data.rejected_column else REJECTED
         prompt = data.prompt_column or ()
         prompts = prompt if isinstance(prompt, tuple) else (prompt,)
-        of_pair = {*map(column_name, prompts), *self.chosen, *self.rejected}
-        if data.chosen_column and len(of_pair) < len(prompts) + 2:
+        pair_columns = {*map(column_name, prompts), *self.chosen, *self.rejected}
+        if data.chosen_column and len(pair_columns) < len(prompts) + 2:
             raise UserError(
                 "data.prompt_column, data.chosen_column and data.rejected_column must name "
                 "different columns"
@@ -102,7 +102,8 @@ class Shapes:
             (*prompts, data.completion_column or data.chosen_column),
             (None if self.text == "text" else self.text,),
         ]
-        self.named = [tuple(column_name(n) for n in names if n) for names in named if all(names)]
+        complete = [names for names in named if all(names)]
+        self.named = [tuple(column_name(name) for name in names if name) for names in complete]
         self._shapes = self.named or [
             *((prompt, chosen) for prompt in (*_MESSAGES, *PROMPTS) for chosen in CHOSEN),
             *((name,) for name in (*CHOSEN, *_MESSAGES)),
@@ -131,12 +132,16 @@ class Shapes:
 
         Raises RowError if no shape matches.
         """
-        if not (shapes := [s for s in self.matching(cells) if self.named or _fits(s, cells)]):
+        shapes = [shape for shape in self.matching(cells) if self.named or _fits(shape, cells)]
+        if not shapes:
             raise RowError(self.mismatch(cells))
-        # An empty cell in a conversation must not turn its row into a document.
-        chats = (s for s in shapes if self.named or not self.is_document(s, cells))
-        filled = (s for s in chats if not any(is_blank(cells[n]) for n in s))
-        return next(filled, shapes[0])
+        for shape in shapes:
+            # An empty cell in a conversation must not turn its row into a document.
+            if not self.named and self.is_document(shape, cells):
+                continue
+            if not any(is_blank(cells[name]) for name in shape):
+                return shape
+        return shapes[0]
 
     def is_document(self, shape: tuple[str, ...], cells: Cells) -> bool:
         """Returns whether a row of this shape is plain text rather than a conversation."""
@@ -162,7 +167,8 @@ class Shapes:
         )
 
     def _shapes_among(self, names: tuple[str, ...]) -> list[tuple[str, ...]]:
-        return list(filter(set(map(column_name, names)).issuperset, self._shapes))
+        present = {column_name(name) for name in names}
+        return [shape for shape in self._shapes if present.issuperset(shape)]
 
 
 class RowConverter:
@@ -170,8 +176,11 @@ class RowConverter:
     rows."""
 
     def __init__(self, shapes: Shapes, report: DataReport, place: str, how: str) -> None:
-        self._shapes, self._report, self._place, self._how = shapes, report, place, how
-        self._described: set[tuple[str, ...]] = set()
+        self._shapes = shapes
+        self._report = report
+        self._place = place
+        self._how = how
+        self._described_columns: set[tuple[str, ...]] = set()
         self._has_classes = False
         self._has_message_answers = False
 
@@ -180,8 +189,12 @@ class RowConverter:
 
         Raises NotDataError if no row has a known shape, and UserError if most rows are bad.
         """
-        num_good, num_bad, first = 0, 0, ""
-        pending: list[tuple[str, str]] = []  # A file that is skipped whole is reported only once.
+        num_good = 0
+        num_bad = 0
+        first_error = ""
+        # Skipped rows are reported only once some row has had a known shape. Otherwise the file is
+        # skipped whole, and is reported once.
+        pending: list[tuple[str, str]] = []
         for origin, row in rows:
             try:
                 record = self._record(row, origin)
@@ -193,24 +206,26 @@ class RowConverter:
                 place = f"{origin} ({error.subject})" if error.subject else origin
                 pending.append((str(error), place))
                 num_bad += 1
-                first = first or f"{place.removeprefix(self._place + ', ')}: {error}"
+                place_in_file = place.removeprefix(f"{self._place}, ")
+                first_error = first_error or f"{place_in_file}: {error}"
                 if num_bad >= BAD_ROWS_MAX and num_bad > num_good:
                     break
                 continue
             finally:
-                while pending and self._described:
-                    self._report.skip(*pending.pop(0))
+                while pending and self._described_columns:
+                    cause, skipped_place = pending.pop(0)
+                    self._report.skip(cause, skipped_place)
             if isinstance(record, Document) and not record.text.strip():
                 self._report.skip(EMPTY_TEXT, origin)
             else:
                 num_good += 1
                 yield record
-        if not self._described:
-            raise NotDataError(self._place, first or "the file has no rows")
+        if not self._described_columns:
+            raise NotDataError(self._place, first_error or "the file has no rows")
         if num_bad > num_good:
             raise UserError(
                 f"{self._place}: {num_bad:,} of the {num_bad + num_good:,} rows read cannot be "
-                f"used; correct or remove them. The first is {first}"
+                f"used; correct or remove them. The first is {first_error}"
             )
 
     def _record(self, row: JsonValue | RowError, origin: str) -> Record:
@@ -218,8 +233,9 @@ class RowConverter:
         cells = self._cells(row)
         shape = self._shapes.of_row(cells)
         is_text = self._shapes.is_document(shape, cells)
-        rivals = [name for name in self._shapes.rejected if name not in shape]
-        rejected = rejected_column(cells, rivals, has_chosen=shape[-1] in self._shapes.chosen)
+        rejected_names = [name for name in self._shapes.rejected if name not in shape]
+        has_chosen = shape[-1] in self._shapes.chosen
+        rejected = rejected_column(cells, rejected_names, has_chosen=has_chosen)
         used = shape if is_text else (*shape, *self._extras(cells, shape))
         if rejected and rejected in cells:
             used = (*used, rejected)
@@ -228,14 +244,12 @@ class RowConverter:
         marks = self._marks(others, is_classified=is_text or has_class)
         self._describe(cells, used, marks)
         self._note_roles(cells, shape, used, marks, rejected)
-        if against := [name for name, is_learnt in marks.items() if not is_learnt]:
-            what = "its answer as undesirable" if against[0] in VERDICTS else "it not to be learnt"
-            raise NothingToLearnError(f"column {against[0]} marks {what} (if not, rename it)")
+        _require_learnt(marks)
         others = {name: value for name, value in others.items() if name not in marks}
         if self._shapes.names_classes:
             cells = cells | {name: with_class_names(cells[name]) for name in used}
-        # One of several inputs may be missing.
-        warnings = [*value_warnings(cells, used, required=shape[-1:] if shape[2:] else shape)]
+        required = shape[-1:] if len(shape) > 2 else shape  # One of several inputs may be missing.
+        warnings = list(value_warnings(cells, used, required))
         record, about_content = self._content(cells, shape, origin, is_pair=bool(rejected))
         warnings += about_content
         if rejected:
@@ -258,14 +272,14 @@ class RowConverter:
         if self._shapes.is_document(shape, cells):
             return Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin), []
         content = {name: cells[name] for name in self._extras(cells, shape)}
-        if self._shapes.named and shape[1:]:
-            content |= self._exchange(cells, shape, is_pair=is_pair)
-            shape = shape[0], shape[-1]
+        if self._shapes.named and len(shape) > 1:
+            content |= self._prompt_and_answer(cells, shape, is_pair=is_pair)
+            shape = (shape[0], shape[-1])
         else:
             content |= {name: cells[name] for name in shape}
         return read_conversation(content, shape, origin, self._shapes.system, is_pair=is_pair)
 
-    def _exchange(self, cells: Cells, shape: tuple[str, ...], *, is_pair: bool) -> Cells:
+    def _prompt_and_answer(self, cells: Cells, shape: tuple[str, ...], *, is_pair: bool) -> Cells:
         """Returns the prompt and the answer, under the first and the last name of `shape`.
 
         Several input columns are joined into one prompt, with a line "name: value" for each.
@@ -278,7 +292,7 @@ class RowConverter:
             if cells[answer] in ([], {}) and not (is_pair or self._has_message_answers):
                 values[answer] = json.dumps(cells[answer])  # An empty list means no label.
         prompt = values[inputs[0]]
-        if inputs[1:]:
+        if len(inputs) > 1:
             filled = [name for name in inputs if values[name] not in ([], {})]
             texts = {name: as_text(values[name], f"column {name}") for name in filled}
             prompt = "\n".join(f"{name}: {text}" for name, text in texts.items() if text.strip())
@@ -315,7 +329,8 @@ class RowConverter:
             answered = with_other_answer(chosen, cells[column], column)
             if answered:
                 return answered
-        return self._content(cells | {shape[-1]: cells[column]}, shape, chosen.origin, is_pair=True)
+        with_rejected = cells | {shape[-1]: cells[column]}
+        return self._content(with_rejected, shape, chosen.origin, is_pair=True)
 
     def _unused_columns(self, cells: Cells, conversation: Conversation) -> Iterator[str]:
         """Yields warnings about unused columns.
@@ -338,8 +353,10 @@ class RowConverter:
         its labels 0 and 1 also count as classes.
         """
         label = as_stored(cells.get("label"))
-        self._has_classes |= str(label).isdecimal() and truth(label) is None
-        if is_classified or (self._has_classes and str(label).isdecimal()):
+        is_number = str(label).isdecimal()
+        if is_number and truth(label) is None:
+            self._has_classes = True
+        if is_classified or (self._has_classes and is_number):
             cells = {name: value for name, value in cells.items() if name != "label"}
         return read_marks(cells)
 
@@ -359,13 +376,15 @@ class RowConverter:
             return {self._shapes.text: row}
         if not isinstance(row, dict):
             raise RowError("a row must be an object, a string or a list of messages")
-        if not self._shapes.named and (messages := exported_messages(row)) is not None:
+        messages = None if self._shapes.named else exported_messages(row)
+        if messages is not None:
             return {self._shapes.messages: messages}
         cells = {column_name(name): value for name, value in row.items()}
         if len(cells) < len(row):
             raise RowError("two columns have names that differ only in letter case or blanks")
-        if isinstance(request := cells.get("input"), dict) and "messages" in request:
-            del cells["input"]  # OpenAI's preference data
+        request = cells.get("input")
+        if isinstance(request, dict) and "messages" in request:
+            del cells["input"]  # OpenAI's preference data nests the chat under this key.
             return {**request, **cells}
         return cells
 
@@ -373,8 +392,9 @@ class RowConverter:
         """Returns the columns beyond `shape` that a conversation uses, such as `system`."""
         names = [*SYSTEMS, *TOOLS]
         if len(shape) == 2:
-            is_plain = not (self._shapes.named or holds_messages(cells[shape[0]]))
-            names += ["history", *(CONTEXTS if is_plain else ())]
+            names.append("history")
+            if not (self._shapes.named or holds_messages(cells[shape[0]])):
+                names.extend(CONTEXTS)
         return [name for name in names if name in cells and name not in shape]
 
     def _note_roles(
@@ -391,7 +411,7 @@ class RowConverter:
         roles.update(dict.fromkeys(marks, "mark"))
         if rejected in used:
             roles.update({shape[-1]: "chosen", str(rejected): "rejected"})
-        elif shape[1:]:
+        elif len(shape) > 1:
             roles[shape[-1]] = "answer"
         else:
             roles[shape[0]] = "text" if self._shapes.is_document(shape, cells) else "chat"
@@ -399,14 +419,24 @@ class RowConverter:
 
     def _describe(self, cells: Cells, used: tuple[str, ...], marks: Iterable[str]) -> None:
         """Notes in the report which columns are read, once for each combination of them."""
-        if (used := (*used, *marks)) in self._described or len(self._described) > NOTES_MAX:
+        used = (*used, *marks)
+        if used in self._described_columns or len(self._described_columns) > NOTES_MAX:
             return
-        self._described.add(used)
+        self._described_columns.add(used)
         *others, last = used
         columns = f"columns {', '.join(others)} and {last}" if others else f"column {last}"
-        if unused := shown(", ".join(name for name in cells if name not in used)[:200]):
-            columns += f" (not used: {unused})"
+        unused = ", ".join(name for name in cells if name not in used)
+        if unused:
+            columns += f" (not used: {shown(unused[:200])})"
         self._report.note_read(f"{self._how}, {columns}", self._place)
+
+
+def _require_learnt(marks: dict[str, bool]) -> None:
+    """Raises NothingToLearnError if any of a row's marks says not to learn it."""
+    for name, is_learnt in marks.items():
+        if not is_learnt:
+            what = "its answer as undesirable" if name in VERDICTS else "it not to be learnt"
+            raise NothingToLearnError(f"column {name} marks {what} (if not, rename it)")
 
 
 def _nested_as_json(value: JsonValue) -> JsonValue:

@@ -36,7 +36,8 @@ class SegmentLog:
     """The segments of one preparation in `folder`, which holds nothing else."""
 
     def __init__(self, folder: Path, key: str) -> None:
-        self._folder, self._key = folder, key
+        self._folder = folder
+        self._key = key
         self._num_segments = 0
 
     def read(self) -> Iterator[tuple[Position, DataReport, list[Example]]]:
@@ -86,5 +87,8 @@ def _load(path: Path) -> tuple[Position, DataReport, list[Example]]:
         targets = np.unpackbits(saved["targets"], count=len(tokens)).astype(np.bool_)
         spans = pairwise([0, *np.cumsum(saved["lengths"]).tolist()])
         kinds = [Continued if goes_on else Example for goes_on in saved["continued"]]
-    examples = [kind(tokens[a:b], targets[a:b]) for kind, (a, b) in zip(kinds, spans, strict=True)]
+    examples = [
+        kind(tokens[start:end], targets[start:end])
+        for kind, (start, end) in zip(kinds, spans, strict=True)
+    ]
     return position, report, examples

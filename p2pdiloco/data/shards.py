@@ -151,10 +151,12 @@ class ShardFile(Sequence[E]):
         first, second, count = _SHAPE.unpack_from(self._data, _PREAMBLE.size)
         if not 0 < count <= SHARD_EXAMPLES_MAX:
             raise ValueError("invalid header")
-        self._offsets = offsets = np.frombuffer(self._data, "<i8", count + 1, _HEADER_BYTES)
-        if offsets.min() != 0 or offsets.max() != len(self._data) - _HEADER_BYTES - offsets.nbytes:
+        self._offsets = np.frombuffer(self._data, "<i8", count + 1, _HEADER_BYTES)
+        rows_bytes = len(self._data) - _HEADER_BYTES - self._offsets.nbytes
+        if self._offsets.min() != 0 or self._offsets.max() != rows_bytes:
             raise ValueError("rows do not match the file's size")
-        self._accept((first, second), np.unique(np.diff(offsets)).tolist())
+        row_sizes = np.unique(np.diff(self._offsets)).tolist()
+        self._accept((first, second), row_sizes)
 
 
 class Shard(ShardFile[Example]):
@@ -209,13 +211,13 @@ def write_shards(
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with TemporaryFile(dir=folder) as file:
-            given = None if validation is None else _sample(rows(validation), folder)
+            sample = None if validation is None else _sample_validation(rows(validation), folder)
             spool = Spool(file, _within_limit(rows(examples), form, max_tokens))
             if not spool.num_rows:
                 advice = "raise data.max_tokens" if max_tokens else "at least 2 tokens are needed"
                 raise UserError(f"there is too little data for one example; {advice}")
             with TemporaryDirectory(dir=folder, prefix=".shards-") as staging:
-                summary = _deal(spool, form, Path(staging), given)
+                summary = _write_shard_files(spool, form, Path(staging), sample)
                 for path in sorted(Path(staging).iterdir()):
                     path.replace(folder / path.name)
     except OSError as error:
@@ -244,20 +246,21 @@ def _within_limit(
 
 
 @dataclass(frozen=True, slots=True)
-class _Sample:
+class _ValidationSample:
     """The held-out rows from the validation files, and how many rows those files have in all."""
 
     rows: list[bytes]
     num_rows_in_all: int
 
 
-def _sample(rows: Iterable[bytes], folder: Path) -> _Sample:
+def _sample_validation(rows: Iterable[bytes], folder: Path) -> _ValidationSample:
     """Chooses the held-out rows among those of the validation files."""
     with TemporaryFile(dir=folder) as file:
         spool = Spool(file, rows)
         if not spool.num_rows:
             raise UserError("data.eval_paths (--eval-data): at least 2 tokens of text are needed")
-        return _Sample(spread(spool, min(HELD_OUT_MAX, spool.num_rows)), spool.num_rows)
+        held_out = spread(spool, min(HELD_OUT_MAX, spool.num_rows))
+        return _ValidationSample(held_out, spool.num_rows)
 
 
 def _num_shards(spool: Spool, form: RowFormat) -> int:
@@ -266,23 +269,27 @@ def _num_shards(spool: Spool, form: RowFormat) -> int:
     return -(-form.tokens_in_bytes(spool.num_bytes) // SHARD_TOKENS)
 
 
-def _deal(spool: Spool, form: RowFormat, folder: Path, given: _Sample | None) -> ShardSummary:
+def _write_shard_files(
+    spool: Spool, form: RowFormat, folder: Path, validation: _ValidationSample | None
+) -> ShardSummary:
     """Writes the held-out shard, and divides the other rows among the training shards."""
-    held_out = (
-        given.rows
-        if given
-        else hold_out(spool, form.tokens_of, None if form.has_mask else form.width)
-    )
-    copies = Copies(() if given else held_out, form.tokens_of)
-    scored = held_out or distinct(spool, DISTINCT_MIN)
-    Shard.write(folder / HELD_OUT_SHARD, form.header, scored)
+    if validation:
+        held_out = validation.rows
+        copies = Copies((), form.tokens_of)  # Copies of these were left out during reading.
+    else:
+        text_width = None if form.has_mask else form.width
+        held_out = hold_out(spool, form.tokens_of, text_width)
+        copies = Copies(held_out, form.tokens_of)
+    evaluation_rows = held_out or distinct(spool, DISTINCT_MIN)
+    Shard.write(folder / HELD_OUT_SHARD, form.header, evaluation_rows)
     if not held_out:
         (folder / ALL_TRAINED_FILE).write_text(ALL_TRAINED)
     num_samples = min(SHARDS_MAX, _num_shards(spool, form))
     counts = list[tuple[int, int, int]]()
-    tokens_max = max(map(form.num_tokens, scored))
+    tokens_max = max(map(form.num_tokens, evaluation_rows))
     for index in range(num_samples):
-        if rows := [row for row in spool.sample(index, num_samples) if not copies.repeated_by(row)]:
+        rows = [row for row in spool.sample(index, num_samples) if not copies.repeated_by(row)]
+        if rows:
             Shard.write(folder / shard_name(len(counts)), form.header, rows)
             counts.append((len(rows), *form.count(rows)))
             tokens_max = max(tokens_max, *map(form.num_tokens, rows))
@@ -294,6 +301,6 @@ def _deal(spool: Spool, form: RowFormat, folder: Path, given: _Sample | None) ->
         num_tokens=num_tokens,
         num_targets=num_targets,
         example_tokens_max=tokens_max,
-        num_validation=given.num_rows_in_all if given else 0,
-        num_copies=0 if given else spool.num_rows - num_examples - len(held_out),
+        num_validation=validation.num_rows_in_all if validation else 0,
+        num_copies=0 if validation else spool.num_rows - num_examples - len(held_out),
     )

@@ -43,13 +43,14 @@ def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]
     """Returns the sources in the order of reading. Relative paths begin at `base`."""
     if data.source == "kjv":
         return [Source("kjv", "the King James Bible")]
-    if (name := data.dataset) is None:
+    name = data.dataset
+    if name is None:
         return file_sources(data.paths, base, report, data.split)
     path = locate(name, base)
     if path is None and name.startswith(("/", ".", "~")):
         raise UserError(f"data.dataset: {shown(name)}: no such folder; correct the path")
     if is_selection(data.split):
-        return [_slice(name, path, data)]
+        return [_slice_source(name, path, data)]
     if path is None:
         return [Source("hub", url, remote_size(url)) for url in dataset_files(name, data)]
     is_saved = any((path / file).exists() for file in ("state.json", "dataset_dict.json"))
@@ -63,12 +64,14 @@ def file_sources(
     """Returns the files that paths, folders and glob patterns name."""
     named = {locate(pattern, base) for pattern in patterns}
     try:
-        found = {
-            path: path.stat() for path in find_files(patterns, base, report, split, sifts=True)
-        }
+        paths = find_files(patterns, base, report, split, sifts=True)
+        statuses = {path: path.stat() for path in paths}
     except OSError as error:
         raise unreadable(error.filename or ", ".join(patterns), error) from error
-    return [Source("file", str(p), s.st_size, s.st_mtime_ns, p in named) for p, s in found.items()]
+    return [
+        Source("file", str(path), status.st_size, stamp=status.st_mtime_ns, is_named=path in named)
+        for path, status in statuses.items()
+    ]
 
 
 def require_within_limit(sources: Sequence[Source], data: DataSpec, *, are_bytes: bool) -> None:
@@ -76,11 +79,12 @@ def require_within_limit(sources: Sequence[Source], data: DataSpec, *, are_bytes
 
     `are_bytes` says that each byte is one token, as with the byte tokenizer.
     """
-    num_tokens = _text_bytes(sources) // (1 if are_bytes else BYTES_PER_TOKEN)
+    bytes_per_token = 1 if are_bytes else BYTES_PER_TOKEN
+    num_tokens = _text_bytes(sources) // bytes_per_token
     if data.max_tokens is None and num_tokens > TOKENS_MAX:
         raise UserError(
-            f"the data's {_size(sources)} hold about {num_tokens / 1e9:,.0f} billion tokens, and a "
-            f"run has room for {TOKENS_MAX / 1e9:.0f} billion; take their start with "
+            f"the data's {_formatted_size(sources)} hold about {num_tokens / 1e9:,.0f} billion "
+            f"tokens, and a run has room for {TOKENS_MAX / 1e9:.0f} billion; take their start with "
             "data.max_tokens, for example max_tokens = 1_000_000_000"
         )
 
@@ -89,7 +93,7 @@ def unreadable(name: str, error: OSError) -> UserError:
     return UserError(f"{shown(name)}: cannot be read: {error.strerror}")
 
 
-def _slice(name: str, path: Path | None, data: DataSpec) -> Source:
+def _slice_source(name: str, path: Path | None, data: DataSpec) -> Source:
     """Returns the source for a slice of a split, and refuses one that would download too much.
 
     `datasets` fetches and parses every split before it slices one, whatever `max_tokens` is.
@@ -101,8 +105,8 @@ def _slice(name: str, path: Path | None, data: DataSpec) -> Source:
     files = [Source("hub", url, remote_size(url)) for url in urls]
     if data.max_tokens or _text_bytes(files) > BYTES_PER_TOKEN * TOKENS_MAX:
         raise UserError(
-            f'data.split "{data.split}" would download all of {name}, {_size(files)}; name a '
-            'whole split, such as "train", and take its start with data.max_tokens'
+            f'data.split "{data.split}" would download all of {name}, {_formatted_size(files)}; '
+            'name a whole split, such as "train", and take its start with data.max_tokens'
         )
     return Source("slice", name, stamp="".join(urls[:1]))
 
@@ -110,8 +114,12 @@ def _slice(name: str, path: Path | None, data: DataSpec) -> Source:
 def _text_bytes(sources: Sequence[Source]) -> int:
     """Estimates the size of the sources after decompression."""
     packed = (*PACKED_ENDINGS, ".parquet", ".zip", ".tgz")
-    return sum(s.num_bytes * (PACKED_RATIO if s.name.endswith(packed) else 1) for s in sources)
+    total = 0
+    for source in sources:
+        ratio = PACKED_RATIO if source.name.endswith(packed) else 1
+        total += ratio * source.num_bytes
+    return total
 
 
-def _size(sources: Sequence[Source]) -> str:
+def _formatted_size(sources: Sequence[Source]) -> str:
     return f"{sum(source.num_bytes for source in sources) / 1e9:,.1f} GB"

@@ -45,14 +45,17 @@ class Spool:
     def __init__(self, file: IO[bytes], rows: Iterable[bytes]) -> None:
         self._file = file
         self._blocks: list[_Block] = []
-        self.num_rows = self.num_bytes = 0
-        block, size = [], 0
+        self.num_rows = 0
+        self.num_bytes = 0
+        block: list[bytes] = []
+        size = 0
         for row in rows:
             block.append(row)
             size += len(row)
             if size >= BLOCK_BYTES:
                 self._append(block)
-                block, size = [], 0
+                block = []
+                size = 0
         self._append(block)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -63,7 +66,8 @@ class Spool:
         """Returns the rows at these indexes of the original, unshuffled order."""
         found = {}
         for block in self._blocks:
-            if wanted := [i for i in indexes if 0 <= i - block.first_row < block.num_rows]:
+            wanted = [index for index in indexes if 0 <= index - block.first_row < block.num_rows]
+            if wanted:
                 places = np.argsort(permutation(block.num_rows, block.first_row))
                 for index in wanted:
                     place = int(places[index - block.first_row])
@@ -73,10 +77,12 @@ class Spool:
     def sample(self, index: int, num_samples: int) -> Iterator[bytes]:
         """Yields one of `num_samples` disjoint samples, whose sizes differ by at most one row."""
         for block in self._blocks:
-            share, extra = divmod(block.num_rows, num_samples)
-            turn = (index - block.first_row) % num_samples
-            start = turn * share + min(turn, extra)
-            yield from self._read(block, start, start + share + (turn < extra))
+            # The first slices have one more row. The samples take turns at getting them.
+            slice_rows, num_larger = divmod(block.num_rows, num_samples)
+            slice_index = (index - block.first_row) % num_samples
+            start = slice_index * slice_rows + min(slice_index, num_larger)
+            size = slice_rows + 1 if slice_index < num_larger else slice_rows
+            yield from self._read(block, start, start + size)
 
     def _append(self, rows: list[bytes]) -> None:
         shuffled = [rows[index] for index in permutation(len(rows), self.num_rows).tolist()]
@@ -90,4 +96,5 @@ class Spool:
         offsets = np.frombuffer(self._file.read(8 * (stop - start + 1)), "<i8")
         self._file.seek(block.position + 8 * (block.num_rows + 1) + offsets.item(0))
         data = self._file.read(offsets.item(-1) - offsets.item(0))
-        return [data[begin:end] for begin, end in pairwise((offsets - offsets[0]).tolist())]
+        bounds = (offsets - offsets[0]).tolist()
+        return [data[begin:end] for begin, end in pairwise(bounds)]

@@ -20,6 +20,8 @@ from p2pdiloco.spec.files import first_shard, shard_name
 
 _POSITIONS = SHARD_EXAMPLES_MAX + 1
 _VISITS = (1 << 63) // _POSITIONS
+"""A cursor is a visit's number times `_POSITIONS`, plus the position in that visit's shard. The
+numbers wrap around at `_VISITS`, so that the cursor fits an int64."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +43,8 @@ class RowStream(Generic[E]):
         self._num_shards = num_shards
         self._key = f"{seed}/{node_key}"
         self._shared_key = f"{seed}/shared"
-        self._turn: _Visit[E] | None = None
-        self._first = first_shard(seed, node_key, num_shards)
+        self._shared_visit: _Visit[E] | None = None
+        self._first_shard = first_shard(seed, node_key, num_shards)
         self._visit: _Visit[E] | None = None
         self.cursor = 0
         """The stream's whole state, which fits an int64. It encodes the number of shards passed,
@@ -51,7 +53,7 @@ class RowStream(Generic[E]):
     @property
     def shard(self) -> int:
         """The index of the shard that is being read."""
-        return self._index(self.cursor // _POSITIONS)
+        return self._shard_index(self.cursor // _POSITIONS)
 
     def next_batch(self, n: int) -> list[E]:
         """Returns `n` examples without waiting. Raises StoreError if no shard is present."""
@@ -61,43 +63,52 @@ class RowStream(Generic[E]):
         return self.next_batch(n)
 
     def num_examples(self, turn: int) -> int | None:
-        if not (self._turn and self._turn.number == turn):
-            if (visit := self._shuffled(turn % self._num_shards, self._shared_key, turn)) is None:
+        if not (self._shared_visit and self._shared_visit.number == turn):
+            visit = self._shuffled(turn % self._num_shards, self._shared_key, turn)
+            if visit is None:
                 return None
-            self._turn = visit
-        return len(self._turn.order)
+            self._shared_visit = visit
+        return len(self._shared_visit.order)
 
     def shared_examples(self, turn: int, places: range) -> list[E]:
-        assert self._turn and self._turn.number == turn
-        return [self._turn.shard[int(self._turn.order[place])] for place in places]
+        visit = self._shared_visit
+        assert visit and visit.number == turn
+        return [visit.shard[int(visit.order[place])] for place in places]
 
     def wanted_shard(self, turns: Sequence[int]) -> int:
         """Returns the first missing shard among `turns`, or else the shard that is read next."""
         indexes = [turn % self._num_shards for turn in turns]
-        missing = (index for index in indexes if not (self._folder / shard_name(index)).exists())
-        return next(missing, indexes[0] if indexes else self.shard)
+        for index in indexes:
+            if not (self._folder / shard_name(index)).exists():
+                return index
+        return indexes[0] if indexes else self.shard
 
     def _next(self) -> E:
         number, position = divmod(self.cursor, _POSITIONS)
-        # Two laps, since a shard may arrive behind the search while another is evicted ahead.
+        # The search takes two laps, since a shard may arrive behind it while another one is evicted
+        # ahead of it.
         for _ in range(2 * self._num_shards + 1):
             visit = self._open(number)
             if visit and position < len(visit.order):
                 self.cursor = number * _POSITIONS + position + 1
                 return visit.shard[int(visit.order[position])]
-            number, position = (number + 1) % _VISITS, 0
+            number = (number + 1) % _VISITS
+            position = 0
         raise StoreError(f"there is no training shard in {self._folder}; start the node again")
 
     def _open(self, number: int) -> _Visit[E] | None:
         if self._visit and self._visit.number == number:
             return self._visit
-        visit = self._shuffled(self._index(number), self._key, number)
-        self._visit = visit or self._visit
+        visit = self._shuffled(self._shard_index(number), self._key, number)
+        if visit:
+            self._visit = visit
         return visit
 
     def _shuffled(self, index: int, name: str, number: int) -> _Visit[E] | None:
-        """Opens and shuffles shard `index`, seeded by `name` and `number`; None if it is
-        missing."""
+        """Opens and shuffles shard `index`, or returns None if it is missing.
+
+        The order depends only on `name` and `number`.
+        """
         try:
             shard = self.shard_type(self._folder / shard_name(index))
         except StoreError as error:
@@ -105,10 +116,11 @@ class RowStream(Generic[E]):
                 return None
             raise
         key = blake2b(f"{name}/{number}".encode(), digest_size=16).digest()
-        return _Visit(number, shard, permutation(len(shard), int.from_bytes(key, "little")))
+        order = permutation(len(shard), int.from_bytes(key, "little"))
+        return _Visit(number, shard, order)
 
-    def _index(self, number: int) -> int:
-        return (self._first + number) % self._num_shards
+    def _shard_index(self, number: int) -> int:
+        return (self._first_shard + number) % self._num_shards
 
 
 class ShardStream(RowStream[Example]):

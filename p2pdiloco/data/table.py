@@ -48,7 +48,7 @@ class Table:
             filled = (name for name, value in row.items() if not is_blank(value))
             self.examples |= {name: str(row[name])[:EXAMPLE_CHARACTERS_MAX] for name in filled}
         self.columns = [
-            Column(name, rows, is_first=not index)
+            Column(name, rows, is_first=index == 0)
             for index, (name, count) in enumerate(counts.items())
             if self.examples[name] and (5 * count >= len(rows) or _names_an_answer(name))
         ]
@@ -66,13 +66,17 @@ class Table:
     def lacks_header(self) -> bool:
         """Whether the column names look like a row of data, so that the table has no header."""
         columns = self.candidates
-        is_named = (c.has_a_known_name and not c.is_named_like_a_class for c in self.columns)
-        if not columns or any(is_named):
+        if not columns:
+            return False
+        if any(each.has_a_known_name and not each.is_named_like_a_class for each in self.columns):
             return False
         if any(each.is_named_like_a_class for each in self.columns):
             return True
-        if len(columns) == 1:  # A survey's question may head its answers.
-            return columns[0].name.count("_") > 4 and not columns[0].name.endswith(("?", ":"))
+        # A name of many words is probably a sentence of the data. Its blanks are underscores now.
+        if len(columns) == 1:
+            name = columns[0].name
+            is_question = name.endswith(("?", ":"))  # A survey's question may head its answers.
+            return name.count("_") > 4 and not is_question
         return all(each.name.count("_") > 2 for each in columns)
 
     def repeats_others(self, name: str, others: Sequence[str]) -> bool:
@@ -148,7 +152,10 @@ class Column:
     @property
     def is_named_like_a_class(self) -> bool:
         """Whether the column's name is also one of its repeating values."""
-        return self.repeats and self.name in {"_".join(v.lower().split()) for v in self.values}
+        if not self.repeats:
+            return False
+        values_as_names = {"_".join(value.lower().split()) for value in self.values}
+        return self.name in values_as_names
 
     def numbers(self, other: "Column") -> bool:
         """Returns whether this column merely numbers the classes that `other` names."""

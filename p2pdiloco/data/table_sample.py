@@ -52,21 +52,14 @@ class TableSample:
 
 def sample_table(data: DataSpec, base: Path) -> TableSample:
     """Samples the kind of file that makes up most of the data, whatever its columns are."""
-    kinds = defaultdict[str, list[Source]](list)
+    by_ending = defaultdict[str, list[Source]](list)
     for source in _largest_first(data, base):
-        kinds[Path(source.name).suffix.lower()].append(source)
-    for sources in sorted(kinds.values(), key=lambda kind: -sum(s.num_bytes for s in kind)):
-        files = sources[: 1 if data.dataset else FILES_MAX]
-        sampler = _Sampler(data, _AnyShapes(DataSpec(header=data.header)))
-        sizes = Counter[_Kind]()
-        rows = defaultdict[_Kind, list[_Sampled]](list)
-        for source in files:
-            if found := list(sampler.start_of(source, len(files))):
-                sizes[_commonest_kind(found)] += source.num_bytes
-                for row in found:
-                    rows[row.kind].append(row)
-        if sizes:
-            return _as_sample(rows[max(sizes, key=sizes.__getitem__)], sampler)
+        by_ending[Path(source.name).suffix.lower()].append(source)
+    num_files = 1 if data.dataset else FILES_MAX
+    for sources in sorted(by_ending.values(), key=_total_bytes, reverse=True):
+        sample = _sample_files(data, sources[:num_files])
+        if sample is not None:
+            return sample
     return TableSample()
 
 
@@ -76,11 +69,14 @@ def sample_named(data: DataSpec, base: Path, names: Sequence[str]) -> TableSampl
     Like the reader when the spec names columns, it looks in every file and sheet, and below lines
     of notes.
     """
-    sources = _largest_first(data, base)[: 1 if data.dataset else None]
+    sources = _largest_first(data, base)
+    if data.dataset:
+        sources = sources[:1]
     sampler = _NamedSampler(data, _NamedShapes(data, names))
     num_files = min(FILES_MAX, len(sources))
     starts = (list(sampler.start_of(source, num_files)) for source in sources)
-    rows = [row for start in islice(filter(None, starts), num_files) for row in start]
+    nonempty_starts = (start for start in starts if start)
+    rows = [row for start in islice(nonempty_starts, num_files) for row in start]
     return _as_sample(rows, sampler)
 
 
@@ -93,7 +89,7 @@ class _Kind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class _Sampled:
+class _SampledRow:
     """A sampled row. Without `cells`, it stands for data that has no columns to choose from."""
 
     cells: Cells = field(default_factory=dict)
@@ -115,30 +111,33 @@ class _NamedShapes(Shapes):
 
     def __init__(self, data: DataSpec, names: Sequence[str]) -> None:
         super().__init__(DataSpec(header=data.header))
-        self.named = self._shapes = [tuple(names)]
+        self.named = [tuple(names)]
+        self._shapes = self.named
         self.columns.update(names)
 
     def reads(self, name: str) -> bool:
         return True
 
 
-class _Sampler(FileReader[_Sampled]):
+class _Sampler(FileReader[_SampledRow]):
     """Reads the first rows of files as cells, without converting them to records."""
 
     def __init__(self, data: DataSpec, shapes: Shapes) -> None:
         super().__init__(data, shapes, DataReport(), None)
         self.has_header_line = False
         self.error = ""
-        self._usual = Shapes(DataSpec())
+        self._usual_shapes = Shapes(DataSpec())
 
-    def start_of(self, source: Source, num_files: int) -> Iterator[_Sampled]:
+    def start_of(self, source: Source, num_files: int) -> Iterator[_SampledRow]:
         """Yields the file's share of the sample."""
         num_left = CHARACTERS_MAX // num_files
         try:
             for row in islice(self._read(source), ROWS_MAX // num_files):
                 yield row
-                is_other = row.kind is _Kind.OTHER
-                num_left -= len(str(row.cells)) if is_other else CHARACTERS_MAX // USUAL_ROWS_MAX
+                if row.kind is _Kind.OTHER:
+                    num_left -= len(str(row.cells))
+                else:
+                    num_left -= CHARACTERS_MAX // USUAL_ROWS_MAX
                 if num_left < 0:
                     return
         except NotDataError:
@@ -146,39 +145,43 @@ class _Sampler(FileReader[_Sampled]):
         except UserError as error:  # Reading the data for the run reports it too.
             self.error = self.error or str(error)
 
-    def _parsed(self, head: str, chunks: Iterable[str], place: str, how: str) -> Iterator[_Sampled]:
+    def _parsed(
+        self, head: str, chunks: Iterable[str], place: str, how: str
+    ) -> Iterator[_SampledRow]:
         if conversion_advice(head) and not self._shapes.named:
             return self._from_text(chunks, place, how)
         return super()._parsed(head, chunks, place, how)
 
-    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[_Sampled]:
-        yield _Sampled()
+    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[_SampledRow]:
+        yield _SampledRow()
 
-    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[_Sampled]:
-        self.has_header_line |= self._data.header and how.startswith(("CSV", "TSV", "Excel"))
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[_SampledRow]:
+        if self._data.header and how.startswith(("CSV", "TSV", "Excel")):
+            self.has_header_line = True
         return (self._sampled(row) for _, row in rows)
 
-    def _sampled(self, row: JsonValue | RowError) -> _Sampled:
+    def _sampled(self, row: JsonValue | RowError) -> _SampledRow:
         if not isinstance(row, dict):
-            return _Sampled()
+            return _SampledRow()
         cells = {column_name(name): value for name, value in row.items()}
-        is_request = isinstance(request := cells.get("input"), dict) and "messages" in request
+        request = cells.get("input")
+        is_request = isinstance(request, dict) and "messages" in request
         if not self._shapes.named and (is_request or exported_messages(row) is not None):
-            return _Sampled()  # OpenAI's pairs and the exports of chats have a fixed form.
+            return _SampledRow()  # OpenAI's pairs and the exports of chats have a fixed form.
         with suppress(RowError):
-            shape = self._usual.of_row(cells)
-            if shape[1:] or shape[0] in CHOSEN or holds_messages(cells[shape[0]]):
-                return _Sampled(cells, shape)
-        return _Sampled(cells)
+            shape = self._usual_shapes.of_row(cells)
+            if len(shape) > 1 or shape[0] in CHOSEN or holds_messages(cells[shape[0]]):
+                return _SampledRow(cells, shape)
+        return _SampledRow(cells)
 
 
 class _NamedSampler(_Sampler):
     """A sampler that skips all rows and files that lack the named columns."""
 
-    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[_Sampled]:
+    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[_SampledRow]:
         return iter(())
 
-    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[_Sampled]:
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[_SampledRow]:
         num_good = 0
         num_bad = 0
         for row in super()._from_rows(rows, place, how):
@@ -189,6 +192,27 @@ class _NamedSampler(_Sampler):
                 num_bad += 1
             if num_bad >= BAD_ROWS_MAX and num_bad > num_good:  # The reader gives up here too.
                 return
+
+
+def _sample_files(data: DataSpec, files: Sequence[Source]) -> TableSample | None:
+    """Samples the kind of row that makes up most of `files`, or returns None if they have none."""
+    sampler = _Sampler(data, _AnyShapes(DataSpec(header=data.header)))
+    bytes_by_kind = Counter[_Kind]()
+    rows_by_kind = defaultdict[_Kind, list[_SampledRow]](list)
+    for source in files:
+        rows = list(sampler.start_of(source, len(files)))
+        if rows:
+            bytes_by_kind[_commonest_kind(rows)] += source.num_bytes
+        for row in rows:
+            rows_by_kind[row.kind].append(row)
+    if not bytes_by_kind:
+        return None
+    main_kind = max(bytes_by_kind, key=bytes_by_kind.__getitem__)
+    return _as_sample(rows_by_kind[main_kind], sampler)
+
+
+def _total_bytes(sources: Iterable[Source]) -> int:
+    return sum(source.num_bytes for source in sources)
 
 
 def _largest_first(data: DataSpec, base: Path) -> list[Source]:
@@ -202,11 +226,12 @@ def _largest_first(data: DataSpec, base: Path) -> list[Source]:
     return sorted(files, key=lambda source: -source.num_bytes)
 
 
-def _commonest_kind(rows: Iterable[_Sampled]) -> _Kind:
-    return Counter(row.kind for row in rows).most_common(1)[0][0]
+def _commonest_kind(rows: Iterable[_SampledRow]) -> _Kind:
+    [(kind, _)] = Counter(row.kind for row in rows).most_common(1)
+    return kind
 
 
-def _as_sample(rows: Sequence[_Sampled], sampler: _Sampler) -> TableSample:
+def _as_sample(rows: Sequence[_SampledRow], sampler: _Sampler) -> TableSample:
     shapes = Counter(row.usual_shape for row in rows)
     usual_shape = max(shapes, key=shapes.__getitem__, default=())
     cells = [row.cells for row in rows if row.cells]

@@ -55,5 +55,6 @@ def reader_for(
 ) -> TaskReader:
     """Returns the task's reader. Data whose task is still to be guessed is read as text."""
     path = TRAITS[task].reader if task else None
-    reader: TaskReader = (load(path) if path else TaskReader)(data, tokenizer)
+    reader_class = load(path) if path else TaskReader
+    reader: TaskReader = reader_class(data, tokenizer)
     return reader

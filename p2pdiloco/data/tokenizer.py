@@ -51,7 +51,8 @@ def auto_tokenizer(source: str, config: PretrainedConfig | None = None) -> PreTr
 def tokenizer_in_file(source: str) -> Tokenizer | None:
     """Loads tokenizer.json alone, as programs without transformers do; None if there is none."""
     with _loading(source) as name:
-        return Tokenizer.from_file(path) if (path := _rules_file(name)) else None
+        path = _rules_file(name)
+        return Tokenizer.from_file(path) if path else None
 
 
 def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
@@ -85,11 +86,14 @@ def is_byte_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 def continuation_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
     """Returns the tokens that begin inside a UTF-8 character."""
-    vocabulary, inner = tokenizer.get_vocab(), range(0x80, 0xC0)
+    vocabulary = tokenizer.get_vocab()
+    continuation_bytes = range(0x80, 0xC0)
     if "<0x80>" in vocabulary:
-        starts = tuple(f"<0x{byte:X}>" for byte in inner)
+        starts = tuple(f"<0x{byte:X}>" for byte in continuation_bytes)
     else:
-        starts = tuple(name for name, byte in _byte_vocabulary().items() if byte in inner)
+        starts = tuple(
+            name for name, byte in _byte_vocabulary().items() if byte in continuation_bytes
+        )
     return frozenset(index for name, index in vocabulary.items() if name.startswith(starts))
 
 
@@ -100,7 +104,8 @@ class UnknownTokens:
         # GPT-2 and others name their end token as the unknown one, and never need it.
         is_shared = tokenizer.unk_token_id in (tokenizer.eos_token_id, tokenizer.bos_token_id)
         self.id = None if is_shared else tokenizer.unk_token_id
-        self._num_tokens = self._num_unknown = 0
+        self._num_tokens = 0
+        self._num_unknown = 0
         self._first_origin = ""
 
     def count(self, tokens: npt.NDArray[np.int64], origin: str) -> int:
@@ -126,7 +131,8 @@ class UnknownTokens:
 
 def _load_pretrained(source: str) -> PreTrainedTokenizerBase:
     """Loads a tokenizer that follows its tokenizer.json, and refuses an empty vocabulary."""
-    tokenizer = guessed = auto_tokenizer(source)
+    guessed = auto_tokenizer(source)
+    tokenizer = guessed
     with _loading(source) as name:
         if type(guessed) is not PreTrainedTokenizerFast and _rules_file(name):
             tokenizer = PreTrainedTokenizerFast.from_pretrained(name)
@@ -168,7 +174,8 @@ def _as_utf8(folder: str) -> Iterator[str]:
         yield folder
         return
     with TemporaryDirectory() as scratch:
-        (link := Path(scratch, "tokenizer")).symlink_to(os.path.abspath(folder))
+        link = Path(scratch, "tokenizer")
+        link.symlink_to(os.path.abspath(folder))
         yield str(link)
 
 
@@ -188,5 +195,9 @@ def _read_template(path: Path) -> str:
 def _byte_vocabulary() -> dict[str, int]:
     """Returns GPT-2's byte tokens: printable Latin-1 as itself, other bytes from U+0100 on."""
     printable = frozenset([*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)])
-    others = iter(range(0x100, 0x200))
-    return {chr(byte if byte in printable else next(others)): byte for byte in range(256)}
+    spare_code_points = iter(range(0x100, 0x200))
+    vocabulary: dict[str, int] = {}
+    for byte in range(256):
+        code_point = byte if byte in printable else next(spare_code_points)
+        vocabulary[chr(code_point)] = byte
+    return vocabulary

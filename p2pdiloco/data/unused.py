@@ -54,7 +54,7 @@ _HELD_OUT = ("test", "testing", "val", "valid", "validation", "dev", "eval")
 
 
 @dataclass(frozen=True, slots=True)
-class _Name:
+class _NameKind:
     """The kind of values that a name suggests."""
 
     is_media: bool = False
@@ -79,9 +79,9 @@ def unused_in_chat(
             continue
         if _is_content(kind, value):
             if kind.is_media or not is_redundant(value, contents):
-                yield _unseen(what, name)
+                yield _unseen_warning(what, name)
         elif (_may_be_mark(name, value) or _holds_mark(value)) and value not in contents[-1:]:
-            yield _ignored(what, name)
+            yield _ignored_warning(what, name)
 
 
 def unused_beside_text(
@@ -97,12 +97,12 @@ def unused_beside_text(
             continue
         if _MEDIA.fullmatch(name) or _CONTENT.fullmatch(name):
             if not (is_named or is_redundant(value, [text])):
-                yield _unseen("column {}", name)
+                yield _unseen_warning("column {}", name)
         elif name == "label":
             if isinstance(value, bool) and _may_be_mark(name, value):
-                yield _ignored("column {}", name)
+                yield _ignored_warning("column {}", name)
         elif (_kind(name).is_about_training or name in SPLIT_COLUMNS) and _may_be_mark(name, value):
-            yield _ignored("column {}", name)
+            yield _ignored_warning("column {}", name)
 
 
 def count_unseen(unused: Mapping[str, JsonValue], record: Record, tally: Tally) -> None:
@@ -110,17 +110,17 @@ def count_unseen(unused: Mapping[str, JsonValue], record: Record, tally: Tally) 
 
     Prose in unused columns is lost, unless the record repeats it.
     """
-    seen = (
-        [record.text]
-        if isinstance(record, Document)
-        else [str(m["content"]) for m in record.messages]
-    )
+    if isinstance(record, Document):
+        seen = [record.text]
+    else:
+        seen = [str(message["content"]) for message in record.messages]
     tally.total += sum(map(len, seen))
     for name, value in unused.items():
         texts = islice(_texts(value), COMPARED_VALUES_MAX)
-        prose = [t for t in texts if t.count(" ") > 2 or not t.isascii()]
+        prose = [text for text in texts if text.count(" ") > 2 or not text.isascii()]
         if prose and not is_redundant(value, seen):
-            tally.total += (size := sum(map(len, prose)))
+            size = sum(map(len, prose))
+            tally.total += size
             tally.lose(abridged(name, NAME_CHARACTERS_MAX), size)
 
 
@@ -139,7 +139,7 @@ def names_an_input(name: str) -> bool:
 def could_matter(name: str) -> bool:
     """Returns whether a column's name alone is a reason to look at its values."""
     kind = _kind(name)
-    return kind != _Name() and not kind.is_harmless
+    return kind != _NameKind() and not kind.is_harmless
 
 
 def is_redundant(value: JsonValue, contents: Sequence[str]) -> bool:
@@ -150,16 +150,19 @@ def is_redundant(value: JsonValue, contents: Sequence[str]) -> bool:
         return False
     if all(any(text in content for content in contents) for text in texts):
         return True
-    firsts = [content.strip().partition("\n")[0] for content in contents[-2:]]
-    return isinstance(value, str) and len(firsts) == 2 and all(line in value for line in firsts)
+    if not isinstance(value, str) or len(contents) < 2:
+        return False
+    # A transcript has the first lines of the last question and of its answer.
+    first_lines = [content.strip().partition("\n")[0] for content in contents[-2:]]
+    return all(line in value for line in first_lines)
 
 
 @lru_cache(1024)
-def _kind(name: str) -> _Name:
+def _kind(name: str) -> _NameKind:
     if name in _HARMLESS or _PROVENANCE.fullmatch(name):
-        return _Name(is_harmless=True)
+        return _NameKind(is_harmless=True)
     words = re.findall("[a-z]+", name)
-    return _Name(
+    return _NameKind(
         is_media=any(map(_MEDIA.fullmatch, words)),
         is_content=bool(_CONTENT.fullmatch(_last_word(name))),
         is_about_training=mark_meaning(name) is not None or any(map(_TRAINING.fullmatch, words)),
@@ -177,7 +180,7 @@ def _last_word(name: str) -> str:
     return next((word for word in reversed(words) if len(word) > 1), name)
 
 
-def _is_content(kind: _Name, value: JsonValue) -> bool:
+def _is_content(kind: _NameKind, value: JsonValue) -> bool:
     """Returns whether a field looks like content that the model was meant to see."""
     if kind.is_media:
         return not isinstance(value, int | float)
@@ -188,7 +191,8 @@ def _is_content(kind: _Name, value: JsonValue) -> bool:
 
 def _may_be_mark(name: str, value: JsonValue) -> bool:
     """Returns whether a field might say that its row should not be learnt."""
-    kind, said = _kind(name), truth(value)
+    kind = _kind(name)
+    said = truth(value)
     if name in SPLIT_COLUMNS:
         return str(value).lower() in _HELD_OUT
     if kind.is_negative and said is not None:
@@ -203,16 +207,19 @@ def _may_be_mark(name: str, value: JsonValue) -> bool:
 
 def _holds_mark(value: JsonValue) -> bool:
     """Returns whether an object such as `metadata` holds a mark that says not to learn."""
-    return isinstance(value, dict) and any(
-        mark_meaning(key.lower()) is not None and truth(item) == (not mark_meaning(key.lower()))
-        for key, item in value.items()
-    )
+    if not isinstance(value, dict):
+        return False
+    for key, item in value.items():
+        meaning = mark_meaning(key.lower())
+        if meaning is not None and truth(item) == (not meaning):
+            return True
+    return False
 
 
 def _is_flag(value: JsonValue) -> bool:
-    return isinstance(value, bool) or (
-        isinstance(value, str) and value.lower() in ("true", "false")
-    )
+    if isinstance(value, str):
+        return value.lower() in ("true", "false")
+    return isinstance(value, bool)
 
 
 def _texts(value: JsonValue) -> Iterator[str]:
@@ -226,11 +233,11 @@ def _texts(value: JsonValue) -> Iterator[str]:
         yield as_text(value, "a cell").strip()
 
 
-def _unseen(what: str, name: str) -> str:
+def _unseen_warning(what: str, name: str) -> str:
     return f"{what.format(shown(abridged(name)))} is not part of what the model sees"
 
 
-def _ignored(what: str, name: str) -> str:
+def _ignored_warning(what: str, name: str) -> str:
     return (
         f"{what.format(shown(abridged(name)))} may say what not to learn, and is ignored "
         "(only a mark such as weight = 0 leaves something out)"

@@ -43,8 +43,8 @@ class Validation:
         errors = []
         for split in _SPLITS:
             self.report = DataReport()
-            own = {"source": "files", "paths": data.eval_paths, "dataset": None, "split": split}
-            self._data = data.model_copy(update=own)
+            update = {"source": "files", "paths": data.eval_paths, "dataset": None, "split": split}
+            self._data = data.model_copy(update=update)
             self._reader = reader_for(task, self._data, tokenizer)
             try:
                 with _naming_the_key():
@@ -59,24 +59,25 @@ class Validation:
     def without_its_files(self, sources: list[Source], report: DataReport) -> list[Source]:
         """Returns the training sources without the validation files, which may share their
         folder."""
-        ours = {Path(source.name).resolve() for source in self.sources}
-        left = []
+        validation_paths = {Path(source.name).resolve() for source in self.sources}
+        remaining = []
         for source in sources:
-            if source.kind == "file" and Path(source.name).resolve() in ours:
+            if source.kind == "file" and Path(source.name).resolve() in validation_paths:
                 report.skip("held out by data.eval_paths", shown(source.name))
             else:
-                left.append(source)
-        if not left:
+                remaining.append(source)
+        if not remaining:
             raise UserError(
                 "data.eval_paths names every file of the training data, so nothing is left to "
                 "train on; name other files, or remove the key to hold out a part of these"
             )
-        return left
+        return remaining
 
     def leaves_out(self, record: Record, report: DataReport) -> bool:
         """Returns whether a training record is a copy of a validation record, and reports it if
         so."""
-        if origin := self._origins.get(self._digest(record)):
+        origin = self._origins.get(self._digest(record))
+        if origin:
             report.skip("a copy of a row in data.eval_paths", f"{record.origin} = {origin}")
         return bool(origin)
 
@@ -84,13 +85,15 @@ class Validation:
         """Yields the examples, in the format of the training data."""
         records = self._records(self.report)
         with _naming_the_key():
-            yield from to_examples(records, self._data, task, tokenizer, self.report)[1]
+            _, examples = to_examples(records, self._data, task, tokenizer, self.report)
+            yield from examples
 
     def _records(self, report: DataReport) -> Iterator[Record]:
         records = (record for _, record in self._reader.records(self.sources, report))
         yield from islice(records, RECORDS_MAX)
-        if beyond := next(records, None):
-            report.skip(f"all after the first {RECORDS_MAX:,} rows", beyond.origin)
+        first_skipped = next(records, None)
+        if first_skipped:
+            report.skip(f"all after the first {RECORDS_MAX:,} rows", first_skipped.origin)
 
     def _digest(self, record: Record) -> bytes:
         text = json.dumps(self._reader.identity(record), sort_keys=True)

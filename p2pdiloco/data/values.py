@@ -50,7 +50,10 @@ def value_warnings(
                 raise RowError(problem)
             yield f"{problem}, and counts as empty"
         elif not holds_messages(cell):
-            yield from filter(None, (_warning(value, name) for value in _leaves(cell)))
+            for value in _leaves(cell):
+                warning = _warning(value, name)
+                if warning:
+                    yield warning
 
 
 def with_class_names(value: JsonValue) -> JsonValue:
@@ -68,14 +71,17 @@ def with_class_names(value: JsonValue) -> JsonValue:
 def _leaves(value: JsonValue) -> Iterator[JsonValue]:
     """Yields the single values inside a value.
 
-    A null in a list is a missing label, and is "null".
+    A null in a list is a missing label. It is yielded as "null", so that it gets a warning.
     """
     if isinstance(value, dict):
         for item in value.values():
             yield from _leaves(item)
     elif isinstance(value, list):
         for item in value:
-            yield from ["null"] if item is None else _leaves(item)
+            if item is None:
+                yield "null"
+            else:
+                yield from _leaves(item)
     else:
         yield value
 
