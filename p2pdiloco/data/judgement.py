@@ -56,7 +56,8 @@ class Judge:
         if data.max_tokens and not self._has_seen_all:
             yield (
                 f"only the first {data.max_tokens:,} tokens of the data are trained on; leave out "
-                "--max-tokens (data.max_tokens) for all. An example's length is --max-length"
+                "--max-tokens (data.max_tokens) to train on all of it. To limit the length of each "
+                "example, use --max-length"
             )
         if data.system and not (self._has_chats or data.prompt_column):
             yield "plain text gets no system message, so --system (data.system) is for chats only"

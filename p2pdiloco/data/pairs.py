@@ -28,6 +28,7 @@ _OTHER_PROMPT = "chosen and rejected do not answer the same prompt"
 _EQUAL = "chosen and rejected are the same"
 _EMPTY = "the chosen answer is empty"
 _NO_SYSTEM = "a pair that is learnt without the chat template gets no system message"
+_COMPARED_WHOLE = "answers are compared whole, including the parts that are marked not to be learnt"
 _SEVERAL_TURNS = (
     "chosen and rejected differ before their last answer, so the later messages of users and tools "
     "are compared too"
@@ -180,7 +181,7 @@ class PairEncoder:
         if self._template is None:
             raise UnusableChatError("a conversation needs a template (see data.chat_template)")
         if chosen.context_parts or rejected.context_parts:
-            self._pair_report.warn("answers are compared whole, despite their marks", chosen.origin)
+            self._pair_report.warn(_COMPARED_WHOLE, chosen.origin)
         compared = [*chosen.messages[first:], *rejected.messages[first:]]
         if any(message["role"] != "assistant" for message in compared):
             self._pair_report.warn(_SEVERAL_TURNS, chosen.origin)

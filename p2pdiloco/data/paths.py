@@ -15,8 +15,8 @@ FOLDER_DEPTH_MAX = 100
 """The most levels in a folder's path. This is well below what would exhaust the stack."""
 
 _MOSTLY_LEFT_OUT = (
-    "what is left out as logs, test data or workbooks is larger than all that is read; name it "
-    "in --data (data.paths) to train on it"
+    "the files that are left out as logs, test data or workbooks are larger than all that is read; "
+    "to train on them, name them in --data (data.paths)"
 )
 
 

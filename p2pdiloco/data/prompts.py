@@ -119,7 +119,7 @@ class _PromptReader(FileReader[PromptRow]):
         if num_bytes > ROW_BYTES_MAX:
             raise RowError(f"it has more than {ROW_BYTES_MAX:,} bytes")
         if len(self._columns.union(row)) > COLUMNS_MAX:
-            raise RowError(f"with it there would be more than {COLUMNS_MAX} columns")
+            raise RowError(f"this row would give the file more than {COLUMNS_MAX} columns")
         self._columns.update(row)
         return row
 

@@ -272,7 +272,10 @@ class FileReader(ABC, Generic[R]):
         if cause:
             raise NotDataError(place, cause)
         if _ending(place) in _BINARY_ENDINGS:
-            raise UserError(f"{place}: is not what its ending says; copy or download it again")
+            raise UserError(
+                f"{place}: the file is named like Parquet or Arrow, but contains text; copy or "
+                "download it again"
+            )
         if _MARKUP.match(head):
             self._report.warn("HTML or XML is trained on with its tags", place)
         elif self._data.prompt_column:

@@ -436,7 +436,7 @@ def _require_learnt(marks: dict[str, bool]) -> None:
     for name, is_learnt in marks.items():
         if not is_learnt:
             what = "its answer as undesirable" if name in VERDICTS else "it not to be learnt"
-            raise NothingToLearnError(f"column {name} marks {what} (if not, rename it)")
+            raise NothingToLearnError(f"column {name} marks {what} (if not, rename the column)")
 
 
 def _nested_as_json(value: JsonValue) -> JsonValue:

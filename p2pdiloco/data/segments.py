@@ -73,7 +73,10 @@ class SegmentLog:
                 )
             os.replace(file.name, path)  # The zip's checksums reveal damage from a power cut.
         except OSError as error:
-            what = f"tokens cannot be saved ({error.strerror}), so an interruption loses them"
+            what = (
+                f"the tokenized data cannot be saved ({error.strerror}), so it has to be tokenized "
+                "again after an interruption"
+            )
             report.warn(what, str(self._folder))
 
     def _path(self, index: int) -> Path:

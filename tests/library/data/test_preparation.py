@@ -151,7 +151,7 @@ def test_a_folder_that_cannot_be_written_is_reported() -> None:
     whole = prepare(data := files("texts"))
     SEGMENTS.touch()
     shards, report = prepare(data)
-    assert shards == whole[0] and "an interruption loses them" in report[-1]
+    assert shards == whole[0] and "tokenized again after an interruption" in report[-1]
 
 
 @pytest.mark.parametrize("kind", ["texts", "chats", "one document"])
