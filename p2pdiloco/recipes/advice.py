@@ -15,7 +15,7 @@ HARMFUL_RATE_FACTOR = 3
 DIFFERENCES_SHOWN_MAX = 5
 """The most differences that one warning lists, because nobody would read more."""
 
-_WEIGHTIEST = (
+_MOST_IMPORTANT_KEYS = (
     "sync.wire",
     "sync.merge",
     "outer.learning_rate",
@@ -40,25 +40,29 @@ def draft_warnings(draft: RunSpec) -> list[str]:
     if draft.defaults == "0.2":
         return []
     checks = (_optimizer_warning, _momentum_warning) if draft.defaults else (_fallback_warning,)
-    return [warning for check in (*checks, _idle_warning) if (warning := check(draft))]
+    warnings = [check(draft) for check in (*checks, _no_effect_warning)]
+    return [warning for warning in warnings if warning]
 
 
 def release_warning(draft: RunSpec) -> str | None:
     """Returns a warning if a draft without `defaults` would have got other settings in 0.2.0."""
     if draft.defaults or not release_0_2.could_read(draft):
         return None
-    now, then = (
-        settings_of(with_defaults(draft)),
-        settings_of(release_0_2.with_defaults(draft, None)),
-    )
-    keys = [key for key in dict.fromkeys((*_WEIGHTIEST, *now)) if now[key] != then[key]]
-    if not keys:
+    now = settings_of(with_defaults(draft))
+    then = settings_of(release_0_2.with_defaults(draft, None))
+    ordered_keys = dict.fromkeys((*_MOST_IMPORTANT_KEYS, *now))
+    changed = [key for key in ordered_keys if now[key] != then[key]]
+    if not changed:
         return None
-    shown, rest = keys[:DIFFERENCES_SHOWN_MAX], keys[DIFFERENCES_SHOWN_MAX:]
-    changes = ", ".join(f"{k} {json.dumps(now[k])} (was {json.dumps(then[k])})" for k in shown)
+    changes = ", ".join(
+        f"{key} {json.dumps(now[key])} (was {json.dumps(then[key])})"
+        for key in changed[:DIFFERENCES_SHOWN_MAX]
+    )
+    if len(changed) > DIFFERENCES_SHOWN_MAX:
+        changes += f", and {len(changed) - DIFFERENCES_SHOWN_MAX} more"
     return (
         "the file has no key `defaults`, so it gets the settings of 0.3.0, which differ from those "
-        f"of 0.2.0: {changes}{f', and {len(rest)} more' if rest else ''}. To get those of 0.2.0, "
+        f"of 0.2.0: {changes}. To get those of 0.2.0, "
         f'add the first line defaults = "0.2"; for the newest, defaults = "{DEFAULTS}"'
     )
 
@@ -85,25 +89,30 @@ def merge_rule_warning(spec: RunSpec) -> str | None:
         )
     if spec.traits.rolls_out and spec.plans_rounds and sync.merge == "mean":
         return None
-    if spec.autoscales or follows_links(spec) or sync.is_sparse == (sync.merge == "senders"):
+    suits_codec = sync.is_sparse == (sync.merge == "senders")
+    if spec.autoscales or follows_links(spec) or suits_codec:
         return None
+    advised = '"senders" and outer.learning_rate = 0.7' if sync.is_sparse else '"mean"'
     return (
         f'sync.wire "{sync.wire}" with sync.merge "{sync.merge}" is likely to train worse: where '
         'autoscale has no effect, "sparse" and "senders" belong together; set sync.merge = '
-        + ('"senders" and outer.learning_rate = 0.7' if sync.is_sparse else '"mean"')
+        f"{advised}"
     )
 
 
 def _fallback_warning(draft: RunSpec) -> str | None:
     """Warns of keys that make a draft without `defaults` lose parts of today's algorithm."""
-    got, given, recipe = settings_of(with_defaults(draft)), given_in(draft), recipe_for(draft)
+    settings = settings_of(with_defaults(draft))
+    given = given_in(draft)
+    recipe = recipe_for(draft)
     lost = [
         name
         for (key, value), name in _FEATURES.items()
-        if recipe.get(key) == value != got[key] and key not in given
+        if recipe.get(key) == value and settings[key] != value and key not in given
     ]
     causes = legacy.selecting_keys(draft)
-    causes += ["inner.learning_rate"] if "Muon" in lost and "inner.learning_rate" in given else []
+    if "Muon" in lost and "inner.learning_rate" in given:
+        causes.append("inner.learning_rate")
     if not (lost and causes):
         return None
     return (
@@ -117,7 +126,9 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
     """Suggests settings if a new model's recipe does not suit the owner's optimizer or batch."""
     if draft.model.checkpoint or not draft.traits.encoder:
         return None
-    spec, given, width = with_defaults(draft), given_in(draft), width_of(draft.model)
+    spec = with_defaults(draft)
+    given = given_in(draft)
+    width = width_of(draft.model)
     step_tokens = spec.inner.batch_size * spec.data.sequence_length
     optimizer = given.get("inner.optimizer") or best_optimizer(width, step_tokens)
     if optimizer == recipe_for(draft)["inner.optimizer"] or "inner.learning_rate" in given:
@@ -131,16 +142,18 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
     return f"at {step_tokens:,} tokens per step, this model is likely to learn faster with {keys}"
 
 
-def _idle_warning(draft: RunSpec) -> str | None:
+def _no_effect_warning(draft: RunSpec) -> str | None:
     """Warns of a key that would not have its intended effect, but would shut out older nodes."""
-    divides = draft.inner.batch_divisor > 1 and not draft.sync.gossips
-    applies = {
-        "outer.trend_decay has no effect": draft.outer.trend_decay > 0,
-        "inner.batch_divisor shortens the period, and not the batch,": divides,
-    }
-    for effect in filter(applies.get, applies):
-        if not with_defaults(draft).autoscales:
-            return f"{effect} in a run that does not scale its settings; remove it"
+    if draft.outer.trend_decay > 0 and not with_defaults(draft).autoscales:
+        return (
+            "outer.trend_decay has no effect in a run that does not scale its settings; remove it"
+        )
+    divides_batch = draft.inner.batch_divisor > 1 and not draft.sync.gossips
+    if divides_batch and not with_defaults(draft).autoscales:
+        return (
+            "inner.batch_divisor shortens the period, and not the batch, in a run that does not "
+            "scale its settings; remove it"
+        )
     if draft.inner.critical_batch_size and not with_defaults(draft).inner.critical_steps:
         return "inner.critical_batch_size has no effect unless the batch is divided; remove it"
     if draft.sync.rules != SyncSpec().rules and not _follows_rules(with_defaults(draft)):
@@ -156,7 +169,8 @@ def _follows_rules(spec: RunSpec) -> bool:
 def _momentum_warning(draft: RunSpec) -> str | None:
     """Warns if the draft's outer momentum at least doubles the step at the recipe's outer rate."""
     given = given_in(draft)
-    factor = (1 - recipe_for(draft).get("outer.momentum", 1)) / (1 - draft.outer.momentum)
+    recipe_momentum = recipe_for(draft).get("outer.momentum", 1)
+    factor = (1 - recipe_momentum) / (1 - draft.outer.momentum)
     if factor < 2 or "outer.learning_rate" in given:
         return None
     return (

@@ -47,7 +47,7 @@ _HINTS = {
     "rl.code": "the rewards; every member must agree to run it",
     "rl.num_groups": "prompts per step",
     "rl.group_size": "answers per prompt",
-    "limits.max_step_tokens": "the most that count of one step of one member",
+    "limits.max_step_tokens": "the most tokens that count for one step of one member",
     "end.tokens": "merged tokens or images; without an end, run `p2pdiloco finish`",
     "end.epochs": "passes over the data; the learning rate decays towards the end",
 }
@@ -71,12 +71,14 @@ _REGISTERED = {
 
 
 def draft_text(draft: RunSpec, *, all_keys: bool = False) -> str:
-    """Returns the text of a file that has the key `defaults` and resolves to
-    `with_defaults(draft)`."""
+    """Returns the draft as the text of a TOML file.
+
+    The file has the key `defaults`, and resolves to the same run as the draft.
+    """
     draft = upgraded(draft)
     run = with_defaults(draft)
     render = _long_table if all_keys else _short_table
-    unused = _unread(run) if all_keys else _idle(run)
+    unused = _unusable_keys(run) if all_keys else _keys_without_effect(run)
     parts = [_HEADER if all_keys else f"{_HEADER}\n{_POINTER}"]
     parts.append("\n".join(render("", draft, run, unused)))
     if draft.task_definition.options.model_fields:
@@ -94,15 +96,20 @@ def draft_text(draft: RunSpec, *, all_keys: bool = False) -> str:
 
 
 def _options_table(draft: RunSpec) -> Iterator[str]:
-    """Yields the table [task_options]. Both forms show all its keys, as the manual cannot list
-    them."""
+    """Yields the lines of the table [task_options].
+
+    Both forms show all its keys, because they depend on the task and the manual cannot list them.
+    """
     declared = draft.task_definition.options
     defaults = declared().model_dump(mode="json")
     given = draft.task_options or {}
     yield "[task_options]"
     for key, field in declared.model_fields.items():
         yield from _comment(field.description or "")
-        yield _line(key, given[key]) if key in given else f"# {_line(key, defaults.get(key))}"
+        if key in given:
+            yield _line(key, given[key])
+        else:
+            yield f"# {_line(key, defaults.get(key))}"
 
 
 def _short_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -> Iterator[str]:
@@ -119,14 +126,18 @@ def _short_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) 
             continue
         if _is_set(own, key):
             yield _line(key, getattr(own, key)) + hint
-        elif hint and path not in unused and (shown := value or _EXAMPLES.get(path)):
-            yield f"# {_line(key, shown)}{hint}"
+        elif hint and path not in unused:
+            shown = value or _EXAMPLES.get(path)
+            if shown:
+                yield f"# {_line(key, shown)}{hint}"
 
 
 def _long_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -> Iterator[str]:
     """Yields the lines of one table in the long form, with each key below its description."""
     if prefix:
-        yield from _comment((type(run).__doc__ or "").split("\n\n")[0])
+        docstring = type(run).__doc__ or ""
+        first_paragraph = docstring.split("\n\n")[0]
+        yield from _comment(first_paragraph)
     for key, field in type(run).model_fields.items():
         path = prefix + key
         if path in _NOT_KEYS or (path in unused and not _is_set(own, key)):
@@ -134,11 +145,13 @@ def _long_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -
         yield from _comment(field.description or "")
         if key in _REGISTERED:
             yield f"# One of: {', '.join(_REGISTERED[key])}."
-        is_set = _is_set(own, key)
-        yield _line(key, getattr(own, key)) if is_set else f"# {_line(key, getattr(run, key))}"
+        if _is_set(own, key):
+            yield _line(key, getattr(own, key))
+        else:
+            yield f"# {_line(key, getattr(run, key))}"
 
 
-def _unread(run: RunSpec) -> set[str]:
+def _unusable_keys(run: RunSpec) -> set[str]:
     """Returns the keys that this kind of run cannot use."""
     keys = set(run.task_definition.foreign_keys)
     if not run.model.module:
@@ -150,10 +163,10 @@ def _unread(run: RunSpec) -> set[str]:
     return keys | {"protocol_version"}
 
 
-def _idle(run: RunSpec) -> set[str]:
+def _keys_without_effect(run: RunSpec) -> set[str]:
     """Returns the keys that have no effect on the run as it stands, or that it would refuse."""
     inner = {key for key in _HINTS if key.startswith("inner.")}
-    keys = _unread(run)
+    keys = _unusable_keys(run)
     if run.inner.optimizer != "muon":
         keys |= {"inner.muon_learning_rate"}
     if run.model.checkpoint:
@@ -189,4 +202,5 @@ def _line(key: str, value: object) -> str:
 
 
 def _comment(text: str) -> list[str]:
-    return [f"# {line}" for line in textwrap.wrap(" ".join(text.split()), 96)]
+    one_line = " ".join(text.split())
+    return [f"# {line}" for line in textwrap.wrap(one_line, 96)]

@@ -26,7 +26,8 @@ from p2pdiloco.spec.traits import task_traits
 FINE_TUNING_EPOCHS = 3
 """The usual number of epochs, as in the trainers of transformers and TRL."""
 
-CHATS_SEEN_MIN, EPOCHS_MAX = 300, 20
+EPOCHS_MAX = 20
+CHATS_SEEN_MIN = 300
 """Small data gets more epochs, up to `EPOCHS_MAX`, until the model has seen `CHATS_SEEN_MIN` chats.
 
 Three epochs of a few chats would be a few steps, mostly in the warm-up, and would teach no fact.
@@ -43,7 +44,8 @@ SPARSE_PARAMETERS_MIN = 500_000
 """The smallest model of a script that is sent sparsely. A smaller one is sent whole in under a
 second at 5 Mbit/s."""
 
-SPARSE_FRAGMENT_VALUES, DENSE_FRAGMENT_VALUES = 1_000_000, 200_000
+SPARSE_FRAGMENT_VALUES = 1_000_000
+DENSE_FRAGMENT_VALUES = 200_000
 """The values in one fragment of a script's model, which make a payload of at most 200 kB.
 
 Smaller fragments would hardly be merged sooner, and each round costs the script a millisecond.
@@ -90,7 +92,9 @@ def sequence_length_for(config: Mapping[str, object]) -> int:
     An invalid config is ignored here, because `check` reports it.
     """
     text_config = config.get("text_config")
-    match text_config if isinstance(text_config, Mapping) else config:
+    if isinstance(text_config, Mapping):
+        config = text_config
+    match config:
         case {"max_position_embeddings": int(positions)} | {"n_positions": int(positions)}:
             return min(SEQUENCE_LENGTH, positions)
     return SEQUENCE_LENGTH
@@ -126,16 +130,22 @@ def script_draft(
     Embeddings and buffers take `num_special` fragments. The other tensors, which have the given
     `sizes`, take as many fragments as they need.
     """
-    wanted = math.ceil(sum(sizes) / (DENSE_FRAGMENT_VALUES if is_dense else SPARSE_FRAGMENT_VALUES))
-    count = min(SyncSpec().num_fragments, num_special + min(len(sizes), wanted))
-    dense = SyncSpec(num_fragments=count, inner_steps=12, wire="int8", merge="mean")
+    fragment_values = DENSE_FRAGMENT_VALUES if is_dense else SPARSE_FRAGMENT_VALUES
+    num_needed = min(len(sizes), math.ceil(sum(sizes) / fragment_values))
+    num_fragments = min(SyncSpec().num_fragments, num_special + num_needed)
+    if is_dense:
+        outer = OuterSpec(learning_rate=1.0, momentum=0.0)
+        sync = SyncSpec(num_fragments=num_fragments, inner_steps=12, wire="int8", merge="mean")
+    else:
+        outer = OuterSpec()
+        sync = SyncSpec(num_fragments=num_fragments)
     return RunSpec(
         name=name,
         defaults=DEFAULTS,
         model=ModelSpec(module=module),
         data=DataSpec(source="own"),
-        outer=OuterSpec(learning_rate=1.0, momentum=0.0) if is_dense else OuterSpec(),
-        sync=dense if is_dense else SyncSpec(num_fragments=count),
+        outer=outer,
+        sync=sync,
         limits=LimitsSpec(max_step_tokens=SCRIPT_STEP_TOKENS_MAX),
     )
 

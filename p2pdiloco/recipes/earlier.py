@@ -17,13 +17,15 @@ def recipe_of_0_3(draft: RunSpec) -> Recipe:
 
 
 def recipe_of_0_4(draft: RunSpec) -> Recipe:
-    recipe, rules = recipe_of_0_3(draft), {"sync.rules": "0.4"}
+    recipe = recipe_of_0_3(draft)
     if draft.sync.strategy != "quorum":
         return recipe
+    recipe |= {"sync.rules": "0.4"}
     if draft.rl:
-        return recipe | rules | kinds.planned_rl(draft)
-    is_scaled_adapter = draft.adapter and recipe["inner.autoscale"]
-    return recipe | rules | (kinds.scaled_adapter() if is_scaled_adapter else {})
+        return recipe | kinds.planned_rl(draft)
+    if draft.adapter and recipe["inner.autoscale"]:
+        return recipe | kinds.scaled_adapter()
+    return recipe
 
 
 def _paced(base: Recipe) -> Recipe:

@@ -24,7 +24,8 @@ At 4096, the width of models of 7 to 8 B, that gives the usual 2.8e-4 and 1.4e-5
 """
 
 _ADAM_RATE_TIMES_WIDTH = 1.2e-3 * 128
-_ADAM_RATE_MIN, _ADAM_RATE_MAX = 2e-4, 3e-3
+_ADAM_RATE_MIN = 2e-4
+_ADAM_RATE_MAX = 3e-3
 _ADAM_FACTOR_BESIDE_MUON = 2.5
 """The factor on AdamW's learning rate when Muon trains the hidden matrices in its place."""
 
@@ -66,9 +67,14 @@ def width_of(model: ModelSpec) -> int:
 
 def width_in(config: Mapping[str, object]) -> int | None:
     """Returns the width that a config names; for a composite model, that of its text model."""
-    text = config.get("text_config")
-    widths = map((text if isinstance(text, Mapping) else config).get, _WIDTH_KEYS)
-    return next((each for each in widths if isinstance(each, int) and each > 0), None)
+    text_config = config.get("text_config")
+    if isinstance(text_config, Mapping):
+        config = text_config
+    for key in _WIDTH_KEYS:
+        width = config.get(key)
+        if isinstance(width, int) and width > 0:
+            return width
+    return None
 
 
 def _rounded(rate: float) -> float:

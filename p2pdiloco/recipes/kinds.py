@@ -42,25 +42,38 @@ def recipe_for(draft: RunSpec) -> Recipe:
 
 def recipe_of_0_5(draft: RunSpec) -> Recipe:
     """Returns the recipe of `defaults = "0.5"`, on which the newest recipe builds."""
-    rules, is_quorum = {"sync.rules": "0.5"}, draft.sync.strategy == "quorum"
+    rules = {"sync.rules": "0.5"}
+    is_quorum = draft.sync.strategy == "quorum"
     if draft.rl:
-        return of_rl(draft) | (planned_rl(draft) if is_quorum else {}) | rules
+        recipe = of_rl(draft)
+        if is_quorum:
+            recipe |= planned_rl(draft)
+        return recipe | rules
     adapts_text = draft.adapter and draft.traits.has_sequences
     if not is_quorum:
-        is_gossiped = adapts_text and draft.sync.gossips
-        return of_strategy(draft) | (gossiped_adapter() if is_gossiped else {})
-    recipe = of_model(draft) | rules | (scaled_adapter() if draft.adapter else {})
-    return recipe | divided_batch() if adapts_text else recipe
+        recipe = of_strategy(draft)
+        if adapts_text and draft.sync.gossips:
+            recipe |= gossiped_adapter()
+        return recipe
+    recipe = of_model(draft) | rules
+    if draft.adapter:
+        recipe |= scaled_adapter()
+    if adapts_text:
+        recipe |= divided_batch()
+    return recipe
 
 
 def of_rl(draft: RunSpec) -> Recipe:
     """Returns the recipe of an RL draft, with a new model or a pretrained one."""
-    return rl_fine_tuning(draft.adapter is not None) if draft.model.checkpoint else rl()
+    if draft.model.checkpoint:
+        return rl_fine_tuning(has_adapter=draft.adapter is not None)
+    return rl()
 
 
 def of_strategy(draft: RunSpec) -> Recipe:
     """Returns the recipe of the draft's model, adapted to the draft's `sync.strategy`."""
-    base, is_new = of_model(draft), draft.model.checkpoint is None
+    base = of_model(draft)
+    is_new = draft.model.checkpoint is None
     match draft.sync.strategy:
         case "gossip" | "factored" if draft.model.module:
             return script_gossip()
@@ -272,8 +285,14 @@ def planned_rl(draft: RunSpec) -> Recipe:
     there because Adam's first updates would often settle the policy on one answer.
     """
     planned: Recipe = {"sync.adaptive": True}
-    thinned = {"sync.wire": "sparse", "sync.density": 1 / 16, "sync.error_decay": 1.0}
-    return planned | thinned | {"inner.warmup_steps": 20} if draft.model.checkpoint else planned
+    if not draft.model.checkpoint:
+        return planned
+    return planned | {
+        "sync.wire": "sparse",
+        "sync.density": 1 / 16,
+        "sync.error_decay": 1.0,
+        "inner.warmup_steps": 20,
+    }
 
 
 def script() -> Recipe:
@@ -317,8 +336,10 @@ def factored(base: Recipe, is_new: bool) -> Recipe:
 
 
 def diloco(base: Recipe) -> Recipe:
-    """Returns `base` with the rounds of the DiLoCo baseline, which are fixed and merge the whole
-    model."""
+    """Returns `base` with the rounds of the DiLoCo baseline.
+
+    Those rounds have a fixed length, and each merges the whole model.
+    """
     fixed = {"inner.autoscale": False, "inner.schedule": "constant", "sync.num_fragments": 1}
     return _without_merges(base) | fixed
 

@@ -17,8 +17,10 @@ Keys = Mapping[str, Any]
 
 def table_of(recipe: kinds.Recipe, table: str, *keys: str) -> dict[str, Any]:
     """Returns the recipe's values for these keys of a table, or for all of them."""
-    found = {path.partition(".")[2]: recipe[path] for path in recipe if path.startswith(table)}
-    return {key: found[key] for key in keys or found}
+    values = {path.partition(".")[2]: recipe[path] for path in recipe if path.startswith(table)}
+    if not keys:
+        return values
+    return {key: values[key] for key in keys}
 
 
 ADAPTIVE: Keys = {"adaptive": True, "keep_in_flight": 0.75}
@@ -33,14 +35,17 @@ ROUND_KEYS = {"wire", "merge", "inner_steps", "overlap_steps", "pacing", "adapti
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
-    """Fills in the keys that the draft leaves out. If its run has `started`, they get that run's
-    values."""
+    """Fills in the keys that the draft leaves out.
+
+    If the draft's run has `started`, those keys get the run's values.
+    """
 
     def fill(table: str, values: Keys) -> None:
         nonlocal draft
         draft = filled(draft, started, table, values)
 
-    model, is_vision = draft.model, draft.traits.classifies_images
+    model = draft.model
+    is_vision = draft.traits.classifies_images
     fill("security", {"members_only": True, "robust": not draft.sync.gossips})
     for table, values in _gossip(draft).items():
         fill(table, values)
@@ -48,13 +53,15 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
         fill("inner", vision_inner(draft))
     if _is_for_fixed_rounds(draft):
         return draft
-    if autoscales := _autoscales(draft, started):
-        fill("sync", {**SCALED_SPARSE, **_periods(draft)} if is_sparse(draft, True) else {})
+    autoscales = _autoscales(draft, started)
+    if autoscales:
+        is_sent_sparsely = is_sparse(draft, autoscales=True)
+        fill("sync", {**SCALED_SPARSE, **_periods(draft)} if is_sent_sparsely else {})
         fill("sync", SCALED)
         fill("outer", SCALED_OUTER)
         fill("inner", {"autoscale": True})
         fill("security", {"by_invite": draft.security.robust and draft.security.members_only})
-    elif is_sparse(draft, False):
+    elif is_sparse(draft, autoscales=False):
         for table, values in unscaled_sparse(draft).items():
             fill(table, values)
     is_new_text_model = not (model.checkpoint or model.module or draft.rl or is_vision)
@@ -80,10 +87,16 @@ def filled(draft: RunSpec, started: RunSpec | None, table: str, values: Keys) ->
 
 def unscaled_sparse(draft: RunSpec) -> dict[str, Keys]:
     """Returns the settings of the sparse rounds of 0.2.0, by table."""
-    periods, gossips = _periods(draft), draft.sync.gossips
-    sync = {**SPARSE, **periods, **({"error_decay": 0.8} if gossips else ERROR_FEEDBACK)}
-    sync |= {"error_lookahead": 0.25} if "num_fragments" in periods else {}
-    rate = 1.0 if gossips else 0.5 if draft.traits.classifies_images else 0.7
+    periods = _periods(draft)
+    sync = {**SPARSE, **periods}
+    if draft.sync.gossips:
+        sync["error_decay"] = 0.8
+        rate = 1.0
+    else:
+        sync.update(ERROR_FEEDBACK)
+        rate = 0.5 if draft.traits.classifies_images else 0.7
+    if "num_fragments" in periods:
+        sync["error_lookahead"] = 0.25
     return {"sync": sync, "outer": {"learning_rate": rate, "momentum": 0.0}}
 
 
@@ -96,24 +109,34 @@ def selecting_keys(draft: RunSpec) -> list[str]:
     if sync.gossips:
         return _papers_gossip_keys(draft)
     if _is_for_fixed_rounds(draft):
-        return _tuning(draft, ROUND_KEYS) or ["sync.strategy"]
-    keys = [] if _autoscales(draft, None) else _tuning(draft, _MERGE_KEYS)
-    keys += ["sync.adaptive"] if "adaptive" in sync.model_fields_set and not sync.adaptive else []
-    return keys or ([] if is_sparse(draft, True) else _tuning(draft, {"merge"}))
+        return _tuned_keys(draft, ROUND_KEYS) or ["sync.strategy"]
+    keys = [] if _autoscales(draft, None) else _tuned_keys(draft, _MERGE_KEYS)
+    if _turns_adaptive_off(draft):
+        keys.append("sync.adaptive")
+    if keys or is_sparse(draft, autoscales=True):
+        return keys
+    return _tuned_keys(draft, {"merge"})
 
 
-def _tuning(draft: RunSpec, sync_keys: set[str]) -> list[str]:
+def _turns_adaptive_off(draft: RunSpec) -> bool:
+    """Returns whether the draft explicitly sets `sync.adaptive = false`."""
+    return "adaptive" in draft.sync.model_fields_set and not draft.sync.adaptive
+
+
+def _tuned_keys(draft: RunSpec, sync_keys: set[str]) -> list[str]:
     """Returns all keys of [outer] that the draft sets, and those of `sync_keys` that it sets."""
     outer = [f"outer.{key}" for key in sorted(draft.outer.model_fields_set)]
-    return outer + [f"sync.{key}" for key in sorted(draft.sync.model_fields_set & sync_keys)]
+    sync = [f"sync.{key}" for key in sorted(draft.sync.model_fields_set & sync_keys)]
+    return outer + sync
 
 
 def _is_for_fixed_rounds(draft: RunSpec) -> bool:
     """Returns whether the draft was written for the spec's own defaults, as those of 0.1.0 were."""
-    sync, asks_for_scaling = draft.sync, draft.inner.autoscale and _autoscales(draft, None)
+    sync = draft.sync
+    asks_for_scaling = draft.inner.autoscale and _autoscales(draft, None)
     if sync.adaptive or sync.is_sparse or asks_for_scaling:
         return False
-    return bool(_tuning(draft, ROUND_KEYS) or sync.strategy != "quorum" or draft.rl)
+    return bool(_tuned_keys(draft, ROUND_KEYS) or sync.strategy != "quorum" or draft.rl)
 
 
 def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
@@ -121,12 +144,13 @@ def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
 
     A draft that tunes the merge is taken to be written for a run without scaling, as in 0.2.0.
     """
-    sync = draft.sync
-    if not draft.can_autoscale or ("adaptive" in sync.model_fields_set and not sync.adaptive):
+    if not draft.can_autoscale or _turns_adaptive_off(draft):
         return False
     if "autoscale" in draft.inner.model_fields_set:
         return draft.inner.autoscale
-    return started.inner.autoscale if started else not _tuning(draft, _MERGE_KEYS)
+    if started:
+        return started.inner.autoscale
+    return not _tuned_keys(draft, _MERGE_KEYS)
 
 
 def is_sparse(draft: RunSpec, autoscales: bool) -> bool:
@@ -148,8 +172,9 @@ def _periods(draft: RunSpec) -> Keys:
         return {"inner_steps": max(6, sync.num_fragments, sync.overlap_steps + 1)}
     is_vision = draft.traits.classifies_images
     steps = kinds.vision()["sync.inner_steps"] if is_vision else kinds.NEW_MODEL_STEPS
-    count = sync.num_fragments if "num_fragments" in sync.model_fields_set else steps
-    return {"inner_steps": max(steps, count, sync.overlap_steps + 1), "num_fragments": count}
+    num_fragments = sync.num_fragments if "num_fragments" in sync.model_fields_set else steps
+    inner_steps = max(steps, num_fragments, sync.overlap_steps + 1)
+    return {"inner_steps": inner_steps, "num_fragments": num_fragments}
 
 
 def text_inner(draft: RunSpec, width: int, autoscales: bool) -> Keys:
@@ -157,7 +182,8 @@ def text_inner(draft: RunSpec, width: int, autoscales: bool) -> Keys:
 
     Without autoscale, Muon gets the settings of 0.2.0.
     """
-    inner, optimizer = draft.inner, draft.inner.optimizer
+    inner = draft.inner
+    optimizer = inner.optimizer
     if "optimizer" not in inner.model_fields_set:
         optimizer = best_optimizer(width, inner.batch_size * draft.data.sequence_length)
     if optimizer == "muon" and autoscales:
@@ -173,21 +199,23 @@ def vision_inner(draft: RunSpec) -> Keys:
     """Returns the keys of [inner] for a new image classifier."""
     is_tuned = draft.inner.model_fields_set & {"optimizer", "learning_rate"}
     recipe = kinds.vit() if kinds.is_vit(draft.model) and not is_tuned else kinds.vision()
-    return table_of(dict(recipe.items() - kinds.scaled().items()), "inner")
+    overrides = dict(recipe.items() - kinds.scaled().items())
+    return table_of(overrides, "inner")
 
 
 def _gossip(draft: RunSpec) -> dict[str, Keys]:
     """Returns the settings that concern gossip, by table."""
-    sync, given = draft.sync, draft.sync.model_fields_set
+    sync = draft.sync
+    given = sync.model_fields_set
     if not sync.gossips:
         return {"sync": {"mix_wire": sync.mix_wire}}
     if draft.model.module or _papers_gossip_keys(draft):
         return {"sync": {"adaptive": False}} if sync.is_sparse else {}
     is_factored = sync.strategy == "factored" and not given & {"wire", "merge"}
-    kind = kinds.factored if is_factored else kinds.gossip
-    recipe = kind(kinds.scaled(), draft.model.checkpoint is None)
+    make_recipe = kinds.factored if is_factored else kinds.gossip
+    recipe = make_recipe(kinds.scaled(), is_new=draft.model.checkpoint is None)
     keys = table_of(recipe, "sync") | {key: getattr(sync, key) for key in given}
-    del keys["error_decay"]  # It comes with the sparse rounds, if at all.
+    del keys["error_decay"]  # Only sparse rounds get this key, from `unscaled_sparse`.
     steps = max(keys["num_fragments"], keys["overlap_steps"] + 1)
     keys |= {"inner_steps": steps, "keep_in_flight": 0.0}
     return {"sync": keys, "inner": table_of(recipe, "inner"), "outer": table_of(recipe, "outer")}
@@ -202,4 +230,4 @@ def _papers_gossip_keys(draft: RunSpec) -> list[str]:
         return ["inner.schedule"]
     if "adaptive" in draft.sync.model_fields_set:
         return [] if draft.sync.adaptive else ["sync.adaptive"]
-    return _tuning(draft, ROUND_KEYS)
+    return _tuned_keys(draft, ROUND_KEYS)

@@ -18,9 +18,13 @@ from p2pdiloco.spec import RunSpec
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
-    """Fills in the keys that the draft leaves out. If its run has `started`, they get that run's
-    values."""
-    model, sync, is_vision = draft.model, draft.sync, draft.traits.classifies_images
+    """Fills in the keys that the draft leaves out.
+
+    If the draft's run has `started`, those keys get the run's values.
+    """
+    model = draft.model
+    sync = draft.sync
+    is_vision = draft.traits.classifies_images
     draft = filled(draft, started, "security", {"members_only": True, "robust": not sync.gossips})
     if is_vision and not model.checkpoint:
         draft = filled(draft, started, "inner", vision_inner(draft))
@@ -37,10 +41,13 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
 
 def could_read(draft: RunSpec) -> bool:
     """Returns whether the draft uses none of the recipe settings that were added after 0.2.0."""
-    later = {"inner": {"autoscale", "muon_momentum"}, "security": {"by_invite"}}
-    later |= {"rl": {"verification"}} if draft.rl else {}
-    has_later = any(getattr(draft, table).model_fields_set & keys for table, keys in later.items())
-    return not has_later and draft.inner.schedule != "linear"
+    later_keys = {"inner": {"autoscale", "muon_momentum"}, "security": {"by_invite"}}
+    if draft.rl:
+        later_keys["rl"] = {"verification"}
+    for table, keys in later_keys.items():
+        if getattr(draft, table).model_fields_set & keys:
+            return False
+    return draft.inner.schedule != "linear"
 
 
 def _is_for_fixed_rounds(draft: RunSpec) -> bool:
@@ -57,6 +64,7 @@ def _text_inner(draft: RunSpec) -> Keys:
     Like 0.2.0, this ignores the width in a composite model's `text_config`.
     """
     model = draft.model
-    outermost = model.model_copy(update={"config": {**(model.config or {}), "text_config": None}})
-    keys = text_inner(draft, width_of(outermost), autoscales=False)
+    top_level_config: dict[str, object] = {**(model.config or {}), "text_config": None}
+    width = width_of(model.model_copy(update={"config": top_level_config}))
+    keys = text_inner(draft, width, autoscales=False)
     return {key: keys[key] for key in ("optimizer", "learning_rate", "muon_learning_rate")}

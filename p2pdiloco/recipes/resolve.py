@@ -36,16 +36,18 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     if draft.defaults is None:
         return legacy.with_defaults(draft, started)
     if draft.defaults == "0.2":
-        return release_0_2.with_defaults(draft, started).model_copy(update={"defaults": None})
+        resolved = release_0_2.with_defaults(draft, started)
+        return resolved.model_copy(update={"defaults": None})
     settings = _resolved(draft)
     if started:
-        of_run = settings | settings_of(started)
+        run_settings = settings | settings_of(started)
         left_out = recipe_for(draft).keys() - given_in(draft).keys()
         if started.sync.pacing == "fixed":  # The run has no slack to give to a paced draft.
             left_out.discard("sync.slack_steps")
-        settings |= {key: of_run[key] for key in left_out}
+        settings |= {key: run_settings[key] for key in left_out}
+    fields = dict(_with_settings(draft, settings))
     try:
-        return RunSpec.model_validate(dict(_with(draft, settings)) | {"defaults": None})
+        return RunSpec.model_validate(fields | {"defaults": None})
     except ValidationError as error:
         raise UserError(describe_errors(error, f"run {draft.name}")) from error
 
@@ -70,8 +72,9 @@ def upgraded(draft: RunSpec) -> RunSpec:
     """
     wanted = settings_of(with_defaults(draft))
     draft = draft.model_copy(update={"defaults": DEFAULTS})
-    while other := dict(wanted.items() - _resolved(draft).items()):
-        draft = _with(draft, other)
+    # Setting one key may change the default of another, so repeat until no key differs.
+    while differing := dict(wanted.items() - _resolved(draft).items()):
+        draft = _with_settings(draft, differing)
     return draft
 
 
@@ -87,7 +90,9 @@ def given_in(draft: RunSpec) -> dict[str, Any]:
 
 
 def _tables(spec: RunSpec) -> list[tuple[str, Section]]:
-    return [(name, table) for name in _TABLES if (table := getattr(spec, name))]
+    """Returns those of `_TABLES` that the spec has, each with its name."""
+    tables = [(name, getattr(spec, name)) for name in _TABLES]
+    return [(name, table) for name, table in tables if table]
 
 
 def _resolved(draft: RunSpec) -> dict[str, Any]:
@@ -97,18 +102,22 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
     depend on a feature which the run lacks get no value from the recipe. Keys of the period that
     the draft leaves out are then adjusted to fit the others.
     """
-    own, given = settings_of(draft), given_in(draft)
-    settings = own | recipe_for(draft) | given
-    settings |= {key: own[key] for key, (by, value) in _ONLY_WITH.items() if settings[by] != value}
+    without_recipe = settings_of(draft)
+    given = given_in(draft)
+    recipe = recipe_for(draft)
+    settings = without_recipe | recipe | given
+    for key, (required_key, required_value) in _ONLY_WITH.items():
+        if settings[required_key] != required_value:
+            settings[key] = without_recipe[key]
     if not (settings["security.robust"] and settings["security.members_only"]):
         settings["security.by_invite"] = given.get("security.by_invite", False)
     if not (settings["inner.autoscale"] and settings["sync.adaptive"]):
-        settings["outer.trend_decay"] = own["outer.trend_decay"]
-        settings["inner.batch_divisor"] = own["inner.batch_divisor"]
+        settings["outer.trend_decay"] = without_recipe["outer.trend_decay"]
+        settings["inner.batch_divisor"] = without_recipe["inner.batch_divisor"]
     if settings["inner.batch_divisor"] == 1:
-        settings["inner.critical_batch_size"] = own["inner.critical_batch_size"]
+        settings["inner.critical_batch_size"] = without_recipe["inner.critical_batch_size"]
     settings = _with_fitting_period(settings, given)
-    if "sync.slack_steps" in recipe_for(draft).keys() - given.keys():
+    if "sync.slack_steps" in recipe and "sync.slack_steps" not in given:
         settings |= kinds.widest_window(settings["sync.inner_steps"])
     return settings
 
@@ -120,8 +129,8 @@ def _with_fitting_period(settings: Recipe, given: Recipe) -> Recipe:
     grows to fit them and the slack.
     """
     if "sync.inner_steps" not in given:
-        least = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
-        steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], least)
+        steps_min = max(settings["sync.overlap_steps"], settings["sync.slack_steps"]) + 1
+        steps = max(settings["sync.inner_steps"], settings["sync.num_fragments"], steps_min)
         return settings | {"sync.inner_steps": steps}
     steps = given["sync.inner_steps"]
     fitting = {
@@ -131,7 +140,7 @@ def _with_fitting_period(settings: Recipe, given: Recipe) -> Recipe:
     return settings | fitting | given
 
 
-def _with(draft: RunSpec, settings: Recipe) -> RunSpec:
+def _with_settings(draft: RunSpec, settings: Recipe) -> RunSpec:
     """Returns the draft with these settings, without validating it."""
     for path, value in settings.items():
         table, key = path.split(".")

@@ -33,14 +33,15 @@ def run_changes(
     by_key = {sentence.partition(":")[0]: sentence for sentence in sentences}
     changes = [text for key, text in by_key.items() if key in given_earlier or not is_open(key)]
     if not earlier.genesis and bool(earlier.adapter) != bool(wanted.adapter):
-        changes.append(f"it has {'an' if earlier.adapter else 'no'} adapter")
+        changes.append("it has an adapter" if earlier.adapter else "it has no adapter")
     return changes
 
 
 def changes_to_signed(run: RunSpec, resolved: RunSpec) -> list[str]:
     """Returns a sentence for each key in which a `resolved` draft differs from a signed run."""
     added_by_signing = {"genesis": run.genesis, "protocol_version": run.protocol_version}
-    return differences(run, resolved.model_copy(update=added_by_signing), ("the run", "the file"))
+    as_if_signed = resolved.model_copy(update=added_by_signing)
+    return differences(run, as_if_signed, ("the run", "the file"))
 
 
 def _resolved_for(run: RunSpec, draft: RunSpec, given_earlier: Collection[str]) -> RunSpec:
@@ -55,6 +56,6 @@ def _resolved_for(run: RunSpec, draft: RunSpec, given_earlier: Collection[str]) 
         draft = draft.model_copy(update={"sync": sync})
     resolved = with_defaults(draft)
     if all(settings_of(resolved).get(key) == settings_of(run).get(key) for key in dropped):
-        with suppress(UserError):  # The file's keys do not fit the run's others.
+        with suppress(UserError):  # The draft's own keys may conflict with the run's values.
             return with_defaults(draft, run)
     return resolved
