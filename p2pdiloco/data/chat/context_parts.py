@@ -17,22 +17,26 @@ def context_spans(
     """
     first, cursor = within
     spans: list[Span] = []
-    is_joined = False
+    precedes_context = False
     for fragment, is_learnt in reversed(list(_fragments(pieces))):
-        core = fragment.strip()
-        if (start := text.rfind(core, first, cursor)) < 0:
-            if THINK_TAG.fullmatch(core) or core in reasoning:
+        stripped = fragment.strip()
+        start = text.rfind(stripped, first, cursor)
+        if start < 0:
+            if THINK_TAG.fullmatch(stripped) or stripped in reasoning:
                 continue
             return None
         cursor = start
         if not is_learnt:
-            end = start + len(core)
-            if text.startswith(blanks := fragment[len(fragment.rstrip()) :], end):
-                end += len(blanks)
+            end = start + len(stripped)
+            trailing_blanks = fragment[len(fragment.rstrip()) :]
+            if text.startswith(trailing_blanks, end):
+                end += len(trailing_blanks)
             while start > first and text[start - 1] == " ":  # Spaces join the next word's token.
                 start -= 1
-            spans.append((start, spans.pop()[1] if is_joined else end))
-        is_joined = not is_learnt
+            if precedes_context:  # Neighbouring unlearnt fragments make one span.
+                _, end = spans.pop()
+            spans.append((start, end))
+        precedes_context = not is_learnt
     return spans[::-1]
 
 

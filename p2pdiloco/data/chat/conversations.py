@@ -33,29 +33,25 @@ def read_conversation(
     both sides share.
     """
     cells = {name: value for name, value in cells.items() if not is_blank(value)}
-    if missing := [name for name in shape if name not in cells]:
+    missing = [name for name in shape if name not in cells]
+    if missing:
         raise RowError(f"column {missing[0]} is empty")
     extras = {name: value for name, value in cells.items() if name not in shape}
-    if len(shape) == 1:
-        turns = _messages(cells[shape[0]], shape[0])
-    else:
-        asked = _prompt(cells[shape[0]], shape[0], extras)
-        answer = _answer(cells[shape[1]], shape[1], is_pair=is_pair)
-        turns = _history(extras.get("history")) + _joined(asked, answer, is_pair=is_pair)
-    for name in filter(extras.__contains__, SYSTEMS):
-        turns = _with_system(turns, extras[name])
+    turns = _turns(cells, shape, extras, is_pair=is_pair)
+    for name in SYSTEMS:
+        if name in extras:
+            turns = _with_system(turns, extras[name])
     if system and turns and turns[0].role != "system":
         turns = [turn("system", system), *turns]
-    first = max((i for i, t in enumerate(turns) if t.role == "user"), default=0) if is_pair else 0
-    answers = {i: t.is_learnt and i >= first for i, t in enumerate(turns) if t.role == "assistant"}
+    answers = _answers(turns, is_pair=is_pair)
     if not any(answers.values()):
-        raise (NothingToLearnError if answers else RowError)(
-            "the conversation has no assistant message to learn"
-        )
+        error_type = NothingToLearnError if answers else RowError
+        raise error_type("the conversation has no assistant message to learn")
+    tools = next((extras[name] for name in TOOLS if name in extras), None)
     conversation = Conversation(
         [each.message for each in turns],
         origin,
-        read_tools(next((extras[name] for name in TOOLS if name in extras), None)),
+        read_tools(tools),
         frozenset(index for index, is_learnt in answers.items() if not is_learnt),
         {index: turns[index].pieces for index in answers if turns[index].pieces},
     )
@@ -87,7 +83,31 @@ def holds_messages(value: JsonValue) -> bool:
     """Returns whether a value is a message, a list with messages, or such a list as a string."""
     if isinstance(value, str):
         return bool(_MESSAGES_AS_TEXT.match(value) and _ROLE_KEY.search(value))
-    return any(map(is_message, value if isinstance(value, list) else [value]))
+    items = value if isinstance(value, list) else [value]
+    return any(map(is_message, items))
+
+
+def _turns(cells: Cells, shape: tuple[str, ...], extras: Cells, *, is_pair: bool) -> list[Turn]:
+    """Reads the turns from one column of messages, or from the columns of a prompt and answer."""
+    if len(shape) == 1:
+        return _messages(cells[shape[0]], shape[0])
+    prompt = _prompt(cells[shape[0]], shape[0], extras)
+    answer = _answer(cells[shape[1]], shape[1], is_pair=is_pair)
+    history = _history(extras.get("history"))
+    return history + _joined(prompt, answer, is_pair=is_pair)
+
+
+def _answers(turns: list[Turn], *, is_pair: bool) -> dict[int, bool]:
+    """Returns whether each of the assistant's turns is learnt, by the turn's index."""
+    first_learnt = 0
+    if is_pair:
+        questions = [index for index, each in enumerate(turns) if each.role == "user"]
+        first_learnt = max(questions, default=0)
+    return {
+        index: each.is_learnt and index >= first_learnt
+        for index, each in enumerate(turns)
+        if each.role == "assistant"
+    }
 
 
 def _messages(value: JsonValue, column: str) -> list[Turn]:
@@ -110,24 +130,26 @@ def _answer(value: JsonValue, column: str, *, is_pair: bool) -> list[Turn]:
 
 def _prompt(value: JsonValue, column: str, extras: Cells) -> list[Turn]:
     """Reads the prompt, with any context columns appended. Answers inside it are not learnt."""
-    if contexts := [as_text(extras[n], f"column {n}") for n in CONTEXTS if n in extras]:
+    contexts = [as_text(extras[name], f"column {name}") for name in CONTEXTS if name in extras]
+    if contexts:
         return [turn("user", "\n\n".join([as_text(value, column), *contexts]))]
     return [replace(each, is_learnt=False) for each in _side(value, column, "user")]
 
 
-def _joined(asked: list[Turn], answer: list[Turn], *, is_pair: bool) -> list[Turn]:
+def _joined(prompt: list[Turn], answer: list[Turn], *, is_pair: bool) -> list[Turn]:
     """Joins the prompt and the answer.
 
     In preference data one of them often repeats turns of the other, and the repeats are dropped.
     """
     if not is_pair:
-        return asked + answer
-    if _questions(answer).issuperset(_questions(asked)):
-        has_system = any(each.role == "system" for each in answer)
-        return [each for each in asked if each.role == "system" and not has_system] + answer
-    while asked[-1].role == "assistant" and answer and answer[0].role == "assistant":
-        asked.pop()
-    return asked + answer
+        return prompt + answer
+    if _questions(answer).issuperset(_questions(prompt)):
+        if any(each.role == "system" for each in answer):
+            return answer
+        return [each for each in prompt if each.role == "system"] + answer
+    while prompt[-1].role == "assistant" and answer and answer[0].role == "assistant":
+        prompt.pop()
+    return prompt + answer
 
 
 def _questions(turns: list[Turn]) -> set[str]:
@@ -153,7 +175,8 @@ def _with_system(turns: list[Turn], value: JsonValue) -> list[Turn]:
     """Prepends the system column's message. Raises RowError if the chat has a different one."""
     if isinstance(value, dict):
         value = value.get("parts", value.get("content", value))
-    if not (system := read_content(value).text):
+    system = read_content(value).text
+    if not system:
         return turns
     if not turns or turns[0].role != "system":
         return [turn("system", system), *turns]

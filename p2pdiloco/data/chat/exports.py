@@ -14,7 +14,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.limits import RowError
 
-_SIGNS = {
+_SIGNATURES = {
     "Telegram": r'"from_id": ?"(user|channel)\d|"type": ?"personal_chat"|class="message default',
     "Discord": r'\A\{\s*"guild":|\A"?AuthorID"?,|"Contents": ?".*\s*"Attachments"|\A=+\nGuild: '
     r"|\AID,Timestamp,Contents",
@@ -25,7 +25,9 @@ _SIGNS = {
     "Gemini": r'"header": ?"Gemini Apps"',
     "SillyTavern": r'"is_user": ?(true|false)',
 }
-_SIGN_CHARACTERS = 1 << 14
+"""For each program, a pattern that matches near the start of its exports."""
+
+_SIGNATURE_CHARACTERS = 1 << 14
 _CITATION = re.compile("\ue200[^\ue200\ue201]*\ue201")
 
 Said = tuple[str, str | None]
@@ -34,8 +36,8 @@ Said = tuple[str, str | None]
 
 def conversion_advice(head: str) -> str | None:
     """Returns advice if a file that begins with `head` is an export whose roles are unclear."""
-    for program, sign in _SIGNS.items():
-        if re.search(sign, head[:_SIGN_CHARACTERS]):
+    for program, signature in _SIGNATURES.items():
+        if re.search(signature, head[:_SIGNATURE_CHARACTERS]):
             return (
                 f"an export of {program}, which is not read as chats; choose whose messages the "
                 'model is to learn, and convert it to rows {"messages": [{"role": "user", '
@@ -45,8 +47,10 @@ def conversion_advice(head: str) -> str | None:
 
 
 def exported_messages(row: dict[str, JsonValue]) -> JsonValue:
-    """Returns the text of a conversation of ChatGPT, Claude or Open WebUI as its user last saw it,
-    up to the first picture. Returns None for any other row."""
+    """Returns the messages in an export of ChatGPT, Claude or Open WebUI, or None for another row.
+
+    The messages are those that the user last saw, up to the first picture.
+    """
     try:
         said = [(role, text) for role, text in _said(row) if text != ""]
         readable = takewhile(lambda each: each[1] is not None, said)
@@ -66,20 +70,17 @@ def _said(row: Any) -> Iterator[Said]:
             for node in _branch(nodes, row.get("current_node"), "parent"):
                 yield from _of_chatgpt(node.get("message"))
         case {"chat_messages": [{"sender": _}, *_] as messages}:
-            if "parent_message_uuid" in messages[-1]:
-                messages = _branch({m["uuid"]: m for m in messages}, None, "parent_message_uuid")
-            for each in messages:
-                texts = [p["text"] for p in each.get("content") or () if p["type"] == "text"]
-                files = [file["extracted_content"] for file in each.get("attachments") or ()]
-                yield each["sender"], "\n\n".join(files + (texts or [each["text"]]))
+            yield from _of_claude(messages)
         case {"chat": {"messages": list(messages)}}:
             yield from ((each["role"], "".join(each["content"])) for each in messages)
 
 
 def _branch(nodes: dict[str, Any], last: str | None, parent_key: str) -> list[Any]:
     """Returns the nodes from the root to `last`. Edits and retries lie on other branches."""
-    left, branch, name = dict(nodes), [], last or next(reversed(nodes), "")
-    while node := left.pop(name, None):
+    unvisited = dict(nodes)
+    branch = []
+    name = last or next(reversed(nodes), "")
+    while node := unvisited.pop(name, None):
         branch.append(node)
         name = node.get(parent_key)
     return branch[::-1]
@@ -91,4 +92,19 @@ def _of_chatgpt(message: Any) -> Iterator[Said]:
         case {"author": {"role": "user" | "assistant" as role}, "content": {"parts": list(parts)}}:
             if message.get("recipient", "all") == "all":
                 is_text = all(isinstance(part, str) for part in parts)
-                yield role, _CITATION.sub("", "".join(parts)) if is_text else None
+                text = _CITATION.sub("", "".join(parts)) if is_text else None
+                yield role, text
+
+
+def _of_claude(messages: Any) -> Iterator[Said]:
+    """Yields the messages of a chat with Claude. Attached texts come before a message's own."""
+    if "parent_message_uuid" in messages[-1]:
+        by_uuid = {message["uuid"]: message for message in messages}
+        messages = _branch(by_uuid, None, "parent_message_uuid")
+    for message in messages:
+        parts = message.get("content") or ()
+        texts = [part["text"] for part in parts if part["type"] == "text"]
+        if not texts:
+            texts = [message["text"]]
+        attached = [file["extracted_content"] for file in message.get("attachments") or ()]
+        yield message["sender"], "\n\n".join(attached + texts)

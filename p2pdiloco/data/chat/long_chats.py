@@ -11,12 +11,12 @@ from p2pdiloco.data.records import Conversation
 def shortened(conversation: Conversation, num_tokens: int, num_characters: int) -> Conversation:
     """Returns the conversation with less of what lies beyond `num_tokens` or `num_characters`."""
     conversation = _without_late_exchanges(conversation, num_tokens)
-    messages = [
-        message
-        if index in conversation.context_parts
-        else {key: _without_middle(value, num_characters) for key, value in message.items()}
-        for index, message in enumerate(conversation.messages)
-    ]
+    messages = list(conversation.messages)
+    for index, message in enumerate(conversation.messages):
+        if index not in conversation.context_parts:
+            messages[index] = {
+                key: _without_middle(value, num_characters) for key, value in message.items()
+            }
     return replace(conversation, messages=messages)
 
 
@@ -26,13 +26,13 @@ def _without_late_exchanges(conversation: Conversation, num_tokens: int) -> Conv
     The last exchange stays, because templates render it differently from the others.
     """
     messages = conversation.messages
-    late = [i for i in range(num_tokens, len(messages)) if messages[i]["role"] == "user"]
-    if len(late) < 2:
+    late_questions = [i for i in range(num_tokens, len(messages)) if messages[i]["role"] == "user"]
+    if len(late_questions) < 2:
         return conversation
-    head = range(late[0])
+    head = range(late_questions[0])
     return replace(
         conversation,
-        messages=messages[: late[0]] + messages[late[-1] :],
+        messages=messages[: late_questions[0]] + messages[late_questions[-1] :],
         context_turns=conversation.context_turns.intersection(head),
         context_parts={i: pieces for i, pieces in conversation.context_parts.items() if i in head},
     )
@@ -46,4 +46,4 @@ def _without_middle(value: JsonValue, size: int) -> JsonValue:
     if not isinstance(value, str) or len(value) <= 2 * size:
         return value
     parts = THINK_TAG.split(value)
-    return "".join(p if len(p) <= 2 * size else p[:size] + p[-size:] for p in parts)
+    return "".join(part if len(part) <= 2 * size else part[:size] + part[-size:] for part in parts)

@@ -43,31 +43,34 @@ def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
     if not isinstance(value, list | dict):
         return Content([(as_text(value, "a message"), True)])
     parts = value if isinstance(value, list) else [value]
-    if is_tool and not (parts and all(map(_is_part, parts))):
+    if is_tool and not (parts and all(map(_is_known_part, parts))):
         return Content([(json.dumps(value, ensure_ascii=False), True)])
     content = Content()
     for part in parts:
         if isinstance(part, str):
             content.texts.append((part, True))
         elif isinstance(part, dict):
-            _add(content, {column_name(k): v for k, v in part.items() if v is not None})
+            fields = {column_name(key): item for key, item in part.items() if item is not None}
+            _add_part(content, fields)
         else:
             raise RowError("a message has a part that is neither text nor an object")
     return content
 
 
-def _is_part(value: JsonValue) -> bool:
-    return isinstance(value, dict) and (
-        value.get("type") in (*_TEXTS, *_RESULTS, *PICTURE_TYPES)
-        or any(column_name(key) in _RESULTS for key in value)
-    )
+def _is_known_part(value: JsonValue) -> bool:
+    """Returns whether an item of a tool's result is a part of a message, and not plain data."""
+    if not isinstance(value, dict):
+        return False
+    has_known_type = value.get("type") in (*_TEXTS, *_RESULTS, *PICTURE_TYPES)
+    return has_known_type or any(column_name(key) in _RESULTS for key in value)
 
 
-def _add(content: Content, part: Message) -> None:
+def _add_part(content: Content, part: Message) -> None:
     """Adds one part to `content` according to its type. Raises RowError for an unknown type."""
-    kind = _type(part)
+    kind = _take_type(part)
     if kind in _TEXTS or kind in _THOUGHTS:
-        _add_text(content, part, is_thought=part.pop("thought", None) is True or kind in _THOUGHTS)
+        thought_flag = part.pop("thought", None)
+        _add_text(content, part, is_thought=thought_flag is True or kind in _THOUGHTS)
     elif kind in _CALLS:
         content.calls.append(take(part, kind, "value") or part)
     elif kind in _RESULTS:
@@ -82,33 +85,43 @@ def _add(content: Content, part: Message) -> None:
         )
 
 
-def _type(part: Message) -> str:
-    """Returns a part's type. Gemini's parts have none, so their key decides."""
+def _take_type(part: Message) -> str:
+    """Removes a part's type and returns it. Gemini's parts have none, so their key decides."""
     if "type" in part:
         return column_name(str(part.pop("type")))
-    known = (key for key in (*_CALLS, *_RESULTS, *_TEXTS, *_THOUGHTS) if key in part)
-    return next(known, "text" if "value" in part else next(iter(part), "none"))
+    for key in (*_CALLS, *_RESULTS, *_TEXTS, *_THOUGHTS):
+        if key in part:
+            return key
+    if "value" in part:
+        return "text"
+    return next(iter(part), "none")
 
 
 def _add_text(content: Content, part: Message, *, is_thought: bool) -> None:
     """Adds a part that holds text or reasoning. Its marks apply to everything inside it."""
-    if (value := take(part, *_TEXT_KEYS)) is None:
+    value = take(part, *_TEXT_KEYS)
+    if value is None:
         raise RowError("a part of a message has no text")
-    inner, marks = read_content(value), read_marks(part)
+    inner = read_content(value)
+    marks = read_marks(part)
     if inner.calls or inner.results:
         raise RowError("a text part holds a tool's call or result")
-    for pieces, found in (
-        (content.thoughts, inner.thoughts),
-        (content.thoughts if is_thought else content.texts, inner.texts),
-    ):
-        pieces += [(text, is_learnt and all(marks.values())) for text, is_learnt in found]
+    is_part_learnt = all(marks.values())
+    thoughts = [(text, is_learnt and is_part_learnt) for text, is_learnt in inner.thoughts]
+    texts = [(text, is_learnt and is_part_learnt) for text, is_learnt in inner.texts]
+    content.thoughts += thoughts
+    if is_thought:
+        content.thoughts += texts
+    else:
+        content.texts += texts
     others = {key: item for key, item in part.items() if key not in marks}
     content.warnings += [*inner.warnings, *unused_in_chat(others, "key {} of a part")]
 
 
 def _add_result(content: Content, part: Message) -> None:
     """Adds a tool's result as a message of the role `tool`."""
-    inner = read_content(take(part, "content", "response", "output", "value"), is_tool=True)
+    result = take(part, "content", "response", "output", "value")
+    inner = read_content(result, is_tool=True)
     names = {"tool_call_id": take(part, "tool_use_id", "id"), "name": part.get("name")}
     known = {key: value for key, value in names.items() if value is not None}
     content.results += [{"role": "tool", "content": inner.text, **known}, *inner.results]

@@ -57,8 +57,7 @@ class PromptDefaults:
     """What a prompt gets unless its request says otherwise."""
 
     system: str | None = None
-    """The system message for a chat that has none. A chat with an empty system message gets
-    none."""
+    """The system message for a chat that has none. An empty system message turns it off."""
     thinking: Thinking = field(default_factory=Thinking)
 
     def with_system(self, messages: Sequence[Message]) -> Sequence[Message]:
@@ -125,7 +124,9 @@ def _wrapped(template: str, defaults: PromptDefaults) -> str:
         lines += _filled(_SET_OPENING, defaults.thinking.opening) + _CHOOSE_OPENING
         body = own.removesuffix("\n")  # Jinja drops a line break only at the very end.
         own = body + _WRITE_OPENING + own[len(body) :]
-    return _BEGIN + lines + _END + own if lines else own
+    if not lines:
+        return own
+    return _BEGIN + lines + _END + own
 
 
 def _split(template: str) -> tuple[str, str]:
@@ -147,5 +148,6 @@ def _filled(line: str, value: str | bool) -> str:
 
 def _text_in(lines: str, line: str) -> str | None:
     """Returns the text that fills VALUE in `line`, or None if that line is not among `lines`."""
-    found = re.search("\n" + re.escape(line).replace("VALUE", '(".*")'), lines)
+    pattern = "\n" + re.escape(line).replace("VALUE", '(".*")')
+    found = re.search(pattern, lines)
     return str(json.loads(found[1])) if found else None

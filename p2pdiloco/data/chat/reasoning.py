@@ -14,15 +14,20 @@ _PROBE = "4096817235"
 
 def reasoning_of(message: Message) -> str:
     """Returns an answer's reasoning, from a key of its own or else from a think block."""
-    keyed = (message.get(key) for key in (*REASONING_KEYS, "tool_plan"))
-    block = str(message.get("content") or "").rpartition("</think>")[0].rpartition("<think>")[2]
-    return next((text for text in keyed if text and isinstance(text, str)), block).strip()
+    for key in (*REASONING_KEYS, "tool_plan"):
+        text = message.get(key)
+        if text and isinstance(text, str):
+            return text.strip()
+    content = str(message.get("content") or "")
+    before_closing = content.rpartition("</think>")[0]
+    return before_closing.rpartition("<think>")[2].strip()
 
 
 def has_reasoning(message: Message) -> bool:
-    return message["role"] == "assistant" and (
-        any(key in message for key in REASONING_KEYS) or "think>" in str(message.get("content"))
-    )
+    if message["role"] != "assistant":
+        return False
+    has_key = any(key in message for key in REASONING_KEYS)
+    return has_key or "think>" in str(message.get("content"))
 
 
 def reasoning_key(render: Callable[[Message], str]) -> str | None:
@@ -37,8 +42,8 @@ def reasoning_key(render: Callable[[Message], str]) -> str | None:
             return key
     # A template that writes an empty think block by itself needs a key too. With the reasoning in
     # the content, the answer would have two blocks.
-    around = render({**answer, "content": _PROBE}).partition(_PROBE)[0]
-    return REASONING_KEYS[0] if around.rstrip().endswith("</think>") else None
+    before_answer = render({**answer, "content": _PROBE}).partition(_PROBE)[0]
+    return REASONING_KEYS[0] if before_answer.rstrip().endswith("</think>") else None
 
 
 def with_reasoning_under(key: str, message: Message) -> Message:
@@ -46,12 +51,14 @@ def with_reasoning_under(key: str, message: Message) -> Message:
     if not has_reasoning(message):
         return message
     moved = {name: value for name, value in message.items() if name not in REASONING_KEYS}
-    thoughts = [text for name in REASONING_KEYS if isinstance(text := message.get(name), str)]
+    values = (message.get(name) for name in REASONING_KEYS)
+    thoughts = [value for value in values if isinstance(value, str)]
     before, closing, answer = str(message.get("content") or "").partition("</think>")
     block = before.lstrip().removeprefix("<think>")
     if closing and "<think>" not in block:
         thoughts.append(block.strip())
         moved["content"] = answer.lstrip("\n")
-    if thoughts := [text for text in dict.fromkeys(thoughts) if text.strip()]:
-        moved[key] = "\n\n".join(thoughts)
+    distinct_thoughts = [text for text in dict.fromkeys(thoughts) if text.strip()]
+    if distinct_thoughts:
+        moved[key] = "\n\n".join(distinct_thoughts)
     return moved

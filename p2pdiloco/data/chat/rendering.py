@@ -104,12 +104,14 @@ class ChatTemplate:
         self._added: dict[str, int] = tokenizer.get_added_vocab()
         names = sorted(filter(str.strip, self._added), key=len, reverse=True)
         self._added_pattern = re.compile("|".join(map(re.escape, names)) or "(?!)")
-        self._unrecognized = {
+        self._split_after_text = {
             token.content
             for index, token in tokenizer.added_tokens_decoder.items()
             if index not in tokenizer.encode(f"a{token.content}", add_special_tokens=False)
         }
-        self._layouts: dict[bool, _AnswerFrame] = {}
+        """The added tokens that the tokenizer splits up if they follow text."""
+        self._frames: dict[bool, _AnswerFrame] = {}
+        """The frames that have been probed, by whether the chat has tools."""
 
     def render(self, conversation: Conversation) -> RenderedChat:
         """Renders a chat. Raises UnusableChatError if the template refuses it or omits a part."""
@@ -126,8 +128,8 @@ class ChatTemplate:
     def answer_spans(self, chat: RenderedChat) -> Iterator[Span]:
         """Yields the start and end in `chat.text` of each turn that is learnt, lazily."""
         conversation = chat.conversation
-        layout = self._layout(conversation.tools)
-        self._warn_of_end_tokens(conversation, layout)
+        frame = self._frame(conversation.tools)
+        self._warn_of_end_tokens(conversation, frame)
         num_irregular = 0
         for index, message in enumerate(conversation.messages):
             if message["role"] != "assistant" or index in conversation.context_turns:
@@ -135,16 +137,19 @@ class ChatTemplate:
             if not _content(message).strip() and not _calls(message):
                 self._report.warn("an empty answer is not learnt", conversation.origin)
                 continue
-            start = _usual_start(chat, index, layout)
-            num_irregular += bool(_calls(message)) or start is None
+            start = _usual_start(chat, index, frame)
+            if _calls(message) or start is None:
+                num_irregular += 1
             if num_irregular > IRREGULAR_TURNS_MAX:
                 raise UnusableChatError(
                     f"more than {IRREGULAR_TURNS_MAX:,} turns call tools or have unusual headers"
                 )
             if start is None:
                 start = _align(chat, self._prompt(chat.marked[:index], conversation.tools))
-            spans = self._turn(chat, index, start, layout)
-            if chat.text.find(reasoning_of(message), spans[0][0], spans[-1][1]) < 0:
+            spans = self._turn(chat, index, start, frame)
+            turn_start = spans[0][0]
+            turn_end = spans[-1][1]
+            if chat.text.find(reasoning_of(message), turn_start, turn_end) < 0:
                 self._report.warn(NO_REASONING, conversation.origin)
             yield from without(spans, _context_spans(chat, index, spans))
 
@@ -152,13 +157,15 @@ class ChatTemplate:
         """Returns the tokens with which the template ends a last answer or tool call."""
         endings = []
         with suppress(UserError):
-            endings.append(self._layout(None).ending)
+            endings.append(self._frame(None).ending)
             call: JsonValue = {"id": "123456789", "function": {"name": "f", "arguments": {}}}
             turn: Message = {"role": "assistant", "content": "", "tool_calls": [call]}
             chat = self.render(Conversation([{"role": "user", "content": "?"}, turn], ""))
-            text = chat.text[: self._calls_end(chat, chat.marked, self._layout(None))]
+            text = chat.text[: self._calls_end(chat, chat.marked, self._frame(None))]
             if endings[0]:
-                endings += filter(text.endswith, self._added_pattern.findall(text)[-1:])
+                tokens = self._added_pattern.findall(text)
+                if tokens and text.endswith(tokens[-1]):
+                    endings.append(tokens[-1])
         return [self._added[name] for name in dict.fromkeys(endings) if name in self._added]
 
     @cached_property
@@ -176,7 +183,10 @@ class ChatTemplate:
 
     def _with_reasoning_in_place(self, conversation: Conversation) -> Conversation:
         """Moves each answer's reasoning to the key that the template reads, if there is one."""
-        if not any(map(has_reasoning, conversation.messages)) or not (key := self._reasoning_key):
+        if not any(map(has_reasoning, conversation.messages)):
+            return conversation
+        key = self._reasoning_key
+        if not key:
             return conversation
         messages = [with_reasoning_under(key, message) for message in conversation.messages]
         if any(m["role"] == "assistant" and "<think>" in _content(m) for m in messages):
@@ -186,7 +196,8 @@ class ChatTemplate:
 
     def _locate(self, conversation: Conversation) -> RenderedChat:
         """Renders the chat with and without markers, and checks that nothing is left out."""
-        messages, tools = conversation.messages, conversation.tools
+        messages = conversation.messages
+        tools = conversation.tools
         text = self._render(messages, tools)
         marked = [self._marked(message, index) for index, message in enumerate(messages)]
         marked_text = self._render(marked, tools)
@@ -194,7 +205,8 @@ class ChatTemplate:
             raise UnusableChatError("the chat template rewrites messages, so turns cannot be found")
         positions: dict[str, int] = {}
         for num_before, match in enumerate(_MARKER.finditer(marked_text)):
-            positions.setdefault(match[0], match.start() - num_before * len(match[0]))
+            marker = match[0]
+            positions.setdefault(marker, match.start() - num_before * len(marker))
         chat = RenderedChat(conversation, text, marked, positions)
         for index in range(len(messages)):
             self._require_message(chat, index)
@@ -223,7 +235,8 @@ class ChatTemplate:
 
     def _require_message(self, chat: RenderedChat, index: int) -> None:
         """Raises UnusableChatError if the template has left out this message or its tool calls."""
-        message, origin = chat.conversation.messages[index], chat.conversation.origin
+        message = chat.conversation.messages[index]
+        origin = chat.conversation.origin
         content, *calls = _markers(message, index)
         if any(call not in chat.positions for call in calls):
             raise _left_out("tool calls")
@@ -239,42 +252,45 @@ class ChatTemplate:
         except UnusableChatError:
             return False
 
-    def _warn_of_end_tokens(self, conversation: Conversation, layout: _AnswerFrame) -> None:
-        if layout.ending not in self._added:
+    def _warn_of_end_tokens(self, conversation: Conversation, frame: _AnswerFrame) -> None:
+        if frame.ending not in self._added:
             what = "the chat template writes no end token, so the model may not stop"
             self._report.warn(what, conversation.origin)
-        elif layout.ending in self._unrecognized:
-            what = f"the tokenizer splits {layout.ending} after text, so the model may not stop"
+        elif frame.ending in self._split_after_text:
+            what = f"the tokenizer splits {frame.ending} after text, so the model may not stop"
             self._report.warn(what, conversation.origin)
-        elif any(layout.ending in _content(message) for message in conversation.messages):
-            what = f"a message contains {layout.ending}, which is read as the end-of-turn token"
+        elif any(frame.ending in _content(message) for message in conversation.messages):
+            what = f"a message contains {frame.ending}, which is read as the end-of-turn token"
             self._report.warn(what, conversation.origin)
 
-    def _turn(self, chat: RenderedChat, index: int, start: int, layout: _AnswerFrame) -> list[Span]:
+    def _turn(self, chat: RenderedChat, index: int, start: int, frame: _AnswerFrame) -> list[Span]:
         """Returns the spans of the assistant's turn that begins at `start`.
 
         There is one span, or two if the template writes tool results inside the turn.
         """
         message = chat.conversation.messages[index]
-        answer, end = _content(message).strip(), chat.positions.get(_marker(index), 0)
+        answer = _content(message).strip()
+        end = chat.positions.get(_marker(index), 0)
         if answer and chat.text.endswith(answer, 0, end):
             # The answer itself may begin like the generation prompt, which would put `start` inside
             # the answer.
             start = min(start, end - len(answer))
         if not _calls(message):
-            return [(start, _closed(chat, end, layout))]
+            return [(start, _closed(chat, end, frame))]
         if chat.positions.get(_marker(index + 1), end) >= end:
-            return [(start, self._calls_end(chat, chat.marked[: index + 1], layout))]
+            return [(start, self._calls_end(chat, chat.marked[: index + 1], frame))]
         # Gemma 4 writes the tools' responses between a turn's calls and its text.
         calls_only = [*chat.marked[:index], {**chat.marked[index], "content": ""}]
-        text = (end - len(answer), _closed(chat, end, layout))
-        return [(start, self._calls_end(chat, calls_only, layout)), text]
+        text_span = (end - len(answer), _closed(chat, end, frame))
+        calls_span = (start, self._calls_end(chat, calls_only, frame))
+        return [calls_span, text_span]
 
-    def _calls_end(self, chat: RenderedChat, so_far: list[Message], layout: _AnswerFrame) -> int:
+    def _calls_end(self, chat: RenderedChat, so_far: list[Message], frame: _AnswerFrame) -> int:
         """Returns where the tool calls of the last message in `so_far` end in the chat's text."""
         partial = self._render(so_far, chat.conversation.tools).rstrip()
-        if layout.ending and layout.ending in _MARKER.split(partial)[-1]:
-            return _closed(chat, _align(chat, partial.rpartition(layout.ending)[0]), layout)
+        if frame.ending and frame.ending in _MARKER.split(partial)[-1]:
+            before_ending = partial.rpartition(frame.ending)[0]
+            return _closed(chat, _align(chat, before_ending), frame)
         return _align(chat, partial)
 
     def _prompt(self, messages: list[Message], tools: Tools) -> str:
@@ -290,37 +306,44 @@ class ChatTemplate:
             pass  # Nothing can be generated at this point, as before a greeting.
         return before
 
-    def _layout(self, tools: Tools) -> _AnswerFrame:
+    def _frame(self, tools: Tools) -> _AnswerFrame:
         """Returns the frame around answers, which is probed once with tools and once without."""
-        if bool(tools) not in self._layouts:
+        has_tools = bool(tools)
+        if has_tools not in self._frames:
             try:
-                self._layouts[bool(tools)] = self._probe([], tools)
+                self._frames[has_tools] = self._probe([], tools)
             except UnusableChatError:
                 system: Message = {"role": "system", "content": "Answer."}
-                self._layouts[bool(tools)] = self._probe([system], tools)
-        return self._layouts[bool(tools)]
+                self._frames[has_tools] = self._probe([system], tools)
+        return self._frames[has_tools]
 
     def _probe(self, system: list[Message], tools: Tools) -> _AnswerFrame:
         """Finds the frame around answers, by rendering test chats whose contents are markers."""
         roles = enumerate(["user", "assistant"] * 2)
         turns: list[Message] = [{"role": role, "content": _marker(i)} for i, role in roles]
-        once = twice = self._render(system + turns[:2], tools)
+        once = self._render(system + turns[:2], tools)
         if _marker(0) not in once:
             raise _left_out("user messages")
-        with suppress(UnusableChatError):  # Some templates take a single exchange only.
+        try:
             twice = self._render(system + turns, tools)
+        except UnusableChatError:  # Some templates take a single exchange only.
+            twice = once
         opening = _after(_marker(0), self._prompt(system + turns[:1], tools))
-        earlier = _after(_marker(0), twice)
-        shared = opening[: _follow(opening, 0, earlier)]
-        return _AnswerFrame(
-            opening, shared if shared.strip() else earlier, *self._closing(once, twice)
-        )
+        earlier_opening = _after(_marker(0), twice)
+        shared = opening[: _follow(opening, 0, earlier_opening)]
+        header = shared if shared.strip() else earlier_opening
+        closing, ending = self._closing(once, twice)
+        return _AnswerFrame(opening, header, closing, ending)
 
     def _closing(self, once: str, twice: str) -> tuple[re.Pattern[str], str]:
-        """Returns the frame's `closing` and `ending`, from renderings of one exchange and of
-        two."""
-        last, between = _after(_marker(1), once), _after(_marker(1), twice)
-        tokens, tokens_between = map(self._added_pattern.findall, (last, between))
+        """Returns the frame's `closing` and `ending`.
+
+        `once` is the rendering of one exchange, and `twice` that of two.
+        """
+        last = _after(_marker(1), once)
+        between = _after(_marker(1), twice)
+        tokens = self._added_pattern.findall(last)
+        tokens_between = self._added_pattern.findall(between)
         eos = self._tokenizer.eos_token
         if eos in tokens and eos in tokens_between:
             ending = eos
@@ -330,7 +353,8 @@ class ChatTemplate:
             ending = last.strip()
         closings = [_through(ending, last), ending]
         # Earlier turns may have an end token of their own, ahead of the next role header.
-        openers = [t for t in self._added_pattern.findall(once) if t != self._tokenizer.bos_token]
+        bos = self._tokenizer.bos_token
+        openers = [token for token in self._added_pattern.findall(once) if token != bos]
         if ending and len(tokens_between) > 1 and tokens_between[0] not in openers[:1]:
             closings.append(_through(tokens_between[0], between))
         choices = "|".join(re.escape(text.strip()) for text in closings)
@@ -356,8 +380,10 @@ def _with_markers(message: Message, index: int) -> Message:
     body, rest = _split(message)
     if body:
         marked["content"] = body + _marker(index) + rest
-    if calls := _calls(message):
-        marked["tool_calls"] = list(map(_marked_call, calls, _markers(message, index)[1:]))
+    calls = _calls(message)
+    if calls:
+        call_markers = _markers(message, index)[1:]
+        marked["tool_calls"] = list(map(_marked_call, calls, call_markers))
     return marked
 
 
@@ -397,9 +423,9 @@ def _in_openai_form(message: Message) -> Message:
     Arguments become JSON text, and empty content becomes null. Some other templates need this too.
     """
     calls = list(map(_with_text_arguments, _calls(message)))
-    return (
-        {**message, "content": _content(message) or None, "tool_calls": calls} if calls else message
-    )
+    if not calls:
+        return message
+    return {**message, "content": _content(message) or None, "tool_calls": calls}
 
 
 def _with_text_arguments(call: JsonValue) -> JsonValue:
@@ -410,33 +436,37 @@ def _with_text_arguments(call: JsonValue) -> JsonValue:
     return call
 
 
-def _usual_start(chat: RenderedChat, index: int, layout: _AnswerFrame) -> int | None:
+def _usual_start(chat: RenderedChat, index: int, frame: _AnswerFrame) -> int | None:
     """Returns where a turn begins, if it follows a user's message and the usual role header."""
-    previous, anchor = chat.conversation.messages[index - 1], chat.positions.get(_marker(index - 1))
-    if anchor is None or previous["role"] != "user":
+    previous = chat.conversation.messages[index - 1]
+    previous_end = chat.positions.get(_marker(index - 1))
+    if previous_end is None or previous["role"] != "user":
         return None
-    rest = _split(previous)[1]
+    _, rest = _split(previous)
     for kept in (rest, rest.rstrip()):
-        if chat.text.startswith(kept + layout.header, anchor):
-            start = anchor + len(kept)
-            return max(start + len(layout.header), _follow(chat.text, start, layout.opening))
+        if chat.text.startswith(kept + frame.header, previous_end):
+            start = previous_end + len(kept)
+            return max(start + len(frame.header), _follow(chat.text, start, frame.opening))
     return None
 
 
 def _context_spans(chat: RenderedChat, index: int, turn: list[Span]) -> list[Span]:
     """Returns the spans inside a turn that are marked as not to be learnt."""
-    if not (pieces := chat.conversation.context_parts.get(index)):
+    pieces = chat.conversation.context_parts.get(index)
+    if not pieces:
         return []
-    within = turn[0][0], chat.positions.get(_marker(index), turn[-1][1])
+    turn_start = turn[0][0]
+    content_end = chat.positions.get(_marker(index), turn[-1][1])
     reasoning = reasoning_of(chat.conversation.messages[index])
-    if (spans := context_spans(chat.text, within, pieces, reasoning)) is None:
+    spans = context_spans(chat.text, (turn_start, content_end), pieces, reasoning)
+    if spans is None:
         raise UnusableChatError("the chat template rewrites an answer that is learnt only in part")
     return spans
 
 
-def _closed(chat: RenderedChat, end: int, layout: _AnswerFrame) -> int:
+def _closed(chat: RenderedChat, end: int, frame: _AnswerFrame) -> int:
     """Extends an answer that ends at `end` through the text that closes its turn."""
-    closing = layout.closing.match(chat.text, end)
+    closing = frame.closing.match(chat.text, end)
     return closing.end() if closing else end
 
 
@@ -449,14 +479,20 @@ def _align(chat: RenderedChat, partial: str) -> int:
     markers = [marker for marker in _MARKER.findall(partial) if marker in chat.positions]
     if not markers:
         return _follow(chat.text, 0, partial)
-    last = max(markers, key=lambda marker: (marker[: len(_STEM) + 7], chat.positions[marker]))
-    return _follow(chat.text, chat.positions[last], _MARKER.sub("", partial.partition(last)[2]))
+    # Markers are ordered by their message, and within one message by their place in the text.
+    index_end = len(_STEM) + 7
+    last = max(markers, key=lambda marker: (marker[:index_end], chat.positions[marker]))
+    after_last = _MARKER.sub("", partial.partition(last)[2])
+    return _follow(chat.text, chat.positions[last], after_last)
 
 
 def _follow(text: str, start: int, expected: str) -> int:
     """Advances from `start` for as long as `text` agrees with `expected`."""
-    pairs = enumerate(zip(text[start : start + len(expected)], expected, strict=False), start)
-    return next((i for i, (a, b) in pairs if a != b), min(start + len(expected), len(text)))
+    end = min(start + len(expected), len(text))
+    for position in range(start, end):
+        if text[position] != expected[position - start]:
+            return position
+    return end
 
 
 def _after(marker: str, text: str) -> str:

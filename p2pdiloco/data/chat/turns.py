@@ -45,7 +45,10 @@ class Turn:
 
 
 def is_message(value: JsonValue) -> bool:
-    return isinstance(value, dict) and str(value.get("role", value.get("from"))).lower() in _ROLES
+    if not isinstance(value, dict):
+        return False
+    role = value.get("role", value.get("from"))
+    return str(role).lower() in _ROLES
 
 
 def turn(role: str, content: str) -> Turn:
@@ -64,11 +67,14 @@ def read_tools(value: JsonValue) -> list[JsonValue] | None:
     """Returns the tools as {"type": "function", "function": {...}}, or None if there are none."""
     tools: list[JsonValue] = []
     for group in _objects(value, "a tool"):
-        for tool in _objects(take(dict(group), *_DECLARATIONS), "a tool") or [group]:
+        # Gemini nests its functions in groups. In the other formats, each item is one tool.
+        declared = _objects(take(dict(group), *_DECLARATIONS), "a tool")
+        for tool in declared or [group]:
             function = _function(tool, "a tool")
             if "input_schema" in function:
                 function["parameters"] = function.pop("input_schema")
-            if (parameters := function.get("parameters")) is not None:
+            parameters = function.get("parameters")
+            if parameters is not None:
                 function["parameters"] = structured(parameters, "a tool's parameter list")
             tools.append({"type": "function", "function": function})
     return tools or None
@@ -77,11 +83,13 @@ def read_tools(value: JsonValue) -> list[JsonValue] | None:
 def _read_message(item: Message) -> list[Turn]:
     """Returns the message's turn, preceded by a turn for each tool result that it holds."""
     fields: Message = {column_name(key): value for key, value in item.items() if value is not None}
-    name = column_name(as_text(take(fields, "role", "from", "speaker"), "a role"))
+    written_role = take(fields, "role", "from", "speaker")
+    name = column_name(as_text(written_role, "a role"))
     if name not in _ROLES:
         got = json.dumps(name[:30]) if name else "none"
         raise RowError(f"a message's role must be system, user, assistant or tool, got {got}")
-    role, content = _ROLES[name], _take_content(fields, name)
+    role = _ROLES[name]
+    content = _take_content(fields, name)
     results = [Turn(result, warnings=tuple(content.warnings)) for result in content.results]
     if results and not (content.text or content.thoughts or content.calls):
         return results
@@ -90,17 +98,20 @@ def _read_message(item: Message) -> list[Turn]:
 
 def _marked_turn(role: str, content: Content, fields: Message) -> Turn:
     """Builds a turn from its content and its other fields, and applies the marks among those."""
-    marks, warnings = read_marks(fields), content.warnings
+    marks = read_marks(fields)
+    warnings = content.warnings
     others = {k: v for k, v in fields.items() if k not in marks and k not in REASONING_KEYS}
     message: Message = {"role": role, "content": content.text, **others}
     if content.thoughts:
-        key = next(filter(fields.__contains__, REASONING_KEYS), REASONING_KEYS[0])
+        key = next((name for name in REASONING_KEYS if name in fields), REASONING_KEYS[0])
         message[key] = "".join(text for text, _ in content.thoughts)
     if content.calls:
         message["tool_calls"] = [_tool_call(call, warnings) for call in content.calls]
-    pieces = [piece for piece in (*content.thoughts, *content.texts) if piece[0].strip()]
-    learnt = [is_learnt for _, is_learnt in pieces]
-    is_learnt = all(marks.values()) and (any(learnt) or not pieces or bool(content.calls))
+    all_pieces = (*content.thoughts, *content.texts)
+    pieces = [(text, is_learnt) for text, is_learnt in all_pieces if text.strip()]
+    are_learnt = [is_learnt for _, is_learnt in pieces]
+    is_content_learnt = any(are_learnt) or not pieces or bool(content.calls)
+    is_learnt = all(marks.values()) and is_content_learnt
     if role != "assistant" and marks and is_learnt:
         warnings.append(f"a {role} message is marked to be learnt, but only answers are")
     if role != "assistant" and content.thoughts:
@@ -108,7 +119,8 @@ def _marked_turn(role: str, content: Content, fields: Message) -> Turn:
     if others.get("channel") == "analysis":
         warnings.append("a message of the channel analysis is learnt as an answer")
     warnings += unused_in_chat(others, "key {} of a message", [content.text])
-    return Turn(message, is_learnt, () if all(learnt) else tuple(pieces), tuple(warnings))
+    marked_pieces = () if all(are_learnt) else tuple(pieces)
+    return Turn(message, is_learnt, marked_pieces, tuple(warnings))
 
 
 def _take_content(fields: Message, name: str) -> Content:
@@ -119,17 +131,21 @@ def _take_content(fields: Message, name: str) -> Content:
     value = take(fields, "content", "value", "text", "parts")
     calls = take(fields, "tool_calls", "function_call")
     if name in _CALL_ROLES:
-        value, calls = None, calls or value
+        calls = calls or value
+        value = None
     content = read_content(value, is_tool=_ROLES[name] == "tool")
     content.calls += _objects(calls, "a tool call")
     if value is None and not content.calls:
         raise RowError("a message has no content")
-    if ranges := _objects(take(fields, "train_detail", "training_detail"), "train_detail"):
+    ranges = _objects(take(fields, "train_detail", "training_detail"), "train_detail")
+    if ranges:
         content.texts = _in_ranges(content.text, ranges)
     for key in REASONING_KEYS:
-        if (thought := fields.get(key)) and isinstance(thought, str | list | dict):
+        thought = fields.get(key)
+        if thought and isinstance(thought, str | list | dict):
             inner = read_content(thought)
-            if (pieces := inner.thoughts + inner.texts) != content.thoughts:
+            pieces = inner.thoughts + inner.texts
+            if pieces != content.thoughts:
                 content.thoughts += pieces
             content.warnings += inner.warnings
     return content
@@ -148,7 +164,8 @@ def _in_ranges(text: str, ranges: list[Message]) -> list[Piece]:
             case _:
                 raise RowError("train_detail needs a begin_offset and an end_offset that follows")
     is_rest_learnt = not any(is_learnt for _, _, is_learnt in marked)
-    pieces, done = [], 0
+    pieces: list[Piece] = []
+    done = 0
     for begin, end, is_learnt in sorted(marked):
         if begin < done:
             raise RowError("the ranges in train_detail overlap")
@@ -185,7 +202,8 @@ def _function(item: Message, what: str) -> Message:
 def _objects(value: JsonValue, what: str) -> list[Message]:
     """Returns a list of objects from one object, a list of them, or a JSON string of either."""
     value = structured(value, what) or []
-    return [_object(item, what) for item in (value if isinstance(value, list) else [value])]
+    items = value if isinstance(value, list) else [value]
+    return [_object(item, what) for item in items]
 
 
 def _object(value: JsonValue, what: str) -> Message:
