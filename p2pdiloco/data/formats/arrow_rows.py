@@ -55,8 +55,7 @@ def arrow_rows(stream: IO[bytes], shapes: Shapes, place: str, size: UnpackedSize
 def _batches(
     file: IO[bytes], shapes: Shapes, size: UnpackedSize
 ) -> Iterator[tuple[dict[str, str | None], RowValues, Any]]:
-    """Yields small batches, each with the stand-ins for unread columns and a converter of
-    values."""
+    """Yields the stand-ins for unread columns, the converter of values, and each small batch."""
     from pyarrow import ipc, parquet
 
     num_rows = PICTURE_BATCH_ROWS if shapes.takes_pictures else BATCH_ROWS
@@ -76,7 +75,8 @@ def _batches(
         reader = ipc.open_file(file, options=options)
         batches = map(reader.get_batch, range(reader.num_record_batches))
     else:
-        reader = batches = ipc.open_stream(file, options=options)
+        reader = ipc.open_stream(file, options=options)
+        batches = reader
     wanted, unread = _columns(reader.schema, shapes)
     values = RowValues(reader.schema, keeps_pictures=shapes.takes_pictures)
     for batch in batches:

@@ -111,8 +111,8 @@ def _converter(kind: Any, feature: Any, keeps_pictures: bool) -> _Convert:
         return _converter(kind.value_type, feature, keeps_pictures)
     if types.is_struct(kind):
         fields = {
-            f.name: _converter(f.type, _feature_of_field(feature, f.name), keeps_pictures)
-            for f in kind
+            each.name: _converter(each.type, _feature_of_field(feature, each.name), keeps_pictures)
+            for each in kind
         }
         return partial(_struct, fields)
     if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
@@ -139,7 +139,8 @@ def _feature_of_field(feature: Any, name: str) -> Any:
 
 
 def _class_number(names: list[Any], number: int) -> ClassNumber:
-    return ClassNumber(number, str(names[number]) if 0 <= number < len(names) else None)
+    name = str(names[number]) if 0 <= number < len(names) else None
+    return ClassNumber(number, name)
 
 
 def _from_json(value: Any) -> Any:

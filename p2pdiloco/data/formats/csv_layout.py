@@ -35,8 +35,10 @@ _NAME = re.compile(r"[^\W\d]{1,30}([ _-][^\W\d]{1,30}){0,2}")
 
 @dataclass(frozen=True, slots=True)
 class CsvLayout:
-    """The dialect and header of a table. `header_line` counts from 1. In a table without a header,
-    it is the last line above the rows, or 0."""
+    """The dialect and header of a table.
+
+    `header_line` counts from 1. Without a header, it is the last line above the rows, or 0.
+    """
 
     delimiter: str
     header_line: int
@@ -59,34 +61,32 @@ def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout 
     csv.field_size_limit(max(csv.field_size_limit(), ROW_CHARACTERS_MAX))
     declared = SEP_LINE.match(head)
     is_table = bool(declared) or ending in (".csv", ".tsv")
-    delimiters = declared[1] if declared else "\t,;|" if ending == ".tsv" else _DELIMITERS
+    delimiters = "\t,;|" if ending == ".tsv" else _DELIMITERS
     lines = head.split("\n")
     if declared:
+        delimiters = declared[1]
         lines[0] = ""
-    found = None if is_table else table_delimiter(head)
+    detected = None if is_table else table_delimiter(head)
     if not shapes.has_header:
-        if not (is_table or found):
+        if not (is_table or detected):
             return None
-        return _positional_layout(lines, found or delimiters, num_above=int(bool(declared)))
-    layouts = [layout for d in delimiters for layout in _headers(lines, d, shapes)]
+        return _positional_layout(lines, detected or delimiters, num_above=1 if declared else 0)
+    layouts = [layout for delimiter in delimiters for layout in _headers(lines, delimiter, shapes)]
     if not is_table:
         layouts = [
             layout
             for layout in layouts
-            if (layout.header_line == 1 or ending in (".txt", ""))
-            and layout.delimiter in "".join(lines[layout.header_line - 1 : layout.last_header_line])
-            and (layout.delimiter == found or _heads_a_table(layout, lines, shapes))
+            if _may_head_text_file(layout, lines, ending)
+            and (layout.delimiter == detected or _heads_a_table(layout, lines, shapes))
         ]
-    if not layouts and (is_table or (shapes.takes_any and found)):
-        likely = _likeliest_layout(lines, found or delimiters)
+    if not layouts and (is_table or (shapes.takes_any and detected)):
+        likely = _likeliest_layout(lines, detected or delimiters)
         if shapes.takes_any:
             return likely
         names, _ = _record(lines, likely.header_line - 1, likely.delimiter)
         advice = "a table without a header needs --no-header (data.header = false)"
         raise NotDataError(place, f"in the header line, {shapes.mismatch(names)}; {advice}")
-    return min(
-        layouts, key=lambda one: (filled_width(one.names) == 1, one.header_line), default=None
-    )
+    return min(layouts, key=_rank_as_header, default=None)
 
 
 def table_delimiter(head: str) -> str | None:
@@ -95,14 +95,17 @@ def table_delimiter(head: str) -> str | None:
     Nearly all lines must have the same number of cells. Unless the first line consists of one-word
     names, the lines must also not look like prose.
     """
-    for delimiter in filter(head.__contains__, "\t,;|"):
+    for delimiter in "\t,;|":
+        if delimiter not in head:
+            continue
         for rows in _splittings(head, delimiter):
             has_names = len(rows[0]) > 1 and all(re.fullmatch(r"\w+", name) for name in rows[0])
             if has_names and delimiter != "|":
                 widths = [len(row) for row in rows if len(row) == len(rows[0])]
             else:
                 widths = [len(row) for row in rows if not _may_be_prose(row, delimiter)]
-            if max(Counter(widths).values(), default=0) >= max(3, _REGULAR_SHARE * len(rows)):
+            num_regular = max(Counter(widths).values(), default=0)
+            if num_regular >= max(3, _REGULAR_SHARE * len(rows)):
                 return delimiter
     return None
 
@@ -136,21 +139,43 @@ def header_among(rows: list[list[str]], after_gaps: Iterable[int]) -> int:
     if first and _heads_wider_rows(rows[first - 1], rows[first:]):
         first -= 1
     later = next((index for index in after_gaps if index > first), len(rows))
-    is_header = 2 * later < min(len(rows), TITLE_LINES_MAX) and _heads_classes(rows[later:], usual)
-    return later if is_header else first
+    is_near_top = 2 * later < min(len(rows), TITLE_LINES_MAX)
+    if is_near_top and _heads_classes(rows[later:], usual):
+        return later
+    return first
 
 
 def _headers(lines: list[str], delimiter: str, shapes: Shapes) -> Iterator[CsvLayout]:
-    """Yields candidate headers: lines with known columns that are wider than the lines just
-    above."""
+    """Yields a layout for each line that could be the header.
+
+    Such a line has the names of known columns, and is wider than the lines just above it.
+    """
     width_above = 0
     for index, line in enumerate(lines[:TITLE_LINES_MAX]):
-        names = _names(_record(lines, index, delimiter)[0])
+        cells, _ = _record(lines, index, delimiter)
+        names = _names(cells)
         width = filled_width(names)
         is_wider = width > width_above or width == width_above == 1
         if is_wider and shapes.matching(with_unnamed(names)):
             yield _layout(lines, index, delimiter)
-        width_above = max(width_above, width) if width and line[0] != "#" else 0
+        is_blank_or_comment = not width or line[0] == "#"
+        width_above = 0 if is_blank_or_comment else max(width_above, width)
+
+
+def _rank_as_header(layout: CsvLayout) -> tuple[bool, int]:
+    """Prefers a header with several columns, and then the one that is nearest to the top."""
+    return filled_width(layout.names) == 1, layout.header_line
+
+
+def _may_head_text_file(layout: CsvLayout, lines: list[str], ending: str) -> bool:
+    """Returns whether a header is plausible in a file that is not declared to be a table.
+
+    The header must contain its delimiter. Only a plain text file may have titles above it.
+    """
+    if layout.header_line != 1 and ending not in (".txt", ""):
+        return False
+    header = "".join(lines[layout.header_line - 1 : layout.last_header_line])
+    return layout.delimiter in header
 
 
 def _may_be_prose(cells: list[str], delimiter: str) -> bool:
@@ -177,7 +202,8 @@ def _heads_classes(rows: list[list[str]], width: int) -> bool:
     Its cells must be short names that do not recur below, and in some column every value must
     repeat.
     """
-    names, *below = (row[:width] for row in rows if filled_width(row) >= width or row is rows[0])
+    names = rows[0][:width]
+    below = [row[:width] for row in rows[1:] if filled_width(row) >= width]
     if len(names) < width or not all(_NAME.fullmatch(name.strip()) for name in names):
         return False
     columns = [Counter(cells) for cells in zip(*below, strict=True)]
@@ -192,10 +218,12 @@ def _heads_a_table(layout: CsvLayout, lines: list[str], shapes: Shapes) -> bool:
         return False
     if not shapes.named and any(name.count("_") > 2 for name in layout.names):
         return False
-    return any(
-        sum(len(row) == len(rows[0]) for row in rows) >= max(2, _REGULAR_SHARE * len(rows))
-        for rows in _splittings("\n".join(lines[layout.header_line - 1 :]), layout.delimiter)
-    )
+    text = "\n".join(lines[layout.header_line - 1 :])
+    for rows in _splittings(text, layout.delimiter):
+        num_regular = sum(len(row) == len(rows[0]) for row in rows)
+        if num_regular >= max(2, _REGULAR_SHARE * len(rows)):
+            return True
+    return False
 
 
 def _positional_layout(lines: list[str], delimiters: str, num_above: int) -> CsvLayout:
@@ -204,17 +232,20 @@ def _positional_layout(lines: list[str], delimiters: str, num_above: int) -> Csv
     It chooses the delimiter that splits the most rows into the same number of cells.
     """
     text = "\n".join(lines)
-    best = (0, delimiters[0], 1)
+    best_delimiter = delimiters[0]
+    best_width = 1
+    best_num_rows = 0
     for delimiter in delimiters:
         for rows in _splittings(text, delimiter):
             [(width, num_rows)] = Counter(map(len, rows)).most_common(1)
-            if width > 1 and num_rows > best[0]:
-                best = (num_rows, delimiter, width)
-    _, delimiter, width = best
-    rows_text = lines[num_above:]
-    has_quoting = delimiter != "\t" or not (any(rows_text[:-1]) and _has_literal_quotes(rows_text))
-    is_padded = all(delimiter + " " in line for line in rows_text[:TITLE_LINES_MAX] if line)
-    return CsvLayout(delimiter, num_above, positions(width), has_quoting, is_padded)
+            if width > 1 and num_rows > best_num_rows:
+                best_delimiter = delimiter
+                best_width = width
+                best_num_rows = num_rows
+    body = lines[num_above:]
+    has_quoting = best_delimiter != "\t" or not (any(body[:-1]) and _has_literal_quotes(body))
+    has_padding = all(best_delimiter + " " in line for line in body[:TITLE_LINES_MAX] if line)
+    return CsvLayout(best_delimiter, num_above, positions(best_width), has_quoting, has_padding)
 
 
 def _likeliest_layout(lines: list[str], delimiters: str) -> CsvLayout:
@@ -222,17 +253,26 @@ def _likeliest_layout(lines: list[str], delimiters: str) -> CsvLayout:
 
     It chooses the delimiter that splits the most rows into as many cells as the header.
     """
-    found = []
-    for delimiter in delimiters:
-        plain = ("" if line.startswith("# ") else line for line in lines)
-        reader = csv.reader(plain, delimiter=delimiter, skipinitialspace=delimiter != " ")
-        ends, rows = zip(*((reader.line_num, row) for row in islice(reader, 100)), strict=True)
-        is_filled = [bool(filled_width(row)) for row in rows]
-        after_gaps = [i for i in range(1, len(rows)) if is_filled[i] and not is_filled[i - 1]]
-        index = header_among(list(rows), after_gaps)
-        num_equal = sum(len(row) == len(rows[index]) > 1 for row in rows)
-        found.append((num_equal, _layout(lines, (0, *ends)[index], delimiter)))
-    return max(found, key=lambda each: each[0])[1]
+    candidates = [_guess_header(lines, delimiter) for delimiter in delimiters]
+    _, layout = max(candidates, key=lambda candidate: candidate[0])
+    return layout
+
+
+def _guess_header(lines: list[str], delimiter: str) -> tuple[int, CsvLayout]:
+    """Returns how many rows are as wide as the likeliest header, and the layout of that header."""
+    uncommented = ("" if line.startswith("# ") else line for line in lines)
+    reader = csv.reader(uncommented, delimiter=delimiter, skipinitialspace=delimiter != " ")
+    rows = []
+    row_starts = [0]
+    for row in islice(reader, 100):
+        rows.append(row)
+        row_starts.append(reader.line_num)
+    is_filled = [bool(filled_width(row)) for row in rows]
+    after_gaps = [i for i in range(1, len(rows)) if is_filled[i] and not is_filled[i - 1]]
+    index = header_among(rows, after_gaps)
+    width = len(rows[index])
+    num_as_wide = sum(len(row) == width for row in rows) if width > 1 else 0
+    return num_as_wide, _layout(lines, row_starts[index], delimiter)
 
 
 def _layout(lines: list[str], index: int, delimiter: str) -> CsvLayout:
@@ -274,5 +314,6 @@ def _splittings(text: str, delimiter: str) -> Iterator[list[list[str]]]:
     if delimiter == "\t":
         readers.append(csv.reader(io.StringIO(text), delimiter=delimiter, quoting=csv.QUOTE_NONE))
     for reader in readers:
-        if rows := list(islice(filter(None, reader), 50)):
+        rows = list(islice(filter(None, reader), 50))
+        if rows:
             yield rows

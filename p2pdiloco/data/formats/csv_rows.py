@@ -48,8 +48,9 @@ def named_rows(
     place: str,
 ) -> Iterator[Row]:
     """Yields each row's cells under the header's names. Skips blank rows and repeated headers."""
-    if twice := sorted(name for name in shapes.columns if names.count(name) > 1):
-        raise UserError(f"{place}: the header has column {twice[0]} twice; rename one")
+    duplicates = sorted(name for name in shapes.columns if names.count(name) > 1)
+    if duplicates:
+        raise UserError(f"{place}: the header has column {duplicates[0]} twice; rename one")
     for origin, cells in rows:
         if isinstance(cells, RowError):
             yield origin, cells
@@ -82,7 +83,9 @@ def _aligned(
             yield origin, RowError(_QUOTE_ADVICE)
             continue
         width = filled_width(cells)
-        if width and (len(cells) < num_named or (len(cells) > len(names) and width > num_named)):
+        is_too_short = len(cells) < num_named
+        is_too_long = len(cells) > len(names) and width > num_named
+        if width and (is_too_short or is_too_long):
             counts = f"{usual} {len(names)} cells and the row has {len(cells)}"
             yield origin, RowError(f"{counts}; quote cells that hold a separator or line break")
         else:
@@ -96,8 +99,7 @@ def _repeats_header(cells: list[str], names: list[str]) -> bool:
 
 
 def _by_name(cells: list[str], names: list[str], shapes: Shapes) -> dict[str, JsonValue]:
-    """Returns a row's cells by name, without empty cells of unnamed columns or beyond the
-    header."""
+    """Returns a row's cells by name. An empty cell is left out if its column has no name."""
     written = names + [""] * (len(cells) - len(names))
     keys = with_unnamed(written) if shapes.has_header else positions(len(written))
     columns = zip(written, keys, cells, strict=False)
@@ -117,7 +119,8 @@ def _parsed(
     def bounded() -> Iterator[str]:
         nonlocal num_characters
         for line in lines:
-            if (num_characters := num_characters + len(line)) > ROW_CHARACTERS_MAX:
+            num_characters += len(line)
+            if num_characters > ROW_CHARACTERS_MAX:
                 raise UserError(f"{origin}: a quote is not closed, or {TOO_LARGE}")
             yield line
 
@@ -129,13 +132,14 @@ def _parsed(
         strict=True,
     )
     while True:
-        first, num_characters = reader.line_num + 1, 0
-        origin = f"{place}, line {layout.last_header_line + first}"
+        first_line = reader.line_num + 1
+        num_characters = 0
+        origin = f"{place}, line {layout.last_header_line + first_line}"
         try:
             yield origin, next(reader)
         except StopIteration:
             return
         except csv.Error as error:
-            if reader.line_num > first:
+            if reader.line_num > first_line:
                 raise UserError(f"{origin}: {_QUOTE_ADVICE}; correct the row") from error
             yield origin, None

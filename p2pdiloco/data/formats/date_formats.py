@@ -27,7 +27,7 @@ def is_date_pattern(pattern: str) -> bool:
 def filled_date_pattern(section: Section, days: Decimal, epoch: datetime) -> str:
     """Fills in a date pattern's fields.
 
-    As in Excel, seconds are rounded and larger units cut off.
+    As in Excel, the seconds are rounded, and the larger units are truncated.
     """
     if days < 0 or _OF_OTHER_CALENDARS.search(section.pattern):
         raise UnsupportedFormatError(section.pattern)
@@ -50,13 +50,17 @@ def _moment(seconds: Decimal, epoch: datetime) -> datetime:
     moment = epoch + timedelta(seconds=int(seconds))
     # Excel counts a 29 February 1900 that did not exist. Its usual epoch compensates for that, so
     # earlier dates need one more day.
-    return moment + timedelta(days=1) if moment < datetime(1900, 2, 28) else moment
+    if moment < datetime(1900, 2, 28):
+        return moment + timedelta(days=1)
+    return moment
 
 
 def _means_minutes(fields: list[str], index: int) -> bool:
     """Tells whether a field is an `m` that follows hours or precedes seconds."""
     units = ["", *(field.lstrip("[")[0] for field in fields), ""]
-    return fields[index] in ("m", "mm") and (units[index] == "h" or units[index + 2] == "s")
+    unit_before = units[index]
+    unit_after = units[index + 2]
+    return fields[index] in ("m", "mm") and (unit_before == "h" or unit_after == "s")
 
 
 def _date_field(field: str, moment: datetime, *, is_english: bool) -> str:
@@ -77,7 +81,8 @@ def _time_field(field: str, seconds: Decimal, *, has_half_days: bool) -> str:
     hour = int(seconds) // _UNIT_S["h"] % 24
     match field[0]:
         case "a":
-            return field.upper().split("/")[hour >= 12]
+            morning, afternoon = field.upper().split("/")
+            return afternoon if hour >= 12 else morning
         case ".":
             return f"{seconds % 1:.{len(field) - 1}f}".removeprefix("0")
         case "[":

@@ -32,7 +32,9 @@ class TextDecoder:
 
     def __init__(self, place: str, configured: str | None, report: DataReport) -> None:
         self.encoding = "UTF-8"
-        self._place, self._configured, self._report = place, configured, report
+        self._place = place
+        self._configured = configured
+        self._report = report
         self._decoder: codecs.IncrementalDecoder | None = None
         self._line = 1
 
@@ -46,20 +48,23 @@ class TextDecoder:
             following = stream.read(CHUNK_BYTES)
             if self._decoder is None and not chunk.isascii():
                 self._use(self._choose(chunk + following))
-            text = newlines.decode(self._decode(chunk, not following), not following)
+            is_last = not following
+            text = newlines.decode(self._decode(chunk, is_last), is_last)
             if "\0" in text:
                 line = self._line + text.count("\n", 0, text.index("\0"))
                 raise UserError(f"{self._place}, line {line}: NUL bytes in the text; remove them")
             self._line += text.count("\n")
             yield text.lstrip("\ufeff") if is_first else text
-            chunk, is_first = following, False
+            chunk = following
+            is_first = False
 
     def _begin(self, head: bytes) -> None:
         """Detects encodings such as UTF-16 that do not extend ASCII, and refuses binary files."""
         encoding = unicode_encoding(head)
         name = codecs.lookup(self._configured or "utf-8").name
         is_wide = name.startswith(("utf-16", "utf-32")) and (b"\0" in head or not _is_utf8(head))
-        if encoding is None and (is_wide or (name.startswith("iso2022") and head.isascii())):
+        only_looks_like_ascii = name.startswith("iso2022") and head.isascii()
+        if encoding is None and (is_wide or only_looks_like_ascii):
             encoding = self._configured
         sample = head[:8192].decode(encoding or "latin-1", errors="replace")
         if "\0" in sample or len(_CONTROL.findall(sample)) > 1 + len(sample) // 50:
@@ -111,7 +116,8 @@ def check_encoding(name: str) -> None:
 
 def split_lines(chunks: Iterable[str], place: str) -> Iterator[str]:
     """Yields the lines with their ends, and refuses one that is longer than a row may be."""
-    pending, number = "", 1
+    pending = ""
+    number = 1
     for chunk in chunks:
         lines = chunk.split("\n")
         lines[0] = pending + lines[0]
@@ -125,13 +131,14 @@ def split_lines(chunks: Iterable[str], place: str) -> Iterator[str]:
 
 
 def _is_utf8(sample: bytes) -> bool:
-    """Returns whether a sample is UTF-8, even with damage.
+    """Returns whether a sample is UTF-8, perhaps with a few damaged bytes.
 
-    Another encoding would garble the rest.
+    A damaged sample still counts, because another encoding would garble its valid characters.
     """
     valid = sample.decode(errors="ignore")
     num_invalid = len(sample) - len(valid.encode())
-    return len(valid) - len(valid.encode("ascii", errors="ignore")) >= num_invalid
+    num_not_ascii = len(valid) - len(valid.encode("ascii", errors="ignore"))
+    return num_not_ascii >= num_invalid
 
 
 def _likely_encodings(sample: bytes) -> list[str]:
@@ -140,7 +147,8 @@ def _likely_encodings(sample: bytes) -> list[str]:
 
     lines = [line for line in sample.splitlines() if not line.isascii()][:200]
     matches = from_bytes(b"\n".join(lines), cp_isolation=list(_LEGACY), preemptive_behaviour=False)
-    if (best := matches.best()) is None:
+    best = matches.best()
+    if best is None:
         return []
     close = [
         match
@@ -157,6 +165,10 @@ def _likely_encodings(sample: bytes) -> list[str]:
 
 def _is_western(text: str) -> bool:
     """Tells whether nearly every line keeps to the letters of one Western European language."""
-    lines = [{c for c in line if c > "\x7f" and c.isalpha()} for line in text.lower().split("\n")]
-    num_fitting = sum(any(map(letters.issubset, _WESTERN_ALPHABETS)) for letters in lines)
+    lines = text.lower().split("\n")
+    num_fitting = 0
+    for line in lines:
+        letters = {character for character in line if character > "\x7f" and character.isalpha()}
+        if any(letters.issubset(alphabet) for alphabet in _WESTERN_ALPHABETS):
+            num_fitting += 1
     return num_fitting >= 0.9 * len(lines)

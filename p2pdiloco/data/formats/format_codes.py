@@ -29,9 +29,11 @@ _COMPARISONS = {
     ">=": operator.ge,
     ">": operator.gt,
 }
-_ENGLISH, _GREGORIAN_MAX, _WESTERN_DIGITS_MAX = 9, 2, 1
-"""The language id of English, and the highest ids of a Gregorian calendar and of Western digits.
-These are the three parts of a Windows locale id."""
+
+# A Windows locale id has three parts: a language, a calendar and a system of digits.
+_ENGLISH = 9
+_GREGORIAN_MAX = 2
+_WESTERN_DIGITS_MAX = 1
 
 
 class UnsupportedFormatError(ValueError):
@@ -60,11 +62,9 @@ def section_for_number(code: str, number: Decimal) -> tuple[Section, bool]:
     sections = [each for each in _sections(code)[:3] if "@" not in each.pattern]
     if not sections:
         return Section("General"), number < 0
-    usual = [(">" if len(sections) == 3 else ">=", Decimal(0)), ("<", Decimal(0)), None]
-    if len(sections) < 3 and (len(sections) == 1 or sections[0].condition):
-        usual[len(sections) - 1] = None
-    for section, default in zip(sections, usual, strict=False):
-        if (condition := section.condition or default) is None:
+    for section, default in zip(sections, _default_conditions(sections), strict=True):
+        condition = section.condition or default
+        if condition is None:
             return section, number < 0
         comparison, limit = condition
         if _COMPARISONS[comparison](number, limit):
@@ -77,6 +77,18 @@ def section_for_text(code: str) -> Section | None:
     """Returns the section in which `@` stands for a cell's text, if the code has one."""
     last = _sections(code)[-1]
     return last if "@" in last.pattern else None
+
+
+def _default_conditions(sections: list[Section]) -> list[tuple[str, Decimal] | None]:
+    """Returns the condition of each section that states none. None stands for any number."""
+    zero = Decimal(0)
+    if len(sections) == 1:
+        return [None]
+    if len(sections) == 3:
+        return [(">", zero), ("<", zero), None]
+    if sections[0].condition:
+        return [(">=", zero), None]
+    return [(">=", zero), ("<", zero)]
 
 
 @lru_cache(256)
@@ -123,6 +135,9 @@ def _is_english(locale: str) -> bool:
     if not re.fullmatch("[0-9A-F]+", locale, re.I):
         return locale.lower().startswith(("en", "x-sys")) or not locale
     number = int(locale, 16)
-    if (number >> 16) & 0xFF > _GREGORIAN_MAX or number >> 24 > _WESTERN_DIGITS_MAX:
+    language = number & 0x3FF
+    calendar = (number >> 16) & 0xFF
+    digits = number >> 24
+    if calendar > _GREGORIAN_MAX or digits > _WESTERN_DIGITS_MAX:
         raise UnsupportedFormatError(locale)
-    return number & 0x3FF in (0, _ENGLISH)
+    return language in (0, _ENGLISH)

@@ -43,7 +43,8 @@ def json_format(head: str, ending: str) -> str | None:
         is_likely = 2 * sum(are_json) > len(lines) and ending != ".md"
         return "JSON Lines" if is_likely else None
     # Within one JSON value, two whole objects cannot follow each other without a comma.
-    if len(lines) > 1 and (are_json[0] or any(a and b for a, b in pairwise(are_json))):
+    has_adjacent_objects = any(first and second for first, second in pairwise(are_json))
+    if len(lines) > 1 and (are_json[0] or has_adjacent_objects):
         return "JSON Lines"
     return "JSON" if head.lstrip().startswith(("{", "[")) else "JSON Lines"
 
@@ -52,26 +53,32 @@ class JsonRows:
     """Finds the rows in one file's top-level values."""
 
     def __init__(self, shapes: Shapes, split: str, report: DataReport, place: str) -> None:
-        self._shapes, self._split, self._report, self._place = shapes, split, report, place
+        self._shapes = shapes
+        self._split = split
+        self._report = report
+        self._place = place
 
     def from_lines(self, chunks: Iterable[str]) -> Iterator[Row]:
         """Yields the rows of JSON Lines. A line that is not valid JSON counts as one bad row."""
         for number, line in enumerate(split_lines(chunks, self._place), 1):
-            if text := line.lstrip("\ufeff").strip().removesuffix(","):
-                origin = f"{self._place}, line {number}"
-                try:
-                    value = parse_json(text, "the line")
-                except RowError as error:
-                    yield origin, error
-                else:
-                    yield from ((origin, row) for row in self._unwrap(value))
+            text = line.lstrip("\ufeff").strip().removesuffix(",")
+            if not text:
+                continue
+            origin = f"{self._place}, line {number}"
+            try:
+                value = parse_json(text, "the line")
+            except RowError as error:
+                yield origin, error
+            else:
+                yield from ((origin, row) for row in self._unwrap(value))
 
     def from_values(self, chunks: Iterable[str]) -> Iterator[Row]:
         """Yields the rows of a JSON file.
 
         A syntax error ends the reading, because nothing marks where the next row begins.
         """
-        cursor, number = _Cursor(chunks), 0
+        cursor = _Cursor(chunks)
+        number = 0
         try:
             for number, row in enumerate(self._rows(cursor), 1):
                 yield f"{self._place}, row {number}", row
@@ -102,7 +109,8 @@ class JsonRows:
 
     def _rows_of_large_object(self, cursor: "_Cursor") -> Iterator[JsonValue]:
         """Yields rows as `_unwrap` does, but streams a wrapper's lists instead of loading them."""
-        num_characters, is_wrapper = 0, False
+        num_characters = 0
+        is_wrapper = False
         fields: dict[str, JsonValue] = {}
         for number, key in enumerate(cursor.members(), 1):
             start = cursor.offset
@@ -166,13 +174,15 @@ class JsonRows:
 class _Cursor:
     """A position in a stream of JSON.
 
-    It steps through the outer brackets; `json` parses the rest.
+    The cursor steps through the outer brackets itself, and lets `json` parse the values inside.
     """
 
     def __init__(self, chunks: Iterable[str]) -> None:
         self._chunks = iter(chunks)
-        self._buffer, self._index = "", 0
-        self._dropped_characters, self._dropped_lines = 0, 0
+        self._buffer = ""
+        self._index = 0
+        self._dropped_characters = 0
+        self._dropped_lines = 0
 
     @property
     def offset(self) -> int:
@@ -196,7 +206,8 @@ class _Cursor:
     def take(self, character: str) -> bool:
         """Consumes `character` if it comes next, and returns whether it did."""
         is_next = self.peek() == character
-        self._index += is_next
+        if is_next:
+            self._index += 1
         return is_next
 
     def fits(self, characters_max: int) -> bool:
@@ -204,7 +215,8 @@ class _Cursor:
         return self._parse(characters_max) is not None
 
     def value(self) -> JsonValue:
-        if (parsed := self._parse(ROW_CHARACTERS_MAX)) is None:
+        parsed = self._parse(ROW_CHARACTERS_MAX)
+        if parsed is None:
             raise RowTooLargeError(TOO_LARGE)
         value, self._index = parsed
         return value
@@ -226,6 +238,7 @@ class _Cursor:
         if not self.take("["):
             return []
         parsed = None if self.peek() == "]" else self._parse(ROW_CHARACTERS_MAX)
+        # Put the bracket back, since parsing may have dropped it from the buffer.
         self._reset_buffer("[" + self._buffer[self._index :])
         self._dropped_characters -= 1
         return [parsed[0]] if parsed else []
@@ -234,7 +247,8 @@ class _Cursor:
         """Drops what has been read, and continues at the beginning of `text`."""
         self._dropped_characters += self._index
         self._dropped_lines += self._buffer.count("\n", 0, self._index)
-        self._buffer, self._index = text, 0
+        self._buffer = text
+        self._index = 0
 
     def _elements(self, opening: str, closing: str) -> Iterator[None]:
         """Consumes brackets and commas, and yields before each element for the caller to read."""
@@ -272,8 +286,12 @@ class _Cursor:
 
     def _read_more(self) -> bool:
         """Doubles the buffer, so that parsing a long value again and again stays linear."""
-        parts, missing = [], len(self._buffer) - self._index
-        while missing >= 0 and (chunk := next(self._chunks, None)) is not None:
+        parts = []
+        missing = len(self._buffer) - self._index
+        while missing >= 0:
+            chunk = next(self._chunks, None)
+            if chunk is None:
+                break
             parts.append(chunk)
             missing -= len(chunk)
         if parts:

@@ -50,7 +50,8 @@ def formatted_number(value: float, code: str, epoch: datetime) -> str:
 
 def formatted_text(text: str, code: str) -> str:
     """Returns the text with any literals that its format adds, or raises UnsupportedFormatError."""
-    if (section := section_for_text(code)) is None:
+    section = section_for_text(code)
+    if section is None:
         return text
     return section.with_literals(section.pattern).replace("@", text)
 
@@ -79,17 +80,20 @@ def _filled(pattern: str, number: Decimal) -> str:
     num_thousands = sum(map(len, _SCALING.findall(pattern)))
     pattern = _SCALING.sub("", pattern)
     number = number.scaleb(2 * pattern.count("%") - 3 * num_thousands)
-    if found := _EXPONENT.fullmatch(pattern):
-        return _scientific(found, number)
-    if found := _FRACTION.fullmatch(pattern):
-        return _fraction(found, number)
+    scientific_parts = _EXPONENT.fullmatch(pattern)
+    if scientific_parts:
+        return _scientific(scientific_parts, number)
+    fraction_parts = _FRACTION.fullmatch(pattern)
+    if fraction_parts:
+        return _fraction(fraction_parts, number)
     return _fixed(pattern, number, is_grouped=num_groupings > 0)
 
 
 def _fixed(pattern: str, number: Decimal, *, is_grouped: bool = False) -> str:
     """Fills a pattern of fixed-point notation, such as `0.00`."""
     before, point, after = pattern.partition(".")
-    whole, _, decimals = f"{number:.{len(_PLACE.findall(after))}f}".partition(".")
+    num_decimals = len(_PLACE.findall(after))
+    whole, _, decimals = f"{number:.{num_decimals}f}".partition(".")
     after = _decimals(after, decimals)
     if decimals and not re.search(r"\d", after):
         point = ""  # Only Excel keeps a point without decimals, as in "42.".
@@ -100,13 +104,13 @@ def _whole(pattern: str, digits: str, *, is_grouped: bool = False) -> str:
     """Fills the places before the point, from the right. The first takes all remaining digits."""
     pieces = _PLACE.split(pattern if _PLACE.search(pattern) else pattern + "#")
     num_required = len("".join(pieces[1::2]).lstrip("#?"))
-    left = list(digits.lstrip("0").zfill(num_required))
+    remaining = list(digits.lstrip("0").zfill(num_required))
     if is_grouped:
-        for index in range(len(left) - 4, -1, -3):
-            left[index] += ","
+        for index in range(len(remaining) - 4, -1, -3):
+            remaining[index] += ","
     for index in range(len(pieces) - 2, 1, -2):
-        pieces[index] = left.pop() if left else ""
-    pieces[1] = "".join(left)
+        pieces[index] = remaining.pop() if remaining else ""
+    pieces[1] = "".join(remaining)
     return "".join(pieces)
 
 
@@ -149,5 +153,7 @@ def _fraction(parts: re.Match[str], number: Decimal) -> str:
         return f"{before}{numerator}/{denominator}{after}"
     whole, numerator = divmod(numerator, denominator)
     if not numerator:
-        return _whole(before.replace("#", "0", 0 if whole else 1), str(whole)).rstrip(" ") + after
+        if not whole:  # Zero is shown as 0, and not as an empty cell.
+            before = before.replace("#", "0", 1)
+        return _whole(before, str(whole)).rstrip(" ") + after
     return f"{_whole(before, str(whole))}{numerator}/{denominator}{after}"

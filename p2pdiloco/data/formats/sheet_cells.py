@@ -23,7 +23,8 @@ from p2pdiloco.data.limits import CHUNK_BYTES
 _NO_RESULT = NoText("", "a formula without a result")
 _COVERED = NoText("", "a part of a merged cell that begins in another column")
 
-_ISO_DATE, _ISO_TIME = "yyyy-mm-dd", "hh:mm:ss"
+_ISO_DATE = "yyyy-mm-dd"
+_ISO_TIME = "hh:mm:ss"
 _BUILT_IN_CODES = {
     14: _ISO_DATE,
     22: f"{_ISO_DATE} hh:mm",
@@ -101,7 +102,8 @@ def sheet_rows(sheet: Any, size: UnpackedSize) -> Iterator[SheetRow]:
             # Empty cells and repeated strings take no room in the file, so count them here.
             all_texts = [*cells, *(each.text for each in reaching)]
             size.add(LINE_BYTES + 8 * len(all_texts) + sum(map(len, all_texts)))
-            is_hidden = parser.row_dimensions.pop(str(number), {}).get("hidden") in ("1", "true")
+            attributes = parser.row_dimensions.pop(str(number), {})
+            is_hidden = attributes.get("hidden") in ("1", "true")
             if any(map(str.strip, cells)):
                 yield SheetRow(number, cells, [each for each in reaching if each.text], is_hidden)
 
@@ -122,7 +124,8 @@ class _Parser(WorkSheetParser):  # type: ignore[misc]
 
     def parse_cell(self, element: Any) -> dict[str, Any]:
         cell: dict[str, Any] = super().parse_cell(element)
-        value, kind = cell["value"], cell["data_type"]
+        value = cell["value"]
+        kind = cell["data_type"]
         if kind == "n" and value in self._stand_ins and element.find(FORMULA_TAG) is not None:
             cell["value"] = _NO_RESULT
         elif kind == "e":
@@ -150,7 +153,8 @@ class _Parser(WorkSheetParser):  # type: ignore[misc]
         if not is_date_format(code):
             return general_number(number)
         parts = [_ISO_DATE] if number >= 1 else []
-        parts += [_ISO_TIME] if number % 1 or not parts else []
+        if number % 1 or not parts:
+            parts.append(_ISO_TIME)
         try:
             return formatted_number(number, " ".join(parts), self.epoch)
         except UnsupportedFormatError:
@@ -180,8 +184,7 @@ class _MergedCells:
         return self._open
 
     def hides(self, number: int, column: int) -> bool:
-        """Returns whether a cell of the current row lies under a merged cell that begins
-        elsewhere."""
+        """Returns whether a merged cell that begins elsewhere covers this cell of the row."""
         index = bisect_right(self._open, column, key=lambda each: each.columns.start)
         if not index:
             return False

@@ -9,7 +9,7 @@ from p2pdiloco.data.cells import Formatted, column_name
 from p2pdiloco.data.formats.csv_layout import header_among, positions, with_unnamed
 from p2pdiloco.data.rows import Shapes
 
-if TYPE_CHECKING:  # It imports openpyxl.
+if TYPE_CHECKING:  # That module imports openpyxl, which is loaded only to read a workbook.
     from p2pdiloco.data.formats.sheet_cells import SheetRow
 
 HEADER_ROWS_MAX = 3
@@ -52,12 +52,14 @@ def sheet_layout(head: list["SheetRow"], num_columns: int, shapes: Shapes) -> Sh
         ["" if column in notes else cell for column, cell in enumerate(row.filled(width))]
         for row in head
     ]
-    pairs = enumerate(pairwise([0, *(row.number for row in head)]))
-    likely = header_among(table, [index for index, (above, own) in pairs if own > above + 1])
-    starts = (likely, *range(len(head)))
+    row_numbers = [0, *(row.number for row in head)]
+    after_gaps = [i for i, (above, own) in enumerate(pairwise(row_numbers)) if own > above + 1]
+    likeliest_start = header_among(table, after_gaps)
+    starts = (likeliest_start, *range(len(head)))
     headers = [_header_at(head, index, width, notes) for index in starts]
     headers += [_header_of_one_row(head, index, width) for index in starts]
-    found = next((h for h in headers if shapes.matching(with_unnamed(h.names))), headers[0])
+    matching = (header for header in headers if shapes.matching(with_unnamed(header.names)))
+    found = next(matching, headers[0])
     names = with_unnamed(found.names)
     unused = frozenset(column for column in notes if names[column] not in shapes.columns)
     return SheetLayout(found.header, found.titles, unused)
@@ -87,6 +89,7 @@ def _header_at(
     end = start + 1
     for upper, lower in pairwise(head[start : start + HEADER_ROWS_MAX]):
         merged = [each for each in upper.merged if each.columns.start not in notes]
+        # These are the first columns of the headings that have several cells right below them.
         groups = {
             each.columns.start
             for each in merged
@@ -95,7 +98,8 @@ def _header_at(
         }
         num_tall = sum(lower.number in m.rows and len(m.rows) <= HEADER_ROWS_MAX for m in merged)
         is_tied = groups or 2 * num_tall >= sum(map(bool, titles))
-        if not ((groups and num_tall) or (is_tied and _has_names(lower, head[end + 1 :]))):
+        is_in_header = (groups and num_tall) or (is_tied and _has_names(lower, head[end + 1 :]))
+        if not is_in_header:
             break
         if groups:
             above = ("" if column in groups else title for column, title in enumerate(titles))

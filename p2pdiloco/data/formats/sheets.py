@@ -29,35 +29,35 @@ _NO_RESULTS = (
 def sheets(
     file: IO[bytes], shapes: Shapes, report: DataReport, place: str, size: UnpackedSize
 ) -> Iterator[tuple[str, Iterator[Row]]]:
-    """Yields the place and the rows of each visible sheet that has the columns."""
+    """Yields the place and the rows of each visible sheet whose columns match one of `shapes`."""
     from openpyxl import load_workbook
 
     with _parsing(place):
         book = load_workbook(file, read_only=True, data_only=True, keep_links=False)
     visible = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
     wanted = [sheet for sheet in visible if not is_for_evaluation(sheet.title)] or visible
-    causes, has_table = [], False
-    unread = {sheet.title: sheet.max_row or 0 for sheet in book.worksheets}
-    num_rows = sum(unread.values())
+    mismatches = []
+    has_table = False
+    num_unread_rows = {sheet.title: sheet.max_row or 0 for sheet in book.worksheets}
+    num_rows = sum(num_unread_rows.values())
     for sheet in book.worksheets:
         where = f"{place}, sheet {shown(sheet.title)}"
         if sheet not in wanted:
             report.skip("a sheet that is hidden, or named like test data", where)
             continue
         rows = _filled_rows(sheet, where, report, size)
-        if not (head := list(islice(rows, TITLE_LINES_MAX))):
+        head = list(islice(rows, TITLE_LINES_MAX))
+        if not head:
             continue
         layout = sheet_layout(head, sheet.max_column or 0, shapes)
         names = layout.names
         if not (shapes.takes_any or shapes.matching(with_unnamed(names))):
-            causes.append(shapes.mismatch(list(filter(None, layout.titles))))
-            report.skip(causes[-1], where)
+            mismatch = shapes.mismatch([title for title in layout.titles if title])
+            mismatches.append(mismatch)
+            report.skip(mismatch, where)
             continue
-        for row in head[: layout.header.start]:
-            report.skip("a line above the header", _origin(where, row))
-        for row in head[layout.header.start + 1 : layout.header.stop]:
-            report.skip("a further line of the header", _origin(where, row))
-        del unread[sheet.title]
+        _report_skipped_rows(head, layout.header, where, report)
+        del num_unread_rows[sheet.title]
         has_table = True
         first_rows = head[layout.header.stop :]
         body = (
@@ -67,10 +67,20 @@ def sheets(
         if first_rows:
             yield where, named_rows(body, names, shapes, report, where)
     if not has_table:
-        raise NotDataError(place, "; ".join(causes[:3]) or "the file has no rows")
-    if 2 * sum(unread.values()) > num_rows:
+        raise NotDataError(place, "; ".join(mismatches[:3]) or "the file has no rows")
+    if 2 * sum(num_unread_rows.values()) > num_rows:
         what = "most rows are in skipped sheets; unhide or rename those, or name their columns"
         report.warn(what, place)
+
+
+def _report_skipped_rows(
+    head: list["SheetRow"], header: range, place: str, report: DataReport
+) -> None:
+    """Reports the rows above the header, and the header's rows after its first."""
+    for row in head[: header.start]:
+        report.skip("a line above the header", _origin(place, row))
+    for row in head[header.start + 1 : header.stop]:
+        report.skip("a further line of the header", _origin(place, row))
 
 
 def _origin(place: str, row: "SheetRow") -> str:
@@ -91,7 +101,8 @@ def _filled_rows(
             return
         for row in batch:
             origin = _origin(place, row)
-            if row.lacks_results:  # A column of them looks empty, so it may not even be chosen.
+            # Warn for any column: one without results looks empty, so it may never be chosen.
+            if row.lacks_results:
                 report.warn(_NO_RESULTS, origin)
             if row.is_hidden:
                 report.warn("a row that the sheet hides or filters out is read too", origin)
@@ -102,7 +113,7 @@ def _filled_rows(
 def _parsing(place: str) -> Iterator[None]:
     """Silences openpyxl's warnings, and reports any error in parsing as a damaged file."""
     try:
-        with warnings.catch_warnings(action="ignore"):  # They concern styles and the like.
+        with warnings.catch_warnings(action="ignore"):  # openpyxl warns of styles and the like.
             yield
     except UserError:
         raise

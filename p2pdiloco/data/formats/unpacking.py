@@ -58,6 +58,7 @@ _UNSUPPORTED = {
     "a Python pickle, which is never loaded; save the rows as JSON Lines": rb"\x80[\x02-\x05]",
     exclusions.KEY_FILE: rb"\x08\x01\x12\x40",
 }
+_LINK = "a link or device in an archive"
 _DAMAGE = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
 
 Member = tuple[str, int, IO[bytes] | str]
@@ -68,8 +69,11 @@ class UnpackedSize:
     """Counts what one file unpacks to, and refuses a decompression bomb."""
 
     def __init__(self, place: str, packed_bytes: int) -> None:
-        self._place, self._packed_bytes = place, packed_bytes
-        self._num_read = self._num_unpacked = self._num_declared = 0
+        self._place = place
+        self._packed_bytes = packed_bytes
+        self._num_read = 0
+        self._num_unpacked = 0
+        self._num_declared = 0
 
     def note_read(self, num_bytes: int) -> None:
         """Counts packed bytes that have been read from the file."""
@@ -126,7 +130,8 @@ def decompressed(stream: IO[bytes], compression: str) -> IO[bytes]:
         import pyarrow  # Unlike the reader of `zstandard`, it notices a truncated file.
 
         return cast(IO[bytes], pyarrow.CompressedInputStream(stream, "zstd"))
-    return cast(IO[bytes], {"gzip": gzip, "bzip2": bz2, "xz": lzma}[compression].open(stream))
+    module = {"gzip": gzip, "bzip2": bz2, "xz": lzma}[compression]
+    return cast(IO[bytes], module.open(stream))
 
 
 @contextmanager
@@ -187,12 +192,15 @@ def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) ->
         size.declare(sum(MEMBER_BYTES + entry.file_size for entry in entries))
         causes = _excluded(names, split)
         for entry in sorted(entries, key=lambda entry: entry.filename):
-            link = "a link or device in an archive" if entry.external_attr >> 28 == 0xA else None
-            yield (
-                entry.filename,
-                entry.file_size,
-                causes.get(entry.filename) or link or archive.open(entry),
-            )
+            cause = causes.get(entry.filename)
+            if not cause and _is_link(entry):
+                cause = _LINK
+            yield entry.filename, entry.file_size, cause or archive.open(entry)
+
+
+def _is_link(entry: zipfile.ZipInfo) -> bool:
+    """Returns whether the Unix file type, in the top bits of the attributes, is a symbolic link."""
+    return entry.external_attr >> 28 == 0xA
 
 
 def _is_bounded(entry: zipfile.ZipInfo) -> bool:
@@ -211,22 +219,24 @@ def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Me
         causes = _excluded(list(entries), split)
         for name, entry in sorted(entries.items()):
             content = archive.extractfile(entry) if entry.isfile() else None
-            yield name, entry.size, causes.get(name) or content or "a link or device in an archive"
+            yield name, entry.size, causes.get(name) or content or _LINK
 
 
 def _excluded(names: list[str], split: str) -> dict[str, str]:
     """Returns the files of an archive to skip, with the causes. The rules are those for folders."""
     paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names}
-    peers = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
+    peer_folders = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
     metadata = exclusions.metadata_names(path.name for path in paths.values())
     causes = {}
     for name, path in paths.items():
         if any(exclusions.is_hidden(part) for part in path.parts if part != ".."):
             causes[name] = exclusions.HIDDEN
-        elif peers and peers.intersection(path.parents):
+        elif peer_folders and peer_folders.intersection(path.parents):
             causes[name] = f"part of {exclusions.PEER_DIRECTORY}"
-        elif cause := exclusions.private_name(path.name) or metadata.get(path.name):
-            causes[name] = cause
+        else:
+            cause = exclusions.private_name(path.name) or metadata.get(path.name)
+            if cause:
+                causes[name] = cause
     listings = defaultdict[PurePath, list[str]](list)
     for path in paths.values():
         listings[path.parent].append(path.name)
@@ -241,7 +251,10 @@ class _Metered(io.RawIOBase):
     def __init__(
         self, stream: IO[bytes], place: str, count: Callable[[bytes], None], can_seek: bool
     ) -> None:
-        self._stream, self._place, self._count, self._can_seek = stream, place, count, can_seek
+        self._stream = stream
+        self._place = place
+        self._count = count
+        self._can_seek = can_seek
 
     def readable(self) -> bool:
         return True
