@@ -86,12 +86,15 @@ def _decoded(file: IO[bytes], side_needed: int | None) -> Decoded:
         if image.getchannel("A").getextrema() != (255, 255):
             on_white = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
             return Decoded(on_white.convert("RGB"), kind, _TRANSPARENT)
-    return Decoded(image if image.mode == "RGB" else image.convert("RGB"), kind, None)
+    if image.mode != "RGB":
+        image = image.convert("RGB")
+    return Decoded(image, kind, None)
 
 
 def _in_8_bits(image: Image.Image) -> Image.Image:
     """Scales to 8 bits. Pillow's conversion clips at 255, which turns most 16-bit images white."""
-    values, white = np.asarray(image, np.float32), 1 if image.mode == "F" else 65535
+    values = np.asarray(image, np.float32)
+    white = 1 if image.mode == "F" else 65535
     if not (values.min() >= 0 and values.max() <= white):
         raise RowError(f"an image with values outside 0 to {white}; convert it to 8 or 16 bits")
     return Image.fromarray(np.rint(values * (255 / white)).astype(np.uint8))

@@ -66,8 +66,9 @@ def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[s
     _warn_of_doubtful_classes(folders, report, known)
     splits = {folder.split for folder in folders}
     held_out = next((name for name in HELD_OUT_SPLITS if name in splits), None)
-    if not splits & {*TRAINING_SPLITS}:
-        held_out, folders = None, [_ClassFolder(folder.path, "train") for folder in folders]
+    if splits.isdisjoint(TRAINING_SPLITS):
+        held_out = None
+        folders = [_ClassFolder(folder.path, "train") for folder in folders]
     used = [folder for folder in folders if folder.split in (*TRAINING_SPLITS, held_out)]
     for unused in sorted({folder.path.parent for folder in set(folders) - set(used)}):
         report.skip(f"not needed, since the folder {held_out} is held out", shown(unused))
@@ -80,13 +81,15 @@ def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[s
 
 
 def expand(patterns: Sequence[str], base: Path) -> list[Path]:
-    """Returns the files and folders that the patterns name, without listing the folders'
-    contents."""
+    """Returns the files and folders that the patterns name. It does not look inside the folders."""
     paths = []
     for pattern in patterns:
         named = locate(pattern, base)
-        matches = (_matches(pattern, root) for root in (base, Path()))
-        if not (found := [named] if named else next(filter(None, matches), [])):
+        if named:
+            paths.append(named)
+            continue
+        found = _matches(pattern, base) or _matches(pattern, Path())
+        if not found:
             raise UserError(
                 f"{shown(pattern)}: no such file or folder in {base.absolute()} or the working "
                 "directory; correct the path"
@@ -106,19 +109,23 @@ def glance(paths: Sequence[Path]) -> Counter[str]:
         for path in paths[:GLANCE_FILES]
         for file in islice(search.below(path, ()), GLANCE_FILES)
     )
-    return Counter("" if is_named_like_image(f.name) else f.suffix.lower() or "." for f in files)
+    return Counter(map(_ending, files))
 
 
 def has_metadata(path: Path) -> bool:
     """Returns whether a metadata table beside the images names their classes, as in `datasets`."""
-    folders = (folder for folder in (path, path / "train") if not _content(folder)[1])
-    return any((f / f"metadata.{ending}").is_file() for f in folders for ending in ("csv", "jsonl"))
+    for folder in (path, path / "train"):
+        _, has_folders = _content(folder)
+        tables = (folder / "metadata.csv", folder / "metadata.jsonl")
+        if not has_folders and any(table.is_file() for table in tables):
+            return True
+    return False
 
 
 def look_like_images(patterns: Sequence[str], base: Path) -> bool:
     """Returns whether most of the first files are named like images.
 
-    False if there are no files.
+    Returns False if there are no files.
     """
     try:
         endings = glance(expand(patterns, base))
@@ -149,7 +156,9 @@ class _FolderLayout:
     """Tells classes from splits. A class may be called `train`, so names alone do not decide."""
 
     def __init__(self, search: Search, report: DataReport, known: Collection[str]) -> None:
-        self._search, self._report, self._known = search, report, known
+        self._search = search
+        self._report = report
+        self._known = known
 
     def class_folders(self, paths: Sequence[Path]) -> list[_ClassFolder]:
         """Returns the class folders among and below `paths`, each with its split."""
@@ -182,14 +191,14 @@ class _FolderLayout:
         return folders
 
     def _are_splits(self, folders: Sequence[Path]) -> bool:
-        """Returns whether sibling folders are splits, such as `train` and `val`, and not
-        classes."""
+        """Returns whether sibling folders are splits, such as `train` and `val`, not classes."""
         splits = [folder for folder in folders if _split(folder.name)]
         training = next((f for f in splits if _split(f.name) in TRAINING_SPLITS), None)
         if training is None or len(splits) < 2:
             return False
         is_known = class_name(training.name) in self._known
-        if not (classes := _inner_names(training)):
+        classes = _inner_names(training)
+        if not classes:
             if len(splits) == len(folders) and not is_known:
                 raise UserError(f"{shown(training)} has no class folders; expected {LAYOUT}")
             return False
@@ -217,7 +226,10 @@ class _FolderLayout:
         return found
 
     def _holds_only_folders(self, folder: Path) -> bool:
-        return class_name(folder.name) not in self._known and _content(folder) == (False, True)
+        if class_name(folder.name) in self._known:
+            return False
+        has_images, has_folders = _content(folder)
+        return has_folders and not has_images
 
     def _subfolders(self, folder: Path) -> list[Path]:
         visible = []
@@ -235,29 +247,37 @@ class _FolderLayout:
         return [path for path in paths if os.path.isdir(path)]
 
 
+def _ending(file: Path) -> str:
+    """Returns the key under which `glance` counts a file. That is "." if it has no ending."""
+    if is_named_like_image(file.name):
+        return ""
+    return file.suffix.lower() or "."
+
+
 def _split(name: str) -> str | None:
     """Returns the split that a word of the name stands for, as in seg_train or "Test Images"."""
-    words = {_SPLIT_ENDING.sub("", word.lower()) or word.lower() for word in _WORD.findall(name)}
-    return next((split for split in _SPLITS if split in words), None)
+    words = [word.lower() for word in _WORD.findall(name)]
+    stems = {_SPLIT_ENDING.sub("", word) or word for word in words}
+    return next((split for split in _SPLITS if split in stems), None)
 
 
 def _warn_of_doubtful_classes(
     folders: Sequence[_ClassFolder], report: DataReport, known: Collection[str]
 ) -> None:
     """Warns of class folders that look like splits, or like folders of classes."""
-    inner = {f: _inner_names(f.path) for f in folders if f.split in TRAINING_SPLITS}
+    inner = {each: _inner_names(each.path) for each in folders if each.split in TRAINING_SPLITS}
     labels = {folder.label for folder in inner}
     counts = Counter(name for names in (labels, *inner.values()) for name in names)
     splits = set(map(_split, labels))
-    has_both = bool(splits & {*TRAINING_SPLITS} and splits & {*HELD_OUT_SPLITS})
+    has_both_splits = bool(splits & {*TRAINING_SPLITS} and splits & {*HELD_OUT_SPLITS})
     for folder, names in inner.items():
         if folder.label in known:
             continue
         if sum(counts[name] > 1 for name in names) > 1:
-            why = "the folders in it recur beside it"
+            why = "the names of its subfolders also occur outside it"
         elif any(_split(name) in TRAINING_SPLITS for name in names):
             why = "it holds a folder that is named like a split"
-        elif _split(folder.label) and (names or has_both):
+        elif _split(folder.label) and (names or has_both_splits):
             why = "it is named like a split"
         else:
             continue
@@ -276,7 +296,7 @@ def _inner_names(folder: Path) -> set[str]:
             with os.scandir(folder) as entries:
                 found = [e.name for e in entries if e.is_dir() and not exclusions.is_hidden(e.name)]
         except OSError:
-            break  # The search reports it.
+            break  # `Search` reports the folder that cannot be read.
         names = found or names
         if len(found) != 1:
             break
@@ -286,7 +306,8 @@ def _inner_names(folder: Path) -> set[str]:
 
 def _content(folder: Path) -> tuple[bool, bool]:
     """Returns whether a folder directly holds visible images, and whether it holds folders."""
-    has_images = has_folders = False
+    has_images = False
+    has_folders = False
     try:
         with os.scandir(folder) as entries:
             for entry in entries:
@@ -294,7 +315,7 @@ def _content(folder: Path) -> tuple[bool, bool]:
                     has_folders |= os.path.isdir(entry)
                     has_images |= is_named_like_image(entry.name)
     except OSError:
-        pass  # The search reports it.
+        pass  # `Search` reports the folder that cannot be read.
     return has_images, has_folders
 
 

@@ -78,8 +78,8 @@ def open_images(
         return dataset_images(str(paths[0].absolute()), data, report)
     if not any(path.is_dir() for path in paths):
         raise UserError(
-            f"{shown(paths[0])} is no folder; name Parquet files, or a folder that has {LAYOUT}. "
-            "Unpack an archive first"
+            f"{shown(paths[0])} is not a folder; name Parquet files, or a folder that has "
+            f"{LAYOUT}. Unpack an archive first"
         )
     if data.split != "train":
         raise UserError(
@@ -94,7 +94,8 @@ def prepare_images(
 ) -> Iterator[PreparedImage]:
     """Yields the usable images in the source's order, and notes the others in `report`."""
     done_bytes = 0
-    with ThreadPoolExecutor(min(DECODING_THREADS_MAX, os.cpu_count() or 1)) as threads:
+    num_threads = min(DECODING_THREADS_MAX, os.cpu_count() or 1)
+    with ThreadPoolExecutor(num_threads) as threads:
         while chunk := list(islice(source.records, CHUNK_IMAGES)):
             with warnings.catch_warnings(action="ignore"):  # Pillow warns of odd metadata.
                 outcomes = list(threads.map(partial(_prepare, resize), chunk))
@@ -113,7 +114,8 @@ def prepare_images(
 
 def usual_side(data: DataSpec, base: Path) -> int:
     """Returns the median length of the longer side of the first images, in pixels."""
-    report, sides = DataReport(), []
+    report = DataReport()
+    sides = []
     for record in open_images(data, base, report, data.classes).records:
         try:
             with warnings.catch_warnings(action="ignore"):

@@ -5,6 +5,7 @@ index of the class as a little-endian uint32, followed by a PNG.
 """
 
 import io
+import math
 import struct
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -114,8 +115,9 @@ def write_image_shards(
         with TemporaryFile(dir=folder) as file:
             spool = Spool(file, census.rows(images))
             names = census.outputs(report)
-            held_out = _hold_out(spool, census.quotas(names, spool, report))
-            return _Dealer(census, names, size, folder).deal(spool, held_out, report)
+            quotas = census.quotas(names, spool, report)
+            held_out = _hold_out(spool, quotas)
+            return _ShardWriter(census, names, size, folder).write_all(spool, held_out, report)
     except OSError as error:
         raise UserError(
             f"the images cannot be written to {folder} ({error}); make room for up to "
@@ -136,45 +138,50 @@ class _Census:
         """Yields each image as a row for the spool, and counts it."""
         num_bytes = 0
         for image in images:
-            label = self._number_of(image) | (_HELD_OUT_FLAG if image.is_held_out else 0)
+            label = self._number_of(image)
+            if image.is_held_out:
+                label |= _HELD_OUT_FLAG
             self.counts[label] += 1
-            if (num_bytes := num_bytes + len(image.png)) > DATA_BYTES_MAX:
+            num_bytes += len(image.png)
+            if num_bytes > DATA_BYTES_MAX:
                 raise UserError(
-                    f"the scaled images take more than {DATA_BYTES_MAX >> 30} GiB; name fewer"
+                    f"the scaled images take more than {DATA_BYTES_MAX >> 30} GiB; use fewer images"
                 )
             yield _LABEL.pack(label) + image.png
 
     def outputs(self, report: DataReport) -> list[str]:
         """Returns the classes of the model's outputs. Raises UserError if too few have images."""
         given = self._classes
-        every = [*given.names, *in_order(self.numbers.keys() - set(given.names))]
-        found = [name for name in every if self.counts[self.numbers[name]]]
+        all_names = [*given.names, *in_order(self.numbers.keys() - set(given.names))]
+        found = [name for name in all_names if self.counts[self.numbers[name]]]
         if not found or (len(found) < 2 and not given.are_fixed):
             what = f"only the class {shown(found[0])} has" if found else "no class has"
             raise UserError(
                 f"{what} images to train on; expected two or more classes, with {LAYOUT}"
                 f"{skipped_lines(report)}"
             )
-        for name in every:
+        for name in all_names:
             if self.counts[self.numbers[name]]:
                 continue
             if given.are_fixed:
                 report.warn("a class has no image to train on", shown(name))
             else:
                 report.skip("a class without an image to train on", shown(name))
-        return every if given.are_fixed else given.reorder(found)
+        return all_names if given.are_fixed else given.reorder(found)
 
     def quotas(self, names: Sequence[str], spool: Spool, report: DataReport) -> dict[int, int]:
         """Returns how many rows of each label to hold out.
 
         If the dataset itself holds out no image of a class, some of its training images are taken.
         """
-        room = min(HELD_OUT_IMAGES_MAX, HELD_OUT_BYTES_MAX * spool.num_rows // spool.num_bytes)
+        num_fitting = HELD_OUT_BYTES_MAX * spool.num_rows // spool.num_bytes
+        room = min(HELD_OUT_IMAGES_MAX, num_fitting)
         wanted: dict[int, float] = {}
         for name in names:
             label = self.numbers[name]
-            if count := self.counts[label | _HELD_OUT_FLAG]:
-                wanted[label | _HELD_OUT_FLAG] = count
+            held_out_label = label | _HELD_OUT_FLAG
+            if self.counts[held_out_label]:
+                wanted[held_out_label] = self.counts[held_out_label]
             elif self.counts[label] > 1:
                 wanted[label] = HELD_OUT_SHARE * self.counts[label]
             elif self.counts[label]:
@@ -190,14 +197,16 @@ class _Census:
     def _number_of(self, image: PreparedImage) -> int:
         if image.label not in self.numbers and self._classes.are_fixed:
             known = self._classes.names
+            listed = shown(", ".join(known[:20]))
+            if len(known) > 20:
+                listed += ", ..."
             raise UserError(
-                f"{image.origin}: the run has no class {image.label!r}; expected one of "
-                f"{shown(', '.join(known[:20]))}{', ...' if len(known) > 20 else ''}. Rename or "
-                "remove it"
+                f"{image.origin}: the run has no class {image.label!r}; expected one of {listed}. "
+                "Rename or remove it"
             )
         number = self.numbers.setdefault(image.label, len(self.numbers))
         if len(self.numbers) > CLASSES_MAX:
-            raise UserError(f"the data has more than {CLASSES_MAX:,} classes; name a part of it")
+            raise UserError(f"the data has more than {CLASSES_MAX:,} classes; use fewer classes")
         return number
 
 
@@ -209,11 +218,14 @@ def _hold_out(spool: Spool, quotas: Mapping[int, int]) -> list[bytes]:
     """
     chosen: dict[int, dict[bytes, bytes]] = defaultdict(dict)
     for row in spool:
-        if quota := quotas.get(label := _label_of(row)):
-            rows = chosen[label]
-            rows[blake2b(row[_LABEL.size :], digest_size=16).digest()] = row
-            if len(rows) > 2 * quota:
-                chosen[label] = dict(sorted(rows.items())[:quota])
+        label = _label_of(row)
+        quota = quotas.get(label)
+        if not quota:
+            continue
+        png_digest = blake2b(row[_LABEL.size :], digest_size=16).digest()
+        chosen[label][png_digest] = row
+        if len(chosen[label]) > 2 * quota:
+            chosen[label] = dict(sorted(chosen[label].items())[:quota])
     ranked = [
         ((rank + 0.5) / quotas[label], digest, _relabelled(row, label & ~_HELD_OUT_FLAG))
         for label, rows in chosen.items()
@@ -222,24 +234,31 @@ def _hold_out(spool: Spool, quotas: Mapping[int, int]) -> list[bytes]:
     return [row for _, _, row in sorted(ranked)]
 
 
-class _Dealer:
+class _ShardWriter:
     """Writes the shards, with the classes numbered as the model's outputs are."""
 
     def __init__(
         self, census: _Census, names: Sequence[str], size: tuple[int, int], folder: Path
     ) -> None:
-        self._census, self._names, self._size, self._folder = census, names, size, folder
+        self._census = census
+        self._names = names
+        self._size = size
+        self._folder = folder
         self._outputs = {census.numbers[name]: index for index, name in enumerate(names)}
 
-    def deal(self, spool: Spool, held_out: list[bytes], report: DataReport) -> ImageSummary:
+    def write_all(self, spool: Spool, held_out: list[bytes], report: DataReport) -> ImageSummary:
         self._write(HELD_OUT_SHARD, held_out)
         excluded = self._excluded(spool, held_out, report)
         num_bytes = sum(len(row) for row in spool if _label_of(row) in self._outputs)
-        num_samples, num_shards = min(SHARDS_MAX, -(-num_bytes // SHARD_BYTES)), 0
+        num_samples = min(SHARDS_MAX, math.ceil(num_bytes / SHARD_BYTES))
+        num_shards = 0
         counts = Counter[int]()
         for index in range(num_samples):
             sample = spool.sample(index, num_samples)
-            if rows := [r for r in sample if _label_of(r) in self._outputs and r not in excluded]:
+            rows = [
+                row for row in sample if _label_of(row) in self._outputs and row not in excluded
+            ]
+            if rows:
                 self._write(shard_name(num_shards), rows)
                 counts.update(map(_label_of, rows))
                 num_shards += 1
@@ -247,8 +266,10 @@ class _Dealer:
         return ImageSummary(by_name, len(held_out), num_shards)
 
     def _excluded(self, spool: Spool, held_out: list[bytes], report: DataReport) -> set[bytes]:
-        """Returns the held-out rows, whose copies are not trained on unless a class has nothing
-        else."""
+        """Returns the rows that are not trained on: the held-out rows, and so their copies too.
+
+        A class that has no other rows keeps them for training.
+        """
         candidates = set(held_out)
         lost = Counter(_label_of(row) for row in spool if row in candidates)
         emptied = {label for label, count in lost.items() if count == self._census.counts[label]}

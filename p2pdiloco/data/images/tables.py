@@ -24,7 +24,7 @@ _HUB_FILE = re.compile(r"(zip://[^:]+::)?hf://[^:]+")
 
 
 def is_saved_dataset(path: Path) -> bool:
-    """Whether `save_to_disk` wrote the folder."""
+    """Returns whether `save_to_disk` of the library `datasets` wrote the folder."""
     has_rows = (path / "state.json").exists() and (path / "dataset_info.json").exists()
     return has_rows or (path / "dataset_dict.json").exists()
 
@@ -50,9 +50,11 @@ def parquet_images(paths: Sequence[Path], data: DataSpec, report: DataReport) ->
     import datasets
 
     for path in paths:
-        if set(re.findall("[a-z]+", path.name.lower())).intersection(HELD_OUT_SPLITS):
+        words = re.findall("[a-z]+", path.name.lower())
+        if any(word in HELD_OUT_SPLITS for word in words):
             report.warn("a file that is named like test data is trained on", shown(path))
-    name, files = ", ".join(map(str, paths[:3])), [str(path.absolute()) for path in paths]
+    name = ", ".join(map(str, paths[:3]))
+    files = [str(path.absolute()) for path in paths]
     with explained(shown(name)):
         rows = datasets.load_dataset("parquet", data_files=files, split="train", streaming=True)
     return _images_of({data.split: rows}, name, data, report, is_local=True)
@@ -62,13 +64,17 @@ def _images_of(
     splits: Mapping[str, Any], name: str, data: DataSpec, report: DataReport, *, is_local: bool
 ) -> ImageSource:
     """Returns the images of the spec's training splits, followed by those of one held-out split."""
-    training = [data.split] if data.split in splits else [s.strip() for s in data.split.split("+")]
+    if data.split in splits:
+        training = [data.split]
+    else:
+        training = [split.strip() for split in data.split.split("+")]
     if not all(split in splits for split in training):
         raise UserError(
             f"data.split: expected a split of {shown(name)} ({', '.join(splits)}), "
             f'got "{data.split}"'
         )
-    held_out = [s for s in HELD_OUT_SPLITS if s in splits and s not in training][:1]
+    candidates = [split for split in HELD_OUT_SPLITS if split in splits and split not in training]
+    held_out = candidates[:1]
     for split in splits:
         if split not in (*training, *held_out):
             report.skip(
@@ -78,8 +84,13 @@ def _images_of(
         split: _Table(splits[split], shown(f"{name}, {split}"), data, report, is_local)
         for split in (*training, *held_out)
     }
-    records = (r for split, table in tables.items() for r in table.records(split in held_out))
-    return ImageSource(list(dict.fromkeys(tables[training[0]].names or ())), records)
+    records = (
+        record
+        for split, table in tables.items()
+        for record in table.records(is_held_out=split in held_out)
+    )
+    class_names = tables[training[0]].names or ()
+    return ImageSource(list(dict.fromkeys(class_names)), records)
 
 
 class _Table:
@@ -90,7 +101,9 @@ class _Table:
     ) -> None:
         import datasets
 
-        self._place, self._report, self._is_local = place, report, is_local
+        self._place = place
+        self._report = report
+        self._is_local = is_local
         with explained(place):
             features = rows.features or rows._resolve_features().features
             self._image = self._column(features, "image", data.image_column, _images(features))
@@ -99,9 +112,7 @@ class _Table:
             if isinstance(features[self._image], datasets.Image):
                 self._rows = self._rows.cast_column(self._image, datasets.Image(decode=False))
         for other in sorted(set(features) - {self._image, self._label}):
-            if (key := column_name(other)) in _SELECTING or (
-                key not in _LABEL_COLUMNS and mark_meaning(key) is not None
-            ):
+            if _may_exclude_rows(column_name(other)):
                 report.warn(
                     f"column {shown(other)} may say what not to learn, and is ignored", place
                 )
@@ -113,9 +124,12 @@ class _Table:
         with explained(self._place):
             for number, row in enumerate(self._rows, 1):
                 origin = f"{self._place}, row {number}"
-                if (label := self._class_of(row[self._label])) is None:
+                label = self._class_of(row[self._label])
+                if label is None:
                     self._report.skip("a row without a class", origin)
-                elif (content := self._content(row[self._image])) is None:
+                    continue
+                content = self._content(row[self._image])
+                if content is None:
                     self._report.skip("a row that does not contain its image", origin)
                 else:
                     yield ImageRecord(content, label, origin, is_held_out)
@@ -123,15 +137,20 @@ class _Table:
     def _column(
         self, features: Mapping[str, Any], kind: str, named: str | None, found: list[str]
     ) -> str:
-        """Returns the column that the spec names, or the only one `found`.
+        """Returns the column that the spec names, or else the only column that was `found`.
 
-        Else raises UserError.
+        Raises UserError if there is no such column.
         """
         if named in features or (named is None and len(found) == 1):
             return named or found[0]
-        problem = f"{'several columns' if found else 'no column'} of {kind}s"
+        if named:
+            problem = f"no column {named!r}"
+        elif found:
+            problem = f"several columns of {kind}s"
+        else:
+            problem = f"no column of {kind}s"
         raise UserError(
-            f"{self._place} has {f'no column {named!r}' if named else problem}; set "
+            f"{self._place} has {problem}; set "
             f"data.{kind}_column to one of {shown(', '.join(features))}"
         )
 
@@ -165,6 +184,13 @@ class _Table:
                 with xopen(path, "rb") as file:
                     return bytes(file.read())
         return None
+
+
+def _may_exclude_rows(column: str) -> bool:
+    """Returns whether a column is named like a row's split, or like a mark not to learn the row."""
+    if column in _SELECTING:
+        return True
+    return column not in _LABEL_COLUMNS and mark_meaning(column) is not None
 
 
 def _images(features: Mapping[str, Any]) -> list[str]:

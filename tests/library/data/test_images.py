@@ -180,9 +180,9 @@ def test_splits_are_recognized_by_a_word_of_their_name(
 @pytest.mark.parametrize(
     ("folders", "why"),
     [
-        (["lernen/cat", "lernen/dog", "prüfen/cat", "prüfen/dog"], "recur beside it"),
-        (["cat/train", "cat/test", "dog/train", "dog/test"], "recur beside it"),
-        (["cat", "dog", "copy/cat", "copy/dog"], "recur beside it"),
+        (["lernen/cat", "lernen/dog", "prüfen/cat", "prüfen/dog"], "also occur outside it"),
+        (["cat/train", "cat/test", "dog/train", "dog/test"], "also occur outside it"),
+        (["cat", "dog", "copy/cat", "copy/dog"], "also occur outside it"),
         (["all/all/train/cat", "all/all/valid/cat", "more"], "holds a folder that is named like"),
         (["train_images", "test_images", "masks"], "it is named like a split"),
         ([f"{s}/{c}" for s in ("train_a", "train_b") for c in "xy"], "a second folder"),
@@ -217,7 +217,7 @@ def test_a_class_may_be_called_train(tmp_path: Path, paths: list[str]) -> None:
         (["cat", "dog"], 1, "photos", "a class needs two images"),
         (["train", "test"], 4, "photos", "train has no class folders"),
         (["train_images", "test_images"], 4, "photos", "train_images has no class folders"),
-        (["cat", "dog"], 4, "photos/cat/0.png", "is no folder"),
+        (["cat", "dog"], 4, "photos/cat/0.png", "is not a folder"),
         (["cat", "dog"], 4, "fotos", "no such file or folder"),
     ],
 )
