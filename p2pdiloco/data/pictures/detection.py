@@ -23,7 +23,7 @@ LABEL_QUESTION = "What is in this picture?"
 """The question for a table of labels, which a request to describe the picture would not fit."""
 
 _CAPTION = re.compile(r"(.*_)?(caption|description|transcription|transcript)s?|text|alt(_text)?")
-_MEASURE = re.compile(r"(.*_)?(width|height|size|format|mode)")
+_PICTURE_METADATA = re.compile(r"(.*_)?(width|height|size|format|mode)")
 _QUESTION_MARKS = ("?", "\N{FULLWIDTH QUESTION MARK}")
 
 
@@ -63,8 +63,7 @@ def find_pictures(data: DataSpec, base: Path, named: Keys | None = None) -> Pict
 
 
 def _choice(sample: PictureSample, columns: Sequence[str], named: Keys) -> PictureChoice:
-    """Chooses among the picture `columns`, and finds the columns of text that go with the
-    choice."""
+    """Chooses one of the picture `columns`, and finds the columns of text that go with it."""
     table = sample.table
     if not columns:
         return _of_chats(table, named)
@@ -76,10 +75,10 @@ def _choice(sample: PictureSample, columns: Sequence[str], named: Keys) -> Pictu
         choice = _of_table(table, [*columns, *sample.picture_columns], keys)
     if "image_column" in named:
         return choice
-    has_rival = any(name not in sample.url_columns for name in columns[1:])
+    has_alternative = any(name not in sample.url_columns for name in columns[1:])
     # A table of text may merely link to a picture, such as that of a product.
     is_link = column in sample.url_columns and column not in PICTURE_COLUMNS
-    return replace(choice, is_clear=choice.is_clear and not has_rival and not is_link)
+    return replace(choice, is_clear=choice.is_clear and not has_alternative and not is_link)
 
 
 def _has_chats(table: Table, picture_column: str, named: Keys) -> bool:
@@ -94,6 +93,7 @@ def _has_chats(table: Table, picture_column: str, named: Keys) -> bool:
 
 
 def _names_text(keys: Keys) -> bool:
+    """Returns whether the keys name any column of text."""
     return bool(keys.keys() - {"image_column", "header"})
 
 
@@ -104,7 +104,7 @@ def _usual_shape(table: Table) -> tuple[str, ...]:
 
 
 def _of_chats(table: Table, keys: Keys) -> PictureChoice:
-    """Names the column of messages, unless the owner has, or the reader recognizes it."""
+    """Adds the column of messages to the keys, unless it is named already or has a usual name."""
     chats = [column.name for column in table.columns if column.holds_chats]
     if _names_text(keys) or _usual_shape(table) or not chats:
         return PictureChoice(keys)
@@ -128,9 +128,9 @@ def _of_table(table: Table, picture_columns: Sequence[str], named: Keys) -> Pict
         if not candidates:
             return PictureChoice(keys, is_clear=False)
         answer = min(candidates, key=_rank_as_answer)
-        rivals = [each for each in candidates if each is not answer and not each.is_descriptive]
+        others = [each for each in candidates if each is not answer and not each.is_descriptive]
         keys["completion_column"] = answer.name
-        is_clear = is_clear and not rivals and not answer.is_descriptive
+        is_clear = is_clear and not others and not answer.is_descriptive
     if "prompt_column" in keys:
         return PictureChoice(keys, is_clear=is_clear)
     answer_name = names_under("completion_column", keys)[0]
@@ -140,7 +140,7 @@ def _of_table(table: Table, picture_columns: Sequence[str], named: Keys) -> Pict
 def _candidates(table: Table, taken: set[str]) -> list[Column]:
     """Returns the columns that could be a question or an answer, the longest first."""
     free = [column for column in table.candidates if column.name not in taken]
-    return [column for column in free if not _MEASURE.fullmatch(column.name)]
+    return [column for column in free if not _PICTURE_METADATA.fullmatch(column.name)]
 
 
 def _asks(column: Column) -> bool:

@@ -68,8 +68,7 @@ class PictureEncoder(ChatEncoder):
         self._template = PictureTemplate(tokenizer, report, self._processor)
 
     def num_characters(self, piece: Record) -> int:
-        """Counts each byte of a picture as a character, since the count bounds the memory in
-        use."""
+        """Counts each byte of a picture as a character, since this count bounds the memory used."""
         assert isinstance(piece, PictureChat)
         return super().num_characters(piece) + sum(len(each.jpeg) for each in piece.pictures)
 
@@ -77,8 +76,9 @@ class PictureEncoder(ChatEncoder):
         self, chat: RenderedChat, tokens: Tokens, is_target: npt.NDArray[np.bool_]
     ) -> PictureExample:
         assert isinstance(chat, ExpandedChat)
-        slots_so_far = list(accumulate([0, *(each.expansion.num_slots for each in chat.pictures)]))
-        num_slots = self._processor.num_slots(tokens[:-1])  # The last token is no input.
+        slots_per_picture = [each.expansion.num_slots for each in chat.pictures]
+        slots_so_far = list(accumulate(slots_per_picture, initial=0))
+        num_slots = self._processor.num_slots(tokens[:-1])  # The last token is only a target.
         length = self._data.sequence_length
         if len(tokens) < length and num_slots != slots_so_far[-1]:
             raise UnusableChatError("its text has a token that the model reserves for pictures")

@@ -69,8 +69,10 @@ class Placement:
         return self._tagged_message(cell)
 
     def place(self, messages: Sequence[Message], listed: list[JsonValue]) -> Placed:
-        """Matches the tags and placeholders with the pictures that the row has `listed` in its
-        picture column. Raises RowError unless each of them gets exactly one picture."""
+        """Matches the tags and placeholders with the pictures `listed` in the picture column.
+
+        Raises RowError unless each tag and placeholder gets exactly one picture.
+        """
         parts: list[Message] = []
         marked: list[Message] = []
         for message in messages:
@@ -120,8 +122,10 @@ class Placement:
 
 
 def _is_picture(part: JsonValue) -> bool:
-    """Tells whether a part is a picture. If it has no type, as in Gemini's format, its content
-    decides."""
+    """Returns whether a part is a picture.
+
+    If the part has no type, as in Gemini's format, its content decides.
+    """
     if not isinstance(part, dict):
         return False
     if part.get("type") is None:

@@ -75,7 +75,7 @@ class PictureProcessor:
             return image.convert("RGB")
         except Exception as error:  # Pillow raises nearly anything for invalid bytes.
             raise StoreError(
-                f"a picture in the run's data is no valid JPEG of at most {side_max} pixels a "
+                f"a picture in the run's data is not a valid JPEG of at most {side_max} pixels a "
                 "side; tell the run's owner"
             ) from error
 
@@ -98,8 +98,10 @@ class PictureProcessor:
 
 @contextmanager
 def without_video_part() -> Iterator[None]:
-    """Lets a processor be made without its part for videos, which alone needs torchvision in
-    families such as Qwen and Gemma 4."""
+    """Lets a processor be made without its part for videos.
+
+    In families such as Qwen and Gemma 4, only that part needs torchvision.
+    """
     usual = original(ProcessorMixin, "check_argument_for_proper_class")
 
     def check(processor: object, name: str, part: object) -> object:

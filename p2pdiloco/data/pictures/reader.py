@@ -91,7 +91,7 @@ class _PictureReader(RecordReader):
         super().__init__(data, shapes, report, progress)
         self._side_max = side_max
         self._folder: Path | None = None
-        """Where the paths in the current file begin, or None if they may not be followed."""
+        """The base folder of the current file's picture paths, or None if they may not be read."""
 
     def _read(self, source: Source) -> Iterator[Record]:
         if source.kind == "kjv":

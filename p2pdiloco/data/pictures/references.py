@@ -59,7 +59,7 @@ class PictureFiles:
     def load(self, reference: JsonValue) -> Picture:
         """Loads a picture.
 
-        A RowError gives the cause, and has the picture's name as its subject.
+        Raises RowError with the cause, and with the picture's name as the error's `subject`.
         """
         name = _name(reference)
         try:

@@ -48,7 +48,8 @@ class PictureTemplate(ChatTemplate):
         chat = super().render(conversation)
         pictures = conversation.pictures if isinstance(conversation, PictureChat) else ()
         # A very long chat has been shortened, and may have lost marks that no example would reach.
-        pictures = pictures[: sum(map(_num_marks, conversation.messages))]
+        num_marks = sum(map(_num_marks, conversation.messages))
+        pictures = pictures[:num_marks]
         placeholder = self._processor.placeholder
         text, *pieces = chat.text.split(placeholder)
         if len(pieces) < len(pictures):
@@ -97,7 +98,8 @@ class PictureTemplate(ChatTemplate):
         content = str(message["content"])
         text = content.rstrip(PICTURE_MARK + string.whitespace) or content
         marked = super()._marked({**message, "content": text}, index)
-        return {**marked, "content": f"{marked['content']}{content[len(text) :]}"}
+        trailing_pictures = content[len(text) :]
+        return {**marked, "content": f"{marked['content']}{trailing_pictures}"}
 
 
 def _num_marks(message: Message) -> int:

@@ -58,7 +58,8 @@ class PictureShapes(Shapes):
         """Returns the row's picture column. Of several, it is the first that has a picture."""
         present = [name for name in self.pictures if name in cells]
         filled = [name for name in present if listed_references(cells[name])]
-        return next(iter(filled or present), None)
+        candidates = filled or present
+        return candidates[0] if candidates else None
 
 
 class PictureRowConverter(RowConverter):

@@ -132,7 +132,8 @@ def _largest_sources(data: DataSpec, base: Path) -> list[Source]:
         return []
     files = [source for source in sources if source.kind in ("file", "hub")]
     files.sort(key=lambda source: -source.num_bytes)
-    return files[: 1 if data.dataset else FILES_MAX]
+    num_files = 1 if data.dataset else FILES_MAX
+    return files[:num_files]
 
 
 def _num_bytes(value: JsonValue) -> int:

@@ -96,11 +96,11 @@ def loading_processor(source: str) -> Iterator[None]:
         for package in ("torchvision", "num2words"):
             if package in str(error).lower():
                 raise UserError(
-                    f"this model's processor of pictures needs {package}, on the machine of every "
+                    f"this model's image processor needs {package}, on the machine of every "
                     f"member; install it with: {install_command(package)}"
                 ) from error
         raise UserError(
-            f"no processor of pictures can be loaded from {source} ({one_line(error)}); chats with "
+            f"no image processor can be loaded from {source} ({one_line(error)}); chats with "
             "pictures need a vision-language model, such as HuggingFaceTB/SmolVLM-256M-Instruct"
         ) from error
 
@@ -149,7 +149,8 @@ def _limit_size(image_processor: Any, side_max: int) -> None:
         return
     tile = getattr(image_processor, "max_image_size", None)
     if isinstance(tile, dict):
-        limit = tile["longest_edge"]  # It would enlarge the picture first, to cut tiles from it.
+        # Otherwise the processor would first enlarge the picture, to cut tiles from it.
+        limit = tile["longest_edge"]
     elif "shortest_edge" in size:
         limit = max(size["shortest_edge"], side_max**2)  # Qwen's two values are areas.
     else:

@@ -44,7 +44,8 @@ def with_picture_template(
     tokenizer.chat_template = template.get("default") if isinstance(template, dict) else template
     if tokenizer.chat_template:
         additions = _TEXT_AS_PARTS if _misreads_plain_text(tokenizer) else ""
-        additions += _FIRST_TOKEN if _lacks_first_token(tokenizer) else ""
+        if _lacks_first_token(tokenizer):
+            additions += _FIRST_TOKEN
         text = tokenizer.chat_template
         start = start_of_own_text(text)
         tokenizer.chat_template = text[:start] + additions + text[start:]
@@ -69,9 +70,9 @@ def _misreads_plain_text(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 def _lacks_first_token(tokenizer: PreTrainedTokenizerBase) -> bool:
     """Returns whether the template omits a BOS token that the processor would add."""
-    adds_one = tokenizer.encode("a")[0] == tokenizer.bos_token_id
+    adds_bos = tokenizer.encode("a")[0] == tokenizer.bos_token_id
     text = _rendered(tokenizer, with_parts(_EXCHANGE))
-    return adds_one and text is not None and not text.startswith(tokenizer.bos_token)
+    return adds_bos and text is not None and not text.startswith(tokenizer.bos_token)
 
 
 def _rendered(tokenizer: PreTrainedTokenizerBase, messages: list[Message]) -> str | None:

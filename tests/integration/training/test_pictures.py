@@ -293,7 +293,7 @@ def test_a_hostile_shard_is_refused() -> None:
         return file.getvalue()
 
     for picture in (b"", example.pictures[0][:-200], saved(32, "PNG"), saved(33, "JPEG")):
-        with pytest.raises(StoreError, match="no valid JPEG"):
+        with pytest.raises(StoreError, match="not a valid JPEG"):
             task.objective(model).loss([[replace(example, pictures=(picture,))]])
     for pictures in ((), example.pictures * 2):
         with pytest.raises(StoreError, match="4 tokens for its pictures"):
