@@ -22,9 +22,22 @@ IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment"
 """The keys of [data] that the task `vision` reads, and that text-only tasks do not."""
 TEXT_KEYS = (
     "header",
-    *("text_column", "messages_column", "prompt_column", "completion_column", "encoding"),
-    *("tokenizer", "chat_template", "sequence_length", "long_rows", "max_tokens", "eval_paths"),
-    *("system", "labelled", "class_names", "chosen_column", "rejected_column"),
+    "text_column",
+    "messages_column",
+    "prompt_column",
+    "completion_column",
+    "encoding",
+    "tokenizer",
+    "chat_template",
+    "sequence_length",
+    "long_rows",
+    "max_tokens",
+    "eval_paths",
+    "system",
+    "labelled",
+    "class_names",
+    "chosen_column",
+    "rejected_column",
 )
 """The keys of [data] that the task `vision` does not read."""
 
@@ -132,8 +145,9 @@ class DataSpec(Section):
         """Checks that the named columns describe one complete kind of row."""
         if self.chosen_column is None and self.rejected_column is None:
             has_prompt = self.prompt_column not in (None, ())
+            has_completion = self.completion_column is not None
             answers_a_picture = bool(self.image_column and self.completion_column)
-            if has_prompt != (self.completion_column is not None) and not answers_a_picture:
+            if has_prompt != has_completion and not answers_a_picture:
                 raise ValueError(
                     "prompt_column and completion_column belong together: set both, or for "
                     "preference pairs, prompt_column with chosen_column and rejected_column"

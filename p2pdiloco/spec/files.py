@@ -77,7 +77,8 @@ class RunFiles:
 def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
     """Returns the manifest's files whose names begin with `prefix`, sorted by name."""
     files = spec.manifest.files if spec.manifest else ()
-    return sorted((f for f in files if f.name.startswith(prefix)), key=lambda f: f.name)
+    matching = [file for file in files if file.name.startswith(prefix)]
+    return sorted(matching, key=lambda file: file.name)
 
 
 def sha256_of(path: Path, on_read: Callable[[int], None] = lambda _: None) -> str:
@@ -115,7 +116,7 @@ def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
     The built-in text counts as one shard. Each member reads in an order of its own before protocol
     6, and in a run whose data is the members' own and so has no epochs.
     """
-    epoch_tokens = spec.genesis and spec.genesis.epoch_tokens
+    epoch_tokens = spec.genesis.epoch_tokens if spec.genesis else None
     if not (spec.features.deals_data and epoch_tokens):
         return None
     num_shards = len(training_shards(spec)) or 1

@@ -19,22 +19,25 @@ HUB_WEIGHTS_FILE = "model/hub-weights.json"
 
 
 class TensorLayout(Section):
-    """A trained tensor of the model: with all of them every node can tell the fragments apart."""
+    """The name and shape of one tensor that the run merges.
+
+    Every node derives the same fragments from the list of these layouts.
+    """
 
     name: str = Field(min_length=1, max_length=256)
     shape: tuple[Annotated[int, Field(ge=1)], ...] = Field(max_length=8)
     is_embedding: bool = False
     is_buffer: bool = added(False)
-    """It has no gradient, and is averaged as it is."""
+    """Whether the tensor has no gradient. A merge then averages its values directly."""
 
 
 class RunFile(Section):
-    """A file that the run carries; any peer that has it serves it."""
+    """A file that belongs to the run. A node can download it from any peer that has it."""
 
     name: str = Field(
         pattern=r"^(base|model|tokenizer|data|task)(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}){1,2}$"
     )
-    """Its path in a peer's folder of run files; `p2pdiloco.spec.files` has the layout."""
+    """The file's path in a peer's folder of run files. `spec/files.py` describes that folder."""
     num_bytes: int = Field(ge=1, le=1 << 40)
     sha256: Digest
 
@@ -47,15 +50,22 @@ class HubSource(Section):
 
 
 class HubWeights(Section):
-    """The files on the hub that a run without an adapter began with. Peers need not have them."""
+    """The checkpoint on the hub from which a run without an adapter took its initial weights.
+
+    Peers do not have to keep the checkpoint's files.
+    """
 
     source: HubSource
     files: tuple[RunFile, ...]
-    """Under the names that they would have in `base/`."""
+    """The checkpoint's files, under the names that they would have in `base/`."""
 
 
 class Cost(Section):
-    """Bytes for a pass, for each of its tokens, and for each pair of tokens in a row."""
+    """A formula for the memory of a pass, in bytes.
+
+    It adds a fixed part, a part for each token, and a part for each pair of tokens in the same row.
+    The last part comes from attention.
+    """
 
     fixed: int = Field(ge=0)
     per_token: int = Field(ge=0)
@@ -67,27 +77,36 @@ class Cost(Section):
 
 
 class PassMemory(Section):
-    """What a model's layers take in 16 bits or in float32, with fused attention or without."""
+    """The memory that a model's layers need for one forward and backward pass.
+
+    The owner measures it in 16 bits and in float32, each with and without fused attention.
+    """
 
     is_half: bool
+    """Whether this measurement is for 16 bits rather than float32."""
     is_fused: bool
+    """Whether this measurement is for fused attention."""
     kept: Cost
-    """While the loss is computed."""
+    """The activations that stay in memory while the loss is computed."""
     peak: Cost
+    """The most memory that the layers use at any time of the pass."""
     checkpointed_kept: Cost
+    """The value of `kept` with gradient checkpointing."""
     checkpointed_peak: Cost
+    """The value of `peak` with gradient checkpointing."""
     padding_tokens: int = Field(ge=0)
-    """A row may cost as much as so many more tokens, where layers compute in whole chunks."""
+    """The extra tokens that a row may cost, because some layers pad it to whole chunks."""
 
 
 class TowerMemory(Section):
-    """What the frozen encoder of pictures takes."""
+    """The memory that the tower needs. The tower is the frozen part that encodes pictures."""
 
     num_parameters: int = Field(ge=0)
-    """They are among the footprint's frozen parameters."""
+    """The tower's parameters. `Footprint.num_frozen_parameters` includes them."""
     fused_pass_bytes: int = Field(ge=0)
-    """The peak for the largest picture, in float32 and with fused attention."""
+    """The peak memory for encoding the largest picture, in float32 and with fused attention."""
     unfused_pass_bytes: int = Field(ge=0)
+    """The peak memory for encoding that picture without fused attention."""
 
 
 class Footprint(Section):
@@ -97,27 +116,28 @@ class Footprint(Section):
     num_quantizable_parameters: int = Field(ge=0)
     """The frozen parameters of linear layers, which can be held in 4 bits."""
     activation_bytes_per_token: int = Field(ge=1)
-    """In float32, logits included."""
+    """The memory of one token's activations in float32, including its logits."""
     checkpointed_bytes_per_token: int = Field(ge=1)
-    """The same with gradient checkpointing."""
+    """The value of `activation_bytes_per_token` with gradient checkpointing."""
     example_tokens_max: int = Field(ge=1)
     base_is_4bit: bool = added(False)
-    """The checkpoint is a 4-bit base, so a node loses nothing by holding it that way."""
+    """Whether the checkpoint is stored in 4 bits. Holding it in 4 bits then loses no accuracy."""
     num_expert_parameters: int = added(0, ge=0)
     """The frozen parameters of experts that can be held in 4 bits."""
     passes: tuple[PassMemory, ...] = added(())
-    """They replace the bytes per token. Runs of images, of RL or before protocol 9 have none."""
+    """The measured passes, which a plan uses instead of the two numbers of bytes per token. Image
+    classifiers, RL runs and runs before protocol 9 have none."""
     tower: TowerMemory | None = added(None)
-    """Only a run with pictures has one."""
+    """The memory of the tower, or None unless the run trains on pictures."""
 
 
 class Manifest(Section):
-    """All that a node needs beside the trained weights."""
+    """Describes what a node needs besides the trained weights: the task, files and memory."""
 
     task: KnownTaskName
     files: tuple[RunFile, ...]
     footprint: Footprint | None
-    """None where the learners are the members' scripts."""
+    """The memory that a learner needs, or None if the members train with their own scripts."""
     hub: HubSource | None = None
     versions: dict[str, str]
     """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
@@ -128,17 +148,21 @@ class Manifest(Section):
 
 
 class GenesisSpec(Section):
-    """The weights everybody starts from; written by `p2pdiloco bootstrap`, never by hand."""
+    """Describes the initial weights, from which every member starts.
+
+    `p2pdiloco bootstrap` writes this table. A draft must not contain it.
+    """
 
     num_parameters: int = Field(ge=1)
     tensors: tuple[TensorLayout, ...] = Field(min_length=1)
-    """Their layout, so that a daemon needs no model code to follow the run."""
+    """The layout of each merged tensor, so that a daemon needs no model code to follow the run."""
     config: ModelConfig | None = None
     """The config of the initial checkpoint, so that only the owner needs the checkpoint itself."""
     state_digests: tuple[Digest, ...]
     """The digest of each fragment's version 0, in fragment order."""
     manifest: Manifest | None = added(None)
-    """None in a run of protocol 1, whose nodes find text and tokenizer by themselves."""
+    """The run's task, files and memory needs. It is None in a run of protocol 1, whose nodes find
+    the text and the tokenizer by themselves."""
     epoch_tokens: int | None = added(None, ge=1)
     """The tokens that learners count in one pass over the training data, where that is known."""
 

@@ -32,8 +32,9 @@ class SecuritySpec(Section):
     @model_validator(mode="after")
     def _invites_are_known(self, info: ValidationInfo) -> Self:
         needed = [key for key in ("members_only", "robust") if self.is_final(info, key)]
-        if self.by_invite and (off := [key for key in needed if not getattr(self, key)]):
-            raise ValueError(f"by_invite needs {' and '.join(off)}; set by_invite = false")
+        disabled = [key for key in needed if not getattr(self, key)]
+        if self.by_invite and disabled:
+            raise ValueError(f"by_invite needs {' and '.join(disabled)}; set by_invite = false")
         return self
 
 

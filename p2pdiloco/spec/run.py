@@ -125,13 +125,13 @@ class RunSpec(Section):
             earlier = " or ".join(f'"{each}"' for each in KNOWN_DEFAULTS[:-1])
             raise ValueError(
                 f'expected "{DEFAULTS}", in quotes, or an earlier release\'s {earlier}, got '
-                f"{value!r:.40}; a later release's needs an update of p2pdiloco"
+                f"{value!r:.40}; if the file was written for a later release, update p2pdiloco"
             )
         return value
 
     @field_validator("task_options")
     @classmethod
-    def _options_are_the_tasks(
+    def _task_declares_the_options(
         cls, options: ModelConfig | None, info: ValidationInfo
     ) -> ModelConfig | None:
         if not options:
@@ -155,7 +155,10 @@ class RunSpec(Section):
         if self.genesis is None:
             return self
         if self.defaults:
-            raise ValueError("defaults belongs to a draft; a run names every value itself")
+            raise ValueError(
+                "defaults belongs to a draft; a signed run states every value, and cannot have "
+                "this key"
+            )
         num_digests = len(self.genesis.state_digests)
         if num_digests != self.sync.num_fragments:
             raise ValueError(
@@ -164,7 +167,10 @@ class RunSpec(Section):
             )
         num_code_files = 1 if self.task_code else 0
         if len(self._code_files()) != num_code_files:
-            raise ValueError(f"a manifest lists {CODE_FILE} once with rl.code, and never without")
+            raise ValueError(
+                f"the manifest must list {CODE_FILE} exactly once if rl.code is set, and must not "
+                "list it otherwise"
+            )
         return self
 
     @model_validator(mode="after")
@@ -191,7 +197,8 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
-    def _only_a_steered_batch_is_divided(self) -> Self:
+    def _batch_can_be_divided(self) -> Self:
+        """Refuses `inner.batch_divisor` where the node does not control the learner's batch."""
         if self.inner.batch_divisor > 1 and not self.traits.is_steered:
             raise ValueError("inner.batch_divisor is not for RL or scripts; remove the key")
         return self
@@ -203,21 +210,24 @@ class RunSpec(Section):
             raise ValueError(f'model.preset {preset} classifies images; set task = "vision"')
         if self.traits.has_reference and not self.adapter:
             raise ValueError(
-                f"the task {self.task_name} needs a pretrained model and an adapter, below which "
-                "the base is its reference; use --model with --adapter lora, or add [adapter]"
+                f"the task {self.task_name} needs a pretrained model and an adapter, because it "
+                "compares the trained model with the unchanged one; use --model with --adapter "
+                "lora, or add [adapter]"
             )
         return self
 
     @model_validator(mode="after")
     def _no_key_is_for_another_task(self) -> Self:
+        """Refuses a key that the run's task does not read, unless the key has its default value."""
         for path in self.task_definition.foreign_keys:
             table_name, key = path.split(".")
             table: Section = getattr(self, table_name)
-            if getattr(table, key) == type(table).model_fields[key].default:
+            default = type(table).model_fields[key].default
+            if getattr(table, key) == default:
                 continue
-            owners = " or ".join(f'"{name}"' for name in tasks_with_key(path))
-            if owners:
-                raise ValueError(f"{path} needs task = {owners}; remove the key")
+            other_tasks = " or ".join(f'"{name}"' for name in tasks_with_key(path))
+            if other_tasks:
+                raise ValueError(f"{path} needs task = {other_tasks}; remove the key")
             raise ValueError(f'{path} is not for task = "{self.task_name}"; remove the key')
         return self
 
@@ -228,8 +238,10 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _rollouts_have_one_fragment(self, info: ValidationInfo) -> Self:
-        """Requires a single fragment in RL. A draft may leave the key to its recipe, which chooses
-        1."""
+        """Requires a single fragment in RL.
+
+        A draft may leave out `sync.num_fragments`, because its recipe then chooses 1.
+        """
         has_several = self.sync.num_fragments != 1 and self.sync.is_final(info, "num_fragments")
         if self.traits.rolls_out and has_several:
             raise ValueError(
@@ -242,7 +254,9 @@ class RunSpec(Section):
     def _mix2_wait_has_adaptive_rounds(self) -> Self:
         """Refuses `sync.mix2_wait_share` in fixed rounds.
 
-        Only adaptive rounds of gossip can skip a Mix2, and so keep to a share of the time.
+        Learners limit their waiting to that share by skipping the Mix2 of some rounds, and only
+        adaptive rounds of gossip can skip one. The check waits while a recipe may still fill in
+        the keys that it reads.
         """
         awaits_recipe = self.defaults not in (None, "0.2")
         if awaits_recipe or not self.sync.tunes_mix2:
@@ -262,8 +276,13 @@ class RunSpec(Section):
     @model_validator(mode="after")
     def _epochs_can_be_counted(self) -> Self:
         if self.end.epochs and not self.shares_data:
-            why = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
-            raise ValueError(f"end.epochs cannot be counted, because {why}; set end.tokens instead")
+            if self.rl:
+                reason = "an RL run has no data"
+            else:
+                reason = "the size of the members' data is unknown"
+            raise ValueError(
+                f"end.epochs cannot be counted, because {reason}; set end.tokens instead"
+            )
         return self
 
     def _code_files(self) -> list[RunFile]:
@@ -353,8 +372,8 @@ class RunSpec(Section):
     def plans_rounds(self) -> bool:
         """Whether a quorum's rounds adapt to the links. In RL, that needs the rules of 0.4 or
         later."""
-        is_new_rl = self.traits.rolls_out and features_of(rules=self.sync.rules).plans_rl
-        return self.sync.adaptive and (self.overlaps_merges or is_new_rl)
+        is_planned_rl = self.traits.rolls_out and features_of(rules=self.sync.rules).plans_rl
+        return self.sync.adaptive and (self.overlaps_merges or is_planned_rl)
 
     @property
     def step_tokens_max(self) -> int:
@@ -415,8 +434,8 @@ class RunSpec(Section):
     def can_autoscale(self) -> bool:
         """Whether the period is free to adapt to the links, and the node may steer its learner."""
         sync = self.sync
-        is_free = self.features.always_fills_links or not sync.slack_steps
-        return sync.strategy == "quorum" and is_free and self.traits.is_steered
+        period_can_adapt = self.features.always_fills_links or not sync.slack_steps
+        return sync.strategy == "quorum" and period_can_adapt and self.traits.is_steered
 
     @property
     def autoscales(self) -> bool:
@@ -431,8 +450,9 @@ class RunSpec(Section):
     @property
     def has_forecast(self) -> bool:
         """Whether the run is of the kind for which the forecast of its speed-up was calibrated."""
-        is_thin = self.sync.is_sparse and self.features.fits_payloads
-        return self.autoscales and is_thin and bool(self.adapter and self.outer.trend_decay)
+        has_fitted_payloads = self.sync.is_sparse and self.features.fits_payloads
+        has_adapter_with_ema = bool(self.adapter and self.outer.trend_decay)
+        return self.autoscales and has_fitted_payloads and has_adapter_with_ema
 
     @property
     def rolls_out_exactly(self) -> bool:
@@ -444,8 +464,9 @@ class RunSpec(Section):
         """Whether the draft has a linear schedule, autoscale or its own momentum for Muon, which
         all need protocol 6."""
         inner = self.inner
-        has_momentum = inner.muon_momentum != InnerSpec.model_fields["muon_momentum"].default
-        return inner.schedule == "linear" or inner.autoscale or has_momentum
+        default_momentum = InnerSpec.model_fields["muon_momentum"].default
+        has_own_momentum = inner.muon_momentum != default_momentum
+        return inner.schedule == "linear" or inner.autoscale or has_own_momentum
 
     @property
     def stores_momentum(self) -> bool:
@@ -456,8 +477,12 @@ class RunSpec(Section):
     @property
     def takes_orders(self) -> bool:
         """Whether the run needs protocol 4, so that every member obeys the owner's orders."""
-        has_rules = self.security != SecuritySpec() or self.end != EndSpec()
-        return has_rules or self.steers_learners or self.rounds_protocol_version > PROTOCOL_VERSION
+        sets_security_or_end = self.security != SecuritySpec() or self.end != EndSpec()
+        return (
+            sets_security_or_end
+            or self.steers_learners
+            or self.rounds_protocol_version > PROTOCOL_VERSION
+        )
 
     @property
     def end_tokens(self) -> int | None:
@@ -496,4 +521,5 @@ class RunSpec(Section):
         if not self.data.eval_paths:
             return run
         # Members need only the held-out shard, and nodes of 0.3.0 would refuse the key.
-        return run.model_copy(update={"data": self.data.model_copy(update={"eval_paths": ()})})
+        data = self.data.model_copy(update={"eval_paths": ()})
+        return run.model_copy(update={"data": data})

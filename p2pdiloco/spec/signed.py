@@ -125,7 +125,8 @@ def spec_from_bytes(spec_bytes: bytes) -> RunSpec:
             f"expected a spec in JSON, got {len(spec_bytes)} bytes of something else"
         ) from error
     version = values.get("protocol_version") if isinstance(values, dict) else None
-    if isinstance(version, int) and (problem := protocol_problem(version)):
+    problem = protocol_problem(version) if isinstance(version, int) else None
+    if problem:
         raise PeerError(problem)
     try:
         spec = RunSpec.model_validate_json(spec_bytes)

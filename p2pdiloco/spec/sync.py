@@ -129,20 +129,21 @@ class SyncSpec(Section):
 
     @model_validator(mode="after")
     def _strategy_fits(self, info: ValidationInfo) -> Self:
-        is_cut = self.num_fragments != 1 and self.is_final(info, "num_fragments")
-        if self.strategy == "diloco" and is_cut:
+        has_several_fragments = self.num_fragments != 1 and self.is_final(info, "num_fragments")
+        if self.strategy == "diloco" and has_several_fragments:
             raise ValueError(
                 f"num_fragments must be 1 for diloco, which merges the whole model at once, "
                 f"got {self.num_fragments}"
             )
         if self.strategy == "factored" and self.mix == "GlobalM1LocalM2":
             raise ValueError(
-                "mix must name one mix for factored, whose other is of the quorum, got "
-                "GlobalM1LocalM2; GlobalM1 is its first half"
+                "mix must name one mix for factored, which does the second mix with its quorum; "
+                'got GlobalM1LocalM2, which names two; set mix = "GlobalM1"'
             )
         if self.strategy != "quorum" and self.pacing != "fixed":
             raise ValueError(
-                f"pacing must be fixed for {self.strategy}, got {self.pacing}; quorum can be paced"
+                f"pacing must be fixed for {self.strategy}, got {self.pacing}; remove the key, or "
+                'set strategy = "quorum"'
             )
         return self
 
@@ -172,9 +173,9 @@ class SyncSpec(Section):
             )
         has_wrong_slack = (self.pacing == "fixed") != (self.slack_steps == 0)
         if has_wrong_slack and self.is_final(info, "slack_steps"):
+            expected = "0" if self.pacing == "fixed" else "above 0"
             raise ValueError(
-                f"slack_steps must be {'0' if self.pacing == 'fixed' else 'above 0'} for pacing "
-                f"{self.pacing}, got {self.slack_steps}"
+                f"slack_steps must be {expected} for pacing {self.pacing}, got {self.slack_steps}"
             )
         if self.num_fragments > self.inner_steps and is_final("num_fragments"):
             raise ValueError(

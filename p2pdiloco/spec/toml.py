@@ -42,8 +42,12 @@ _PATH_KEYS = (
 _OTHER_NAMES = {
     "lr": "inner.learning_rate",
     "per_device_train_batch_size": "inner.batch_size",
-    **dict.fromkeys(("max_length", "max_seq_length", "cutoff_len"), "data.sequence_length"),
-    **dict.fromkeys(("base_model", "model_name", "model_name_or_path"), "model.checkpoint"),
+    "max_length": "data.sequence_length",
+    "max_seq_length": "data.sequence_length",
+    "cutoff_len": "data.sequence_length",
+    "base_model": "model.checkpoint",
+    "model_name": "model.checkpoint",
+    "model_name_or_path": "model.checkpoint",
 }
 """The names that other trainers use for our keys, so that an error can suggest ours."""
 _DEEP_KEY = re.compile(
@@ -79,7 +83,9 @@ def read_spec_file(path: Path) -> RunSpec:
         raise UserError(
             f"{path}: line {line} cannot be read as UTF-8 text; save the file as UTF-8"
         ) from error
-    return parse_spec(re.sub("\r\n?", "\n", text.lstrip("\ufeff")), str(path))
+    text = text.lstrip("\ufeff")  # the byte order mark
+    text = re.sub("\r\n?", "\n", text)
+    return parse_spec(text, str(path))
 
 
 def parse_spec(text: str, source: str) -> RunSpec:
@@ -94,9 +100,11 @@ def with_keys(draft: RunSpec, keys: Mapping[str, Any], source: str) -> RunSpec:
     """
     values = _given_values(draft)
     for key, value in keys.items():
-        table, (*path, name) = values, key.split(".")
+        *path, name = key.split(".")
+        table = values
         for part in path:
-            if not isinstance(table := table.setdefault(part, {}), dict):
+            table = table.setdefault(part, {})
+            if not isinstance(table, dict):
                 raise UserError(f"{source}: {key}: unknown key; {part} is no table")
         table[name] = value
         if value is None:
@@ -119,7 +127,8 @@ def _given_values(section: BaseModel) -> dict[str, Any]:
 def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
     """Validates parsed values as a draft. `text` is their TOML, from which errors quote lines."""
     _check_paths(values, source, text)
-    if isinstance(data := values.get("data"), dict):
+    data = values.get("data")
+    if isinstance(data, dict):
         _complete_data(data)
     if task_traits(str(values.get("task"))).classifies_images:
         values.setdefault("model", {"preset": VISION_PRESETS[0]})
@@ -129,7 +138,8 @@ def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
             + key_line(text, ["genesis"])
         )
     version = values.get("protocol_version", PROTOCOL_VERSION)
-    if isinstance(version, int) and (problem := protocol_problem(version)):
+    problem = protocol_problem(version) if isinstance(version, int) else None
+    if problem:
         raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
     # Recipes from 0.3 on adjust the missing keys to fit the given ones, so some checks must wait.
     context = None if values.get("defaults") in (None, "0.2") else AWAITS_RECIPE
@@ -170,7 +180,8 @@ def _check_paths(values: Mapping[str, Any], source: str, text: str) -> None:
     flat = flatten(values)
     for key in _PATH_KEYS:
         value = flat.get(key)
-        for path in value if isinstance(value, list) else [value]:
+        paths = value if isinstance(value, list) else [value]
+        for path in paths:
             if isinstance(path, str) and re.search("[\0\b\t\n\f\r]", path):
                 raise UserError(
                     f"{source}: {key}: {_shown(path)} has a control character: {BACKSLASHES}"
@@ -203,11 +214,12 @@ def differences(
     one: RunSpec, other: RunSpec, names: tuple[str, str] = ("ours", "theirs")
 ) -> list[str]:
     """Returns one sentence for each key in which the two specs differ."""
-    mine, yours = flatten(one.model_dump(mode="json")), flatten(other.model_dump(mode="json"))
+    ours = flatten(one.model_dump(mode="json"))
+    theirs = flatten(other.model_dump(mode="json"))
     return [
-        f"{key}: {names[0]} {_shown(mine.get(key))}, {names[1]} {_shown(yours.get(key))}"
-        for key in sorted(mine.keys() | yours.keys())
-        if mine.get(key) != yours.get(key)
+        f"{key}: {names[0]} {_shown(ours.get(key))}, {names[1]} {_shown(theirs.get(key))}"
+        for key in sorted(ours.keys() | theirs.keys())
+        if ours.get(key) != theirs.get(key)
     ]
 
 
@@ -265,14 +277,16 @@ def _likely_cause(item: Mapping[str, Any]) -> str:
 
 def _nearest_keys(location: tuple[str | int, ...]) -> str:
     """Returns advice on an unknown key: a similar key, the right table, or else all known keys."""
-    table, name = location[:-1], str(location[-1])
+    table = location[:-1]
+    name = str(location[-1])
     known = sorted(_section_at(table).model_fields)
     if table and name in RunSpec.model_fields and not _section_type(RunSpec, name):
         return "if it is meant for the whole run, move it above the first [table]"
     if name in _OTHER_NAMES:
         return f"did you mean {_OTHER_NAMES[name]}?"
-    if near := difflib.get_close_matches(name, known, n=1):
-        return f"did you mean {near[0]}?"
+    similar = difflib.get_close_matches(name, known, n=1)
+    if similar:
+        return f"did you mean {similar[0]}?"
     elsewhere = [path for path in _all_keys() if path.split(".")[-1] == name]
     if elsewhere:
         return f"did you mean {' or '.join(elsewhere)}?"
@@ -300,7 +314,10 @@ def _all_keys() -> list[str]:
     keys = []
     for name in RunSpec.model_fields:
         section = _section_type(RunSpec, name)
-        keys += [f"{name}.{key}" for key in section.model_fields] if section else [name]
+        if section:
+            keys += [f"{name}.{key}" for key in section.model_fields]
+        else:
+            keys.append(name)
     return keys
 
 

@@ -57,41 +57,66 @@ def key_line(text: str, location: Sequence[str | int], about: str = "") -> str:
 
     If `location` is a table, this quotes the first of its keys that the message `about` mentions.
     """
-    lines, path = text.split("\n"), tuple(map(str, location))
-    numbers = dict(reversed(list(_keys(lines))))
-    named = [(*path, *name.split(".")) for name in re.findall(r"\w+(?:\.\w+)*", about)]
+    lines = text.split("\n")
+    path = tuple(map(str, location))
+    first_lines: dict[tuple[str, ...], int] = {}
+    for key, index in _keys(lines):
+        first_lines.setdefault(key, index)
+    mentioned = [(*path, *name.split(".")) for name in re.findall(r"\w+(?:\.\w+)*", about)]
+    mentioned_in_tables = [key for key in mentioned if path or len(key) > 1]
     enclosing = [path[:length] for length in range(len(path), 0, -1)]
-    keys = [key for key in named if path or len(key) > 1] + enclosing + named
-    return next((_shown(lines, numbers[key]) for key in keys if key in numbers), "")
+    for key in mentioned_in_tables + enclosing + mentioned:
+        if key in first_lines:
+            return _shown(lines, first_lines[key])
+    return ""
 
 
 def syntax_advice(text: str, error: str) -> str:
     """Returns the likely cause of tomllib's error and the faulty line, to append to a message."""
     lines = text.rstrip().split("\n")
-    if not (place := re.search(r"\(at (?:line (\d+), column \d+|end of document)\)$", error)):
+    place = re.search(r"\(at (?:line (\d+), column \d+|end of document)\)$", error)
+    if not place:
         return ""
-    index = min(int(place[1] or len(lines)), len(lines)) - 1
+    line_number = place[1]  # None at the end of the document
+    index = min(int(line_number or len(lines)), len(lines)) - 1
     first = _statement_start(lines, index)
-    if first < index and (not place[1] or _STATEMENT.match(lines[index])):
+    if first < index and (not line_number or _STATEMENT.match(lines[index])):
         return f"; a bracket or quote that opens here is not closed{_shown(lines, first)}"
-    line = _STRING_OR_COMMENT.sub(
-        lambda found: "" if found[0][0] == "#" else "§", lines[index][:LINE_CHARACTERS_MAX]
+    cause = _likely_cause(lines[index], error)
+    advice = f"; {cause}" if cause else ""
+    return advice + _shown(lines, index)
+
+
+def _likely_cause(line: str, error: str) -> str | None:
+    """Returns the likely cause of tomllib's error in this line, or None if none is recognized."""
+    for pattern, cause in _CAUSES_IN_ERROR.items():
+        if re.match(pattern, error):
+            return cause
+    masked = _STRING_OR_COMMENT.sub(
+        lambda found: "" if found[0].startswith("#") else "§", line[:LINE_CHARACTERS_MAX]
     )
-    causes = [cause for words, cause in _CAUSES_IN_ERROR.items() if re.match(words, error)]
-    causes += [cause for form, cause in _CAUSES_IN_LINE.items() if re.search(form, line)]
-    if line.count("[") > line.count("]") or line.count("{") > line.count("}"):
-        causes.append("a bracket is not closed")
-    return "".join(f"; {cause}" for cause in causes[:1]) + _shown(lines, index)
+    for pattern, cause in _CAUSES_IN_LINE.items():
+        if re.search(pattern, masked):
+            return cause
+    if masked.count("[") > masked.count("]") or masked.count("{") > masked.count("}"):
+        return "a bracket is not closed"
+    return None
 
 
 def _keys(lines: Sequence[str]) -> Iterator[tuple[tuple[str, ...], int]]:
     """Yields each table and key with the index of its line."""
     table: tuple[str, ...] = ()
     for index, line in enumerate(lines):
-        if found := _STATEMENT.match(line):
-            parts = tuple(p.strip(" \t\"'") for p in (found["table"] or found["key"]).split("."))
-            table = parts if found["table"] else table
-            yield parts if found["table"] else (*table, *parts), index
+        found = _STATEMENT.match(line)
+        if not found:
+            continue
+        dotted_name = found["table"] or found["key"]
+        parts = tuple(part.strip(" \t\"'") for part in dotted_name.split("."))
+        if found["table"]:
+            table = parts
+            yield table, index
+        else:
+            yield (*table, *parts), index
 
 
 def _statement_start(lines: Sequence[str], index: int) -> int:
@@ -105,10 +130,12 @@ def _statement_start(lines: Sequence[str], index: int) -> int:
             return True
         return False
 
-    return starts[max(0, bisect_left(starts, True, key=follows_mistake) - 1)]
+    first_after_mistake = bisect_left(starts, True, key=follows_mistake)
+    return starts[max(0, first_after_mistake - 1)]
 
 
 def _shown(lines: Sequence[str], index: int) -> str:
     line = lines[index].strip(" \t\r").expandtabs(1)
     start = escaped(line[:LINE_CHARACTERS_MAX])
-    return f"\n  line {index + 1}: {start}{' ...' if len(line) > LINE_CHARACTERS_MAX else ''}"
+    ellipsis = " ..." if len(line) > LINE_CHARACTERS_MAX else ""
+    return f"\n  line {index + 1}: {start}{ellipsis}"
