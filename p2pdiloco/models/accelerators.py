@@ -54,8 +54,9 @@ def row_of(device: torch.device | str) -> DeviceTraits:
         return devices.best_traits(device.type)
     gpu = torch.cuda.get_device_properties(device)
     if not torch.version.hip:
-        older = devices.VOLTA if gpu.major == 7 else devices.PASCAL
-        return devices.AMPERE if gpu.major >= 8 else older
+        if gpu.major >= 8:
+            return devices.AMPERE
+        return devices.VOLTA if gpu.major == 7 else devices.PASCAL
     if gpu.gcnArchName.startswith(_CDNA_ARCHITECTURES):
         return devices.CDNA
     return devices.RDNA3 if gpu.gcnArchName.startswith(_RDNA3_ARCHITECTURES) else devices.OLDER_AMD
@@ -88,11 +89,11 @@ def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
     if device.type in ("cuda", "xpu"):
         with suppress(AttributeError, RuntimeError):  # On Intel GPUs: older torch, or WSL.
             free, total = module.mem_get_info(device)
-            module.set_per_process_memory_fraction(
-                min(1.0, (free + module.memory_reserved()) / total)
-            )
+            available = free + module.memory_reserved()
+            module.set_per_process_memory_fraction(min(1.0, available / total))
     if traits_of(device).has_tf32:
-        torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = not is_exact
+        torch.backends.cuda.matmul.allow_tf32 = not is_exact
+        torch.backends.cudnn.allow_tf32 = not is_exact
 
 
 def limit_memory(device: torch.device | str, num_bytes: int) -> None:
@@ -110,13 +111,16 @@ def forget_shapes(device: torch.device) -> None:
     """Frees the graphs of a device that `caches_shapes`, if this torch can."""
     module = torch.get_device_module(device)
     for name in ("clear_graph_cache", "empty_cache"):
-        getattr(module, name, lambda: None)()
+        if hasattr(module, name):
+            getattr(module, name)()
 
 
 def free_unused_memory(device: torch.device | str) -> None:
     """Returns the memory of dropped models to the device, so that a plan counts it as free."""
     gc.collect()
-    getattr(torch.get_device_module(torch.device(device)), "empty_cache", lambda: None)()
+    module = torch.get_device_module(torch.device(device))
+    if hasattr(module, "empty_cache"):
+        module.empty_cache()
 
 
 def is_out_of_memory(error: Exception) -> bool:

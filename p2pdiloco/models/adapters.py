@@ -63,9 +63,12 @@ def add_adapter(
 
     if spec.targets:
         targets = _named_targets(model, spec, head)
+    elif head:
+        targets = _Targets(_layers_below(model, head))
     else:
-        targets = _Targets(_layers_below(model, head)) if head else _defaults(model, spec, trained)
-    if is_spelt_out := has_one_rank and bool(targets.stacks):
+        targets = _default_targets(model, spec, trained)
+    is_spelt_out = has_one_rank and bool(targets.stacks)
+    if is_spelt_out:
         targets = _spelt_out(model, targets)
     if not head and adapts_an_end(model, spec):
         untie(model)  # merging an adapter into one of two tied tensors would change both
@@ -93,7 +96,8 @@ def add_adapter(
     # and on loading, a short name could also match a layer of a tower, or experts.
     saved = adapted.active_peft_config
     saved.exclude_modules = _pattern([*targets.excluded, *dropped_towers(model)])
-    if is_spelt_out or not (head or spec.targets or isinstance(targets.modules, str)):
+    lists_default_layers = not (head or spec.targets or isinstance(targets.modules, str))
+    if is_spelt_out or lists_default_layers:
         saved.target_modules = set(targets.modules)
     for matrix in a_matrices(model).values():
         matrix.requires_grad_(not spec.freeze_a)
@@ -119,9 +123,12 @@ def _without_needless_import() -> Iterator[None]:
 
 def without_adapter(model: PreTrainedModel) -> AbstractContextManager[None]:
     """Puts the base's own layers back within the `with` block."""
-    modules = ((name, each) for name, each in model.named_modules() if "base_layer" not in name)
-    adapted = {name: each for name, each in modules if hasattr(each, "get_base_layer")}
-    return with_modules(model, {name: each.get_base_layer() for name, each in adapted.items()})
+    base_layers = {
+        name: module.get_base_layer()
+        for name, module in model.named_modules()
+        if "base_layer" not in name and hasattr(module, "get_base_layer")
+    }
+    return with_modules(model, base_layers)
 
 
 @contextmanager
@@ -139,13 +146,16 @@ def with_modules(model: PreTrainedModel, modules: Mapping[str, torch.nn.Module])
 
 def a_matrices(model: PreTrainedModel) -> dict[str, torch.Tensor]:
     """Returns the adapter's randomly initialized matrices, by name."""
-    parameters = model.named_parameters()
-    return {name: value for name, value in parameters if any(h in name for h in _RANDOM_HALVES)}
+    return {
+        name: parameter
+        for name, parameter in model.named_parameters()
+        if any(marker in name for marker in _RANDOM_HALVES)
+    }
 
 
 def adapts_an_end(model: PreTrainedModel, spec: AdapterSpec) -> bool:
     """Returns whether the targets name the embedding or the head of a language model."""
-    return any(_is_named(name, target) for name in ends_of(model) for target in spec.targets)
+    return any(_is_targeted(name, spec.targets) for name in ends_of(model))
 
 
 def linear_layers(model: PreTrainedModel) -> dict[str, torch.nn.Module]:
@@ -180,12 +190,15 @@ def _cast_input(matrix: torch.nn.Linear, inputs: tuple[torch.Tensor]) -> torch.T
     return values if is_cast_later else values.to(matrix.weight.dtype)
 
 
-def _defaults(model: PreTrainedModel, spec: AdapterSpec, trained: Collection[str]) -> _Targets:
+def _default_targets(
+    model: PreTrainedModel, spec: AdapterSpec, trained: Collection[str]
+) -> _Targets:
     """Returns the default targets: all linear layers that can take an adapter, and the experts.
 
     The experts are left out if the adapter has dropout. A signed run keeps its `trained` layers.
     """
-    layers, stacks = list(linear_layers(model)), stack_names(model)
+    layers = list(linear_layers(model))
+    stacks = stack_names(model)
     if trained:
         adapted = {name.partition(".lora_")[0] for name in trained}
         chosen = [name for name in layers if name in adapted]
@@ -204,19 +217,24 @@ def _named_targets(model: PreTrainedModel, spec: AdapterSpec, head: Sequence[str
     peft would ignore a misspelt target as long as another one matches.
     """
     stacks = stack_names(model)
-    layers = _layers_below(model, head) + ([] if head else ends_of(model))
+    layers = _layers_below(model, head)
+    if not head:
+        layers += ends_of(model)
     names = layers + [_holder(name) for name in stacks]
     for target in spec.targets:
-        if not any(_is_named(name, target) for name in names):
-            fit = (n for n in names if n not in layers or _takes_adapter(model, n))
+        if not _names_any(target, names):
+            adaptable = (
+                name for name in names if name not in layers or _takes_adapter(model, name)
+            )
+            choices = sorted({name.rpartition(".")[2] for name in adaptable})
             raise UserError(
                 f"adapter.targets: {target!r} cannot be adapted in this model; choose from "
-                f"{', '.join(sorted({name.rpartition('.')[2] for name in fit}))}"
+                f"{', '.join(choices)}"
             )
-    chosen = [name for name in stacks if any(_is_named(_holder(name), t) for t in spec.targets)]
+    chosen = [name for name in stacks if _is_targeted(_holder(name), spec.targets)]
     if chosen and spec.dropout:
         raise UserError("an adapter on experts cannot have dropout; remove adapter.dropout")
-    modules = [t for t in spec.targets if any(_is_named(name, t) for name in layers)]
+    modules = [target for target in spec.targets if _names_any(target, layers)]
     return _Targets(modules, stacks=chosen)
 
 
@@ -227,8 +245,9 @@ def _spelt_out(model: PreTrainedModel, targets: _Targets) -> _Targets:
     fused experts, and counts their router as a linear layer.
     """
     layers = [name for name in linear_layers(model) if name not in targets.excluded]
-    if not isinstance(wanted := targets.modules, str):
-        layers = [n for n in layers + ends_of(model) if any(_is_named(n, t) for t in wanted)]
+    if not isinstance(targets.modules, str):
+        candidates = layers + ends_of(model)
+        layers = [name for name in candidates if _is_targeted(name, targets.modules)]
     return _Targets(layers, stacks=targets.stacks)
 
 
@@ -269,7 +288,20 @@ def _is_named(name: str, target: str) -> bool:
     return f".{name}".endswith(f".{target}")
 
 
+def _is_targeted(name: str, targets: Sequence[str]) -> bool:
+    """Returns whether one of the targets names this module."""
+    return any(_is_named(name, target) for target in targets)
+
+
+def _names_any(target: str, names: Sequence[str]) -> bool:
+    """Returns whether the target names one of these modules."""
+    return any(_is_named(name, target) for name in names)
+
+
 def _pattern(modules: Sequence[str]) -> str | None:
     """Returns a regular expression for these modules and their submodules, or None if there are
     none."""
-    return rf"({'|'.join(map(re.escape, modules))})(\..*)?" if modules else None
+    if not modules:
+        return None
+    alternatives = "|".join(map(re.escape, modules))
+    return rf"({alternatives})(\..*)?"

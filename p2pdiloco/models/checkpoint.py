@@ -51,9 +51,10 @@ def load_config(source: str) -> PretrainedConfig:
     """Reads a language model's configuration. Raises UserError if the model cannot be trained."""
     config = read_config(source)
     if type(config) not in auto_class(config)._model_mapping or config.is_encoder_decoder:
+        advice = advice_for(config, "choose a decoder such as Llama, Qwen or GPT-2")
         raise UserError(
             f"model.checkpoint {source!r} is a {config.model_type} model, which is no causal "
-            f"language model; {advice_for(config, 'choose a decoder such as Llama, Qwen or GPT-2')}"
+            f"language model; {advice}"
         )
     return config
 
@@ -135,7 +136,8 @@ def untie(model: PreTrainedModel) -> None:
     head = model.get_output_embeddings()
     if head.weight is model.get_input_embeddings().weight:
         head.weight = torch.nn.Parameter(head.weight.detach().clone())
-    model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False
+    model.config.tie_word_embeddings = False
+    model.config.get_text_config().tie_word_embeddings = False
 
 
 def load_weights(
@@ -153,17 +155,21 @@ def load_weights(
     Only the top-level modules in `new_modules`, and those that `trim` removes, may be missing from
     the checkpoint or have another shape there.
     """
-    is_packed, packs, traits = four_bit.is_4bit(config), precision == "4bit", traits_of(device)
-    dtype = float_type(traits.half if packs else precision)
-    quantizes, has_host_tables = packs and not is_packed, packs and not traits.shares_host_memory
+    is_stored_in_4bit = four_bit.is_4bit(config)
+    wants_4bit = precision == "4bit"
+    traits = traits_of(device)
+    dtype = float_type(traits.half if wants_4bit else precision)
+    quantizes = wants_4bit and not is_stored_in_4bit
+    has_host_tables = wants_4bit and not traits.shares_host_memory
+    host_modules = LAYER_TABLE if has_host_tables else None
     with (
         loading(source),
-        unmapped_files() if packs or device != "cpu" else nullcontext(),
+        unmapped_files() if wants_4bit or device != "cpu" else nullcontext(),
         four_bit.equalized_columns() if quantizes else nullcontext(),
         packing_experts() if quantizes else nullcontext(),
-        sparing_device(LAYER_TABLE if has_host_tables else None) if packs else nullcontext(),
+        sparing_device(host_modules) if wants_4bit else nullcontext(),
     ):
-        model, found = load_model(
+        model, loading_info = load_model(
             kind,
             located(source),
             dtype=dtype,
@@ -175,18 +181,18 @@ def load_weights(
             output_loading_info=True,
         )
     four_bit.prepare_for_training(model, device)
-    if is_packed and not packs:
+    if is_stored_in_4bit and not wants_4bit:
         four_bit.unpack(model, dtype)
-    if packs and traits.precision == "float32":
+    if wants_4bit and traits.precision == "float32":
         compute_in_float32(model)
-    elif is_packed:
+    elif is_stored_in_4bit:
         four_bit.cast_others(model, dtype)
     if precision == "bf16" and device == "cpu" and not has_native_bf16(torch.device(device)):
         widen_products(model)
     if has_host_tables:
         look_up_tables_on_host(model)
     trim(model)
-    require_whole(model, source, found, warn, new_modules)
+    require_whole(model, source, loading_info, warn, new_modules)
     return model.train()
 
 
@@ -204,36 +210,44 @@ def require_whole(
     held = model.state_dict().keys()
 
     def needed(names: Iterable[str]) -> list[str]:
-        return [n for n in names if n in held and n.partition(".")[0] not in new_modules]
+        return [
+            name for name in names if name in held and name.partition(".")[0] not in new_modules
+        ]
 
     unused = found["unexpected_keys"]
-    if missing := needed(found["missing_keys"]):
-        instead = f"; it has {_some(unused)} instead" if unused else ""
+    missing = needed(found["missing_keys"])
+    if missing:
+        instead = f"; it has {_summary(unused)} instead" if unused else ""
         raise UserError(
-            f"model.checkpoint {source!r} is missing {_some(missing)}{instead}. Training would "
+            f"model.checkpoint {source!r} is missing {_summary(missing)}{instead}. Training would "
             "start from random weights; save the unwrapped model with save_pretrained"
         )
-    if misshapen := needed(name for name, *_ in found["mismatched_keys"]):
+    misshapen = needed(name for name, *_ in found["mismatched_keys"])
+    if misshapen:
         raise UserError(
-            f"model.checkpoint {source!r} has {_some(misshapen)} in another shape than its "
+            f"model.checkpoint {source!r} has {_summary(misshapen)} in another shape than its "
             "config.json says; save it again with save_pretrained"
         )
     if unused:
-        warn(f"the model does not use {_some(unused)} of the checkpoint")
+        warn(f"the model does not use {_summary(unused)} of the checkpoint")
 
 
 def download(source: str) -> Path:
     """Downloads the files that `load_checkpoint` needs, and returns the checkpoint's folder."""
     name = located(source)
 
-    def fetches(file: str) -> bool:
+    def try_fetch(file: str) -> bool:
         return bool(cached_file(name, file, _raise_exceptions_for_missing_entries=False))
 
     with loading(source):
-        fetches(GENERATION_CONFIG_NAME)
-        is_sharded = not fetches(_WEIGHTS) and fetches(_INDEX)
+        try_fetch(GENERATION_CONFIG_NAME)
+        has_single_file = try_fetch(_WEIGHTS)
+        is_sharded = False
+        if not has_single_file:
+            is_sharded = try_fetch(_INDEX)
         folder = checkpoint_folder(source)
-        for file in weight_files(folder) if is_sharded else [_WEIGHTS]:
+        files = weight_files(folder) if is_sharded else [_WEIGHTS]
+        for file in files:
             cached_file(name, file)
     return folder
 
@@ -301,6 +315,10 @@ def _files_on_hub(source: str) -> list[str]:
     return []
 
 
-def _some(names: Collection[str]) -> str:
-    shown = ", ".join(sorted(names)[:3]) + (", ..." if len(names) > 3 else "")
-    return f"{len(names)} tensor{'s' if len(names) > 1 else ''} ({shown})"
+def _summary(names: Collection[str]) -> str:
+    """Returns the number of tensors and their first three names, for a message."""
+    shown = ", ".join(sorted(names)[:3])
+    if len(names) > 3:
+        shown += ", ..."
+    noun = "tensors" if len(names) > 1 else "tensor"
+    return f"{len(names)} {noun} ({shown})"

@@ -29,19 +29,22 @@ class ConfigSizes:
     @property
     def num_end_values(self) -> int:
         """The size of the embeddings and the head together."""
-        return (
-            2 if self.has_own_head else 1
-        ) * self.vocabulary_size * self.width + self.num_table_values
+        num_matrices = 2 if self.has_own_head else 1
+        return num_matrices * self.vocabulary_size * self.width + self.num_table_values
 
 
 def config_sizes(spec: RunSpec) -> ConfigSizes:
     """Returns the sizes of the run's model, or of its text model if it is multimodal."""
     table = spec.architecture.config or {}
-    inner = table.get("text_config")
-    sizes = inner if isinstance(inner, dict) else table
+    text_config = table.get("text_config")
+    sizes = text_config if isinstance(text_config, dict) else table
 
     def size(*names: str) -> int:
-        return next((n for name in names if isinstance(n := sizes.get(name), int)), 0)
+        for name in names:
+            value = sizes.get(name)
+            if isinstance(value, int):
+                return value
+        return 0
 
     num_heads = size("num_attention_heads", "n_head", "attention_heads")
     width = size("hidden_size", "n_embd", "d_model")

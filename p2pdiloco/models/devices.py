@@ -112,6 +112,11 @@ def best_traits(device: str) -> DeviceTraits:
 def hopeful_traits(device: str) -> DeviceTraits:
     """Returns `best_traits`, plus the fused attention that a learner's probe may find on a Mac."""
     row = best_traits(device)
-    if row is MPS and tuple(map(int, version("torch").split(".")[:2])) >= (2, 16):
+    if row is MPS and _torch_version() >= (2, 16):
         return replace(row, fuses_attention=_ALL)
     return row
+
+
+def _torch_version() -> tuple[int, ...]:
+    """Returns the major and minor version of torch, without importing it."""
+    return tuple(int(part) for part in version("torch").split(".")[:2])

@@ -29,7 +29,8 @@ class DryRun(TorchDispatchMode):
     def __init__(self, earlier: "DryRun | None" = None) -> None:
         """Starts a new count, and reuses the result shapes that an `earlier` run has cached."""
         super().__init__()  # type: ignore[no-untyped-call]
-        self.used_bytes = self.peak_bytes = 0
+        self.used_bytes = 0
+        self.peak_bytes = 0
         self._shapes: dict[str, Any] = earlier._shapes if earlier else {}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -51,21 +52,14 @@ class DryRun(TorchDispatchMode):
 
     def execute(self, func: Any, *args: Any, **kwargs: Any) -> Any:
         """Returns an operation's results without counting them."""
-        is_small = _are_small(inputs := tensors_in([*args, *kwargs.values()]))
+        inputs = tensors_in([*args, *kwargs.values()])
+        is_small = _are_small(inputs)
         if func._schema.is_mutable:
-            written = args[:1] if func._opname.endswith("_") else tensors_in([*kwargs.values()])
-            resizes = not all(map(Tensor.numel, tensors_in(written)))
-            if is_small or resizes or not written or torch.Tag.inplace_view in func.tags:
-                return func(*args, **kwargs)
-            if _are_small(outputs := tensors_in(written)) and not func._opname.endswith("_"):
-                torch._foreach_zero_(outputs)  # they may be indices
-            results = tuple(written[: len(func._schema.returns)])
-            return results[0] if len(results) == 1 else results or None
+            return _execute_mutating(func, args, kwargs, is_small)
         if func._opname == "_unsafe_view" or (is_small and _stays_small(func, inputs)):
             return func(*args, **kwargs)
-        key = repr(
-            (id(func), mapped(lambda t: (t.shape, t.stride(), t.dtype), [args, *kwargs.items()]))
-        )
+        layouts = mapped(_layout_of, [args, *kwargs.items()])
+        key = repr((id(func), layouts))
         if key not in self._shapes:
             self._shapes[key] = shapes_of(func, args, kwargs)
         shapes = self._shapes[key]
@@ -76,19 +70,24 @@ class DryRun(TorchDispatchMode):
 
 def shapes_of(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Returns an operation's results on the meta device, or None if they depend on values."""
-    args, named = mapped(_on_meta, [args, [*kwargs.items()]])
+    meta_args, meta_items = mapped(_on_meta, [args, [*kwargs.items()]])
     if func._opname == "_grouped_mm":  # its meta kernel takes only bf16
-        left, right, ends = args[:3]
-        return left.new_empty(*ends.shape * (right.ndim == 2), len(left), right.shape[-1])
+        left, right, ends = meta_args[:3]
+        groups_shape = ends.shape if right.ndim == 2 else ()
+        return left.new_empty(*groups_shape, len(left), right.shape[-1])
+    meta_kwargs = dict(meta_items)
+    if "device" in kwargs:
+        meta_kwargs["device"] = "meta"
     try:
-        return func(*args, **dict(named) | ({"device": "meta"} if "device" in kwargs else {}))
+        return func(*meta_args, **meta_kwargs)
     except RuntimeError:
         return None
 
 
 def untouched_like(like: Tensor) -> Tensor:
     """Returns zeros on the CPU with the layout of a meta tensor. They take no memory."""
-    if not (num_bytes := like.untyped_storage().nbytes()):
+    num_bytes = like.untyped_storage().nbytes()
+    if not num_bytes:
         return torch.empty_like(like, device="cpu")
     pages = mmap.mmap(-1, num_bytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)
     return torch.frombuffer(pages, dtype=like.dtype).as_strided_(like.shape, like.stride())
@@ -108,6 +107,29 @@ def tensors_in(value: Any) -> list[Tensor]:
     return found
 
 
+def _execute_mutating(func: Any, args: Any, kwargs: dict[str, Any], is_small: bool) -> Any:
+    """Returns the results of an operation that writes to its arguments.
+
+    A large operation is skipped, unless it changes the shape of a tensor.
+    """
+    is_in_place = func._opname.endswith("_")
+    written = args[:1] if is_in_place else tensors_in([*kwargs.values()])
+    outputs = tensors_in(written)
+    resizes = any(output.numel() == 0 for output in outputs)
+    if is_small or resizes or not written or torch.Tag.inplace_view in func.tags:
+        return func(*args, **kwargs)
+    if _are_small(outputs) and not is_in_place:
+        torch._foreach_zero_(outputs)  # They may be used as indices, so they need valid values.
+    results = tuple(written[: len(func._schema.returns)])
+    if not results:
+        return None
+    return results[0] if len(results) == 1 else results
+
+
+def _layout_of(tensor: Tensor) -> tuple[torch.Size, tuple[int, ...], torch.dtype]:
+    return tensor.shape, tensor.stride(), tensor.dtype
+
+
 def _on_meta(tensor: Tensor) -> Tensor:
     return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device="meta")
 
@@ -123,4 +145,5 @@ def _stays_small(func: Any, inputs: list[Tensor]) -> bool:
     """
     if torch.Tag.pointwise not in func.tags:
         return False
-    return bool(np.prod(np.broadcast_shapes(*(t.shape for t in inputs))) <= COMPUTED_VALUES_MAX)
+    result_shape = np.broadcast_shapes(*(each.shape for each in inputs))
+    return bool(np.prod(result_shape) <= COMPUTED_VALUES_MAX)

@@ -16,7 +16,8 @@ from safetensors import SafetensorError, safe_open
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import AdapterSpec
 
-ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
 BASE_FOLDER = "base"
 """The folder in which an exported adapter carries a base that is not on the hub."""
 
@@ -36,22 +37,7 @@ def model_below(folder: Path) -> Path | None:
     """
     if _has_model(folder):
         return None
-    steps = {
-        int(step[1]): path
-        for path in folder.glob("checkpoint-*")
-        if (step := re.fullmatch(r"checkpoint-([0-9]+)", path.name)) and _has_model(path)
-    }
-    if steps:
-        last = steps[max(steps)]
-        with suppress(OSError, ValueError, LookupError, TypeError):
-            best = json.loads((last / "trainer_state.json").read_bytes())["best_model_checkpoint"]
-            return steps[int(re.findall("[0-9]+", best)[-1])]
-        return last
-    with suppress(OSError, ValueError):
-        if _has_model(main := folder / "snapshots" / (folder / "refs/main").read_text().strip()):
-            return main
-    snapshots = [path for path in folder.glob("snapshots/*") if _has_model(path)]
-    return max(snapshots, key=os.path.getmtime, default=None)
+    return _best_checkpoint(folder) or _current_snapshot(folder)
 
 
 def has_tokenizer(folder: Path) -> bool:
@@ -61,7 +47,8 @@ def has_tokenizer(folder: Path) -> bool:
 
 def adapter_folder(source: str) -> Path:
     """Returns the folder of an adapter, which is downloaded if `source` is a name on the hub."""
-    if not (folder := Path(os.path.expanduser(source))).is_dir():
+    folder = Path(os.path.expanduser(source))
+    if not folder.is_dir():
         from huggingface_hub import snapshot_download  # imported late: most commands do without
 
         try:
@@ -69,7 +56,7 @@ def adapter_folder(source: str) -> Path:
             folder = Path(snapshot_download(source, allow_patterns=wanted))
         except Exception as error:  # whichever HTTP library the hub client uses
             raise UserError(
-                f"the adapter {source} is no folder, and the hub does not give it: "
+                f"the adapter {source} is not a folder, and cannot be downloaded from the hub: "
                 f"{one_line(error)}"
             ) from error
     if not (folder / ADAPTER_WEIGHTS).is_file():
@@ -95,7 +82,8 @@ def base_of(folder: Path) -> str:
     """
     name = str(adapter_config(folder).get("base_model_name_or_path") or "")
     roots = [Path(), folder, *Path(os.path.abspath(folder)).parents] if name else []
-    for path in (folder / BASE_FOLDER, *(root / os.path.expanduser(name) for root in roots)):
+    named_folders = [root / os.path.expanduser(name) for root in roots]
+    for path in (folder / BASE_FOLDER, *named_folders):
         if os.path.isfile(path / "config.json"):
             return str(path)
     if not re.fullmatch(r"\w[\w.-]*(/\w[\w.-]*)?", name):
@@ -116,11 +104,13 @@ def as_lora(folder: Path) -> AdapterSpec | None:
     config = adapter_config(folder)
     matrices = [_LORA_MATRIX.fullmatch(name) for name in tensor_names(folder)]
     is_lora = config.get("peft_type") == "LORA" and not any(map(config.get, _VARIANTS))
-    if not (is_lora and config.get("init_lora_weights", True) in _KEEPS_THE_BASE and all(matrices)):
+    keeps_the_base = config.get("init_lora_weights", True) in _KEEPS_THE_BASE
+    if not (is_lora and keeps_the_base and all(matrices)):
         return None
     try:
         rank = config["r"]
-        alpha = config["lora_alpha"] * (math.sqrt(rank) if config.get("use_rslora") else 1.0)
+        alpha_factor = math.sqrt(rank) if config.get("use_rslora") else 1.0
+        alpha = config["lora_alpha"] * alpha_factor
         targets = sorted({each[1] for each in matrices if each})
         return AdapterSpec(rank=rank, alpha=alpha, targets=tuple(targets))
     except (KeyError, TypeError, ValueError) as error:
@@ -137,6 +127,34 @@ def tensor_names(folder: Path) -> list[str]:
             f"the adapter in {folder} is damaged or incomplete ({one_line(error)}); download or "
             "copy it again"
         ) from error
+
+
+def _best_checkpoint(folder: Path) -> Path | None:
+    """Returns the best checkpoint in a trainer's output folder, or else the last one, or None."""
+    by_step: dict[int, Path] = {}
+    for path in folder.glob("checkpoint-*"):
+        step = re.fullmatch(r"checkpoint-([0-9]+)", path.name)
+        if step and _has_model(path):
+            by_step[int(step[1])] = path
+    if not by_step:
+        return None
+    last = by_step[max(by_step)]
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        trainer_state = json.loads((last / "trainer_state.json").read_bytes())
+        best_step = int(re.findall("[0-9]+", trainer_state["best_model_checkpoint"])[-1])
+        return by_step[best_step]
+    return last
+
+
+def _current_snapshot(folder: Path) -> Path | None:
+    """Returns the snapshot of `main` in a folder of the hub's cache, or else the newest or None."""
+    with suppress(OSError, ValueError):
+        revision = (folder / "refs/main").read_text().strip()
+        main = folder / "snapshots" / revision
+        if _has_model(main):
+            return main
+    snapshots = [path for path in folder.glob("snapshots/*") if _has_model(path)]
+    return max(snapshots, key=os.path.getmtime, default=None)
 
 
 def _has_model(folder: Path) -> bool:

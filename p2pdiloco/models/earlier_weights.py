@@ -44,20 +44,24 @@ def start_from(
             continue
         if name not in ours or ours[name].shape != value.shape:
             raise UserError(
-                f"adapter.start has {layer} in a form for which the run's adapter has no place; "
-                f"give adapter.rank and adapter.targets the values that `new` writes, or {_MERGE}"
+                f"adapter.start has {layer}, which the run's adapter lacks or has in another "
+                "shape; give adapter.rank and adapter.targets the values that `new` writes, or "
+                f"{_MERGE}"
             )
-        before, now = (each.get_submodule(layer).scaling["default"] for each in (earlier, model))
-        ours[name].copy_(value * (before / now if "B." in half else 1))
+        earlier_scale = earlier.get_submodule(layer).scaling["default"]
+        our_scale = model.get_submodule(layer).scaling["default"]
+        factor = earlier_scale / our_scale if "B." in half else 1
+        ours[name].copy_(value * factor)
 
 
 def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, to: Path) -> None:
     """Merges the adapter in `folder` into `base`, and writes it with its tokenizer and licence."""
-    config, words = checkpoint.load_config(base), load_tokenizer(tokenizer)
+    config = checkpoint.load_config(base)
+    vocabulary = load_tokenizer(tokenizer)
     kind = checkpoint.auto_class(config)
     model = checkpoint.load_weights(kind, base, config, precision, "cpu", lambda _: None)
-    if len(words) > num_embeddings(model):  # the adapter brings the rows of its added tokens
-        model.resize_token_embeddings(len(words), mean_resizing=False)
+    if len(vocabulary) > num_embeddings(model):  # the adapter brings the rows of its added tokens
+        model.resize_token_embeddings(len(vocabulary), mean_resizing=False)
     has_an_end = any(f".{end}." in name for end in ends_of(model) for name in tensor_names(folder))
     if has_an_end and not adapter_config(folder).get("ensure_weight_tying"):
         checkpoint.untie(model)  # merging into one of two tied tensors would change both
@@ -69,7 +73,7 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
             f"the base, {base}"
         ) from error
     merged.save_pretrained(to)
-    save_tokenizer(words, to)
+    save_tokenizer(vocabulary, to)
     for path in checkpoint.checkpoint_folder(base).iterdir():
         if path.is_file() and re.search("readme|^licen|^notice|^copying|policy", path.name, re.I):
             shutil.copyfile(path, to / path.name)
@@ -84,8 +88,9 @@ def with_adapter(model: PreTrainedModel, folder: Path) -> PeftModel:
         with warnings.catch_warnings(action="ignore", category=UserWarning):
             adapted = get_peft_model(model, PeftConfig.from_pretrained(str(folder)))
             loaded = adapted.load_adapter(str(folder), "default", torch_device="cpu")
-        if astray := [*loaded.unexpected_keys, *loaded.missing_keys]:
-            raise ValueError(f"only one of the two has {astray[0]}")
+        unmatched = [*loaded.unexpected_keys, *loaded.missing_keys]
+        if unmatched:
+            raise ValueError(f"only one of the two has {unmatched[0]}")
     except (KeyError, RuntimeError, SafetensorError, TypeError, ValueError) as error:
         raise UserError(
             f"the adapter in {folder} does not fit its base: {one_line(error)}"

@@ -28,7 +28,9 @@ def stack_names(model: torch.nn.Module) -> frozenset[str]:
 
 def mixture_names(model: torch.nn.Module) -> frozenset[str]:
     """Returns the names of all tensors of routers and routed experts. A dense model has none."""
-    names = [name for name, _ in model.named_parameters()] if expert_modules(model) else []
+    if not expert_modules(model):
+        return frozenset()
+    names = [name for name, _ in model.named_parameters()]
     return frozenset(name for name in names if _MIXTURE_PARTS.intersection(name.split(".")))
 
 
@@ -38,8 +40,10 @@ def balancing_coefficient(model: torch.nn.Module) -> float:
     holders = (model, getattr(config, "text_config", config))
     values = (getattr(holder, key, None) for holder in holders for key in _COEFFICIENT_KEYS)
     coefficient = next((float(value) for value in values if value is not None), 0.0)
+    if not coefficient:
+        return 0.0
     # Some architectures with a coefficient can also be configured without experts.
-    is_mixture = coefficient and (getattr(config, "is_moe", False) or expert_modules(model))
+    is_mixture = getattr(config, "is_moe", False) or expert_modules(model)
     return coefficient if is_mixture else 0.0
 
 

@@ -143,14 +143,18 @@ class Fit:
             return self.at_most(self.micro_batch_size // 2)
         if self.gradient_checkpointing:
             return replace(self, budget=None) if self.budget else None
-        half = self.budget and replace(self.budget, num_tokens=self.budget.num_tokens // 2)
-        return replace(self, gradient_checkpointing=True, budget=half)
+        budget = self.budget
+        if budget:
+            budget = replace(budget, num_tokens=budget.num_tokens // 2)
+        return replace(self, gradient_checkpointing=True, budget=budget)
 
     def at_most(self, size: int) -> "Fit":
         """Returns this fit, reduced to at most `size` of the longest rows."""
         if size >= self.micro_batch_size:
             return self
-        budget = self.budget and replace(self.budget, num_tokens=size * self.budget.row_tokens_max)
+        budget = self.budget
+        if budget:
+            budget = replace(budget, num_tokens=size * budget.row_tokens_max)
         return replace(self, micro_batch_size=size, budget=budget)
 
 
@@ -174,17 +178,20 @@ def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: i
     """
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
-    lower = _fallbacks(spec, wanted, device.traits)
+    fallbacks = _fallbacks(spec, wanted, device.traits)
     for _ in range(num_failures):
         fit = fit.at_most(spec.inner.batch_size)
-        fit = fit.smaller() or replace(fit, precision=lower[-1 if fit.precision in lower else 0])
+        next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
+        fit = fit.smaller() or replace(fit, precision=next_precision)
     return fit
 
 
 def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     """Returns the first fit that has room, trying all sizes of a precision before a lower one."""
-    size = min(wanted.micro_batch_size or _useful_size(spec, device), _size_max(spec, device))
-    for precision in (wanted.precision or device.fastest, *_fallbacks(spec, wanted, device.traits)):
+    preferred_size = wanted.micro_batch_size or _useful_size(spec, device)
+    size = min(preferred_size, _size_max(spec, device))
+    preferred_precision = wanted.precision or device.fastest
+    for precision in (preferred_precision, *_fallbacks(spec, wanted, device.traits)):
         fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
         while fit:
             allowed = _as_wanted(fit, spec, wanted)
@@ -202,23 +209,23 @@ def _with_budget(fit: Fit, spec: RunSpec, device: Device) -> Fit:
         return fit
     longest = spec.footprint.example_tokens_max
     padding = memory.padding_tokens * spec.traits.num_sequences
-    most = _size_max(spec, device) * longest
+    tokens_max = _size_max(spec, device) * longest
     if device.cpu_threads:
-        # A long prefix, which each pass computes once, leaves as many tokens for the rest.
-        useful = max(device.cpu_threads * CPU_MICRO_BATCH_TOKENS, 2 * device.prefix_tokens)
-        most = min(most, useful)
-    costs = memory.kept, memory.peak
-    pair_share = max(each.per_pair / max(1, each.per_token) for each in costs)
+        # Each pass computes the common prefix once, and should have as many other tokens too.
+        useful_tokens = max(device.cpu_threads * CPU_MICRO_BATCH_TOKENS, 2 * device.prefix_tokens)
+        tokens_max = min(tokens_max, useful_tokens)
+    pair_share = max(cost.per_pair / max(1, cost.per_token) for cost in (memory.kept, memory.peak))
 
-    def having(num_tokens: int) -> Fit:
+    def fit_for(num_tokens: int) -> Fit:
         budget = TokenBudget(num_tokens, longest, padding, pair_share, spec.traits.num_sequences)
         return replace(fit, micro_batch_size=max(1, num_tokens // longest), budget=budget)
 
     def needed_bytes(num_tokens: int) -> int:
-        return learner_bytes(spec, having(num_tokens), device.traits)
+        return learner_bytes(spec, fit_for(num_tokens), device.traits)
 
-    found = bisect_right(range(1, most + 1), USABLE_SHARE * device.free_bytes, key=needed_bytes)
-    return having(found) if found > padding else fit
+    usable_bytes = USABLE_SHARE * device.free_bytes
+    fitting_tokens = bisect_right(range(1, tokens_max + 1), usable_bytes, key=needed_bytes)
+    return fit_for(fitting_tokens) if fitting_tokens > padding else fit
 
 
 def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU) -> Fit:
@@ -240,8 +247,9 @@ def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list
         return ["4bit"]
     is_suitable = spec.traits.has_sequences and not (spec.rl or config_sizes(spec).reads_weights)
     if wanted.may_quantize and spec.footprint and is_suitable:
-        half, packed = (learner_bytes(spec, Fit(p, 1, True), traits) for p in (traits.half, "4bit"))
-        if packed < USABLE_SHARE * half:
+        half_bytes = learner_bytes(spec, Fit(traits.half, 1, gradient_checkpointing=True), traits)
+        packed_bytes = learner_bytes(spec, Fit("4bit", 1, gradient_checkpointing=True), traits)
+        if packed_bytes < USABLE_SHARE * half_bytes:
             return [traits.half, "4bit"]
     return [traits.half]
 
@@ -254,14 +262,17 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     state = state_bytes(spec, fit.precision, traits)
     if spec.genesis is None or spec.footprint is None:
         return state
-    if measured := _pass_memory(spec, fit.precision, traits):
+    measured = _pass_memory(spec, fit.precision, traits)
+    if measured:
         num_tokens = fit.micro_batch_size * spec.footprint.example_tokens_max
         passes = _measured_bytes(spec, measured, num_tokens, fit.gradient_checkpointing, traits)
-        if budget := fit.budget:
-            passes = max(passes, _measured_bytes(spec, measured, budget.num_tokens, False, traits))
+        if fit.budget:
+            budget_bytes = _measured_bytes(spec, measured, fit.budget.num_tokens, False, traits)
+            passes = max(passes, budget_bytes)
         passes += _unpacked_bytes(spec, fit.precision, traits)
     else:
-        if is_half := product_type(fit.precision, traits) in HALVES:
+        is_half = product_type(fit.precision, traits) in HALVES
+        if is_half:
             state += 2 * spec.genesis.num_parameters  # autocast's copies
         passes = _estimated_bytes(spec, fit, is_half, traits)
     # A picture is encoded before the text's pass begins, so their peaks do not add up.
@@ -292,16 +303,24 @@ def trained_bytes_per_parameter(spec: RunSpec) -> int:
 
 def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
     """Returns the memory of the base under an adapter."""
-    if (footprint := spec.footprint) is None:
+    footprint = spec.footprint
+    if footprint is None:
         return 0
-    quantized = footprint.num_quantizable_parameters if precision == "4bit" else 0
-    experts = footprint.num_expert_parameters if precision == "4bit" else 0
-    others = footprint.num_frozen_parameters - quantized - experts
-    halves = min(others, config_sizes(spec).num_end_values) if precision == "4bit" else 0
+    is_4bit = precision == "4bit"
+    num_quantized = footprint.num_quantizable_parameters if is_4bit else 0
+    num_in_experts = footprint.num_expert_parameters if is_4bit else 0
+    num_unquantized = footprint.num_frozen_parameters - num_quantized - num_in_experts
     if product_type(precision, traits) in HALVES:
-        halves = others
-    packed = quantized * NF4_BYTES_PER_PARAMETER + experts * EXPERT_BYTES_PER_PARAMETER
-    return 4 * others - 2 * halves + int(packed)
+        num_in_half = num_unquantized
+    elif is_4bit:
+        num_in_half = min(num_unquantized, config_sizes(spec).num_end_values)
+    else:
+        num_in_half = 0
+    num_in_float32 = num_unquantized - num_in_half
+    packed_bytes = (
+        num_quantized * NF4_BYTES_PER_PARAMETER + num_in_experts * EXPERT_BYTES_PER_PARAMETER
+    )
+    return 4 * num_in_float32 + 2 * num_in_half + int(packed_bytes)
 
 
 def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
@@ -309,9 +328,11 @@ def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTrai
     sizes = config_sizes(spec)
     if precision != "4bit" or traits.shares_host_memory:
         return 0
-    is_adapted = spec.genesis and any("lora_embedding" in n for n in spec.genesis.tensor_names)
-    stays = is_adapted or spec.rl or not sizes.has_own_head
-    return 2 * (sizes.num_table_values + (0 if stays else sizes.vocabulary_size * sizes.width))
+    trained = spec.genesis.tensor_names if spec.genesis else []
+    is_adapted = any("lora_embedding" in name for name in trained)
+    stays_on_device = is_adapted or spec.rl or not sizes.has_own_head
+    num_embedding_values = 0 if stays_on_device else sizes.vocabulary_size * sizes.width
+    return 2 * (sizes.num_table_values + num_embedding_values)
 
 
 def tower_cache_bytes(spec: RunSpec) -> int:
@@ -364,13 +385,12 @@ def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
 
 def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
     """Applies the preferences. A micro-batch beyond the spec's batch is taken only if it fits."""
-    size = max(fit.micro_batch_size, min(wanted.micro_batch_size or 1, spec.inner.batch_size))
+    wanted_size = min(wanted.micro_batch_size or 1, spec.inner.batch_size)
+    size = max(fit.micro_batch_size, wanted_size)
     checkpointing = wanted.gradient_checkpointing
-    return Fit(
-        wanted.precision or fit.precision,
-        size,
-        fit.gradient_checkpointing if checkpointing is None else checkpointing,
-    )
+    if checkpointing is None:
+        checkpointing = fit.gradient_checkpointing
+    return Fit(wanted.precision or fit.precision, size, checkpointing)
 
 
 def _size_max(spec: RunSpec, device: Device) -> int:
@@ -420,8 +440,10 @@ def _measured_bytes(
         kept = memory.checkpointed_kept.of(*shape)
         peak = int(RECOMPUTED_MARGIN * memory.checkpointed_peak.of(*shape))
     else:
-        kept, peak = memory.kept.of(*shape), memory.peak.of(*shape)
-    waste = traits.heap_waste * (max(0, peak - kept) if checkpoints else kept)
+        kept = memory.kept.of(*shape)
+        peak = memory.peak.of(*shape)
+    activations = max(0, peak - kept) if checkpoints else kept
+    waste = traits.heap_waste * activations
     return max(peak, kept + _head_bytes(spec, num_tokens)) + int(waste)
 
 
@@ -446,13 +468,15 @@ def _unpacked_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -
     depth = max(1, config_sizes(spec).num_layers)
     matrix = spec.footprint.num_quantizable_parameters // depth // 3  # one of an MLP
     block = min(UNPACKED_VALUES, spec.footprint.num_expert_parameters // depth)
-    return (2 if traits.precision in HALVES else 6) * max(matrix, block)
+    bytes_per_value = 2 if traits.precision in HALVES else 6
+    return bytes_per_value * max(matrix, block)
 
 
 def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTraits) -> int:
     """Estimates a pass's peak from the bytes per token, for a run without measured passes."""
     assert spec.footprint
-    sizes, num_tokens = config_sizes(spec), fit.micro_batch_size * spec.footprint.example_tokens_max
+    sizes = config_sizes(spec)
+    num_tokens = fit.micro_batch_size * spec.footprint.example_tokens_max
     layers = _activation_bytes(spec, fit, is_half) + _attention_bytes(spec, fit, traits)
     head = _head_bytes(spec, num_tokens)
     if not fit.gradient_checkpointing:
@@ -482,7 +506,8 @@ def _head_bytes(spec: RunSpec, num_tokens: int) -> int:
 
     A trained head adds its gradient for that chunk, and the sum of those gradients.
     """
-    num_logits, sizes = num_tokens * _logits_per_token(spec), config_sizes(spec)
+    num_logits = num_tokens * _logits_per_token(spec)
+    sizes = config_sizes(spec)
     if num_logits <= LOGIT_CHUNK_VALUES:
         return 4 * LOGIT_COPIES * num_logits
     gradients = 0 if spec.adapter else 2 * sizes.vocabulary_size * sizes.width
@@ -503,11 +528,15 @@ def _attention_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
     That is the weights of unfused attention, always in float32, or else the masks of packed rows.
     """
     assert spec.footprint
-    sizes, product = config_sizes(spec), product_type(fit.precision, traits)
+    sizes = config_sizes(spec)
+    product = product_type(fit.precision, traits)
     length = spec.footprint.example_tokens_max if spec.traits.has_sequences else sizes.num_patches
     num_pairs = fit.micro_batch_size * length**2
     num_layers = min(1, sizes.num_layers) if fit.gradient_checkpointing else sizes.num_layers
     if product not in traits.fuses_attention:
         return 4 * num_pairs * sizes.num_heads * (num_layers + ATTENTION_GRADIENTS)
-    packs = spec.traits.marks_answers
-    return (2 if product in HALVES else 4) * num_pairs * num_layers if packs else 0
+    packs_rows = spec.traits.marks_answers
+    if not packs_rows:
+        return 0
+    bytes_per_pair = 2 if product in HALVES else 4
+    return bytes_per_pair * num_pairs * num_layers

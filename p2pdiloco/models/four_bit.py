@@ -25,8 +25,11 @@ layer's inputs near the limit of fp16."""
 
 def quantization_of(config: PretrainedConfig) -> Mapping[str, object]:
     """Returns the checkpoint's quantization config; empty if it is not quantized."""
-    tables = (getattr(c, "quantization_config", None) for c in (config, config.get_text_config()))
-    return next(filter(None, tables), {})
+    for holder in (config, config.get_text_config()):
+        table: Mapping[str, object] | None = getattr(holder, "quantization_config", None)
+        if table:
+            return table
+    return {}
 
 
 def is_4bit(config: PretrainedConfig) -> bool:
@@ -77,7 +80,8 @@ def prepare_for_training(model: PreTrainedModel, device: str) -> None:
         patch(layer, "compute_type_is_set", True)
         # In an evaluation, bitsandbytes would repack the layer for a kernel without gradients.
         patch(layer, "support_avx512bf16_for_cpu", False)
-        if not traits_of(device).compiles:  # where its own compiling fails, it tries at each call
+        if not traits_of(device).compiles:
+            # Otherwise bitsandbytes would retry its failing compilation at each call.
             patch(torch._dynamo.config, "suppress_errors", True)
 
 
@@ -103,7 +107,8 @@ def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:
         linear = model.get_submodule(name)
         with torch.device("meta"):
             layer = Conv1D(linear.out_features, linear.in_features)
-        layer.weight, layer.bias = torch.nn.Parameter(linear.weight.T.contiguous()), linear.bias
+        layer.weight = torch.nn.Parameter(linear.weight.T.contiguous())
+        layer.bias = linear.bias
         model.set_submodule(name, layer)
     model.is_loaded_in_4bit = False
     model.requires_grad_()
@@ -112,10 +117,12 @@ def unpack(model: PreTrainedModel, dtype: torch.dtype) -> None:
 def unpacked(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Returns a checkpoint's tensors, with each 4-bit weight and its scales as one plain weight."""
     plain = dict(tensors)
-    for name in [n.partition(_STATE)[0] for n in tensors if _STATE in n]:
+    packed_names = [key.partition(_STATE)[0] for key in tensors if _STATE in key]
+    for name in packed_names:
         from bitsandbytes.functional import QuantState, dequantize_4bit  # an optional package
 
-        scales = {n: plain.pop(n) for n in tensors if n.startswith(f"{name}.")}
+        scale_names = [key for key in tensors if key.startswith(f"{name}.")]
+        scales = {key: plain.pop(key) for key in scale_names}
         state = QuantState.from_dict(scales, torch.device("cpu"))
         plain[name] = dequantize_4bit(plain[name], state)
     return plain

@@ -49,7 +49,7 @@ class FragmentTensors:
 
     @torch.no_grad()
     def read(self, p: int, out: Vector) -> None:
-        for slots, values, is_staged in self._runs(p, out):
+        for slots, values, is_staged in self._slot_groups(p, out):
             if is_staged:
                 staging.download([self._tensors[slot.name].detach() for slot in slots], values)
             else:
@@ -57,7 +57,7 @@ class FragmentTensors:
 
     @torch.no_grad()
     def write(self, p: int, values: Vector, share: float = 0.0) -> None:
-        for slots, new, is_staged in self._runs(p, values):
+        for slots, new, is_staged in self._slot_groups(p, values):
             if is_staged:
                 staging.upload([self._tensors[slot.name].detach() for slot in slots], new, share)
             else:
@@ -72,7 +72,8 @@ class FragmentTensors:
 
     def _write_one(self, name: str, values: Tensor, share: float) -> None:
         tensor = self._tensors[name]
-        local, new = local_shard(tensor), shard_like(values, tensor)
+        local = local_shard(tensor)
+        new = shard_like(values, tensor)
         if local.element_size() >= new.element_size():
             staging.assign(local, new, share)
             return
@@ -83,7 +84,9 @@ class FragmentTensors:
         local.copy_(rounded)
         self._residuals[name] = new - rounded
 
-    def _runs(self, p: int, values: Vector) -> Iterator[tuple[list[TensorSlot], Tensor, bool]]:
+    def _slot_groups(
+        self, p: int, values: Vector
+    ) -> Iterator[tuple[list[TensorSlot], Tensor, bool]]:
         """Yields groups of slots, each with its part of `values` and whether it is staged.
 
         Neighbouring slots that can be staged on the same device form one group. Any other slot is a
@@ -96,9 +99,13 @@ class FragmentTensors:
                 f" {list(values.shape)}"
             )
         flat = torch.from_numpy(values)
-        for device, together in groupby(fragment.slots, self._staging_device):
-            for slots in [list(together)] if device else ([slot] for slot in together):
-                yield slots, flat[slots[0].offset : slots[-1].span.stop], bool(device)
+        for device, neighbours in groupby(fragment.slots, self._staging_device):
+            if device:
+                slots = list(neighbours)
+                yield slots, flat[slots[0].offset : slots[-1].span.stop], True
+            else:
+                for slot in neighbours:
+                    yield [slot], flat[slot.span], False
 
     def _staging_device(self, slot: TensorSlot) -> torch.device | None:
         tensor = self._tensors[slot.name]
@@ -130,8 +137,8 @@ def shard_like(values: Tensor, like: Tensor) -> Tensor:
     from torch.distributed.tensor import DTensor, distribute_tensor
 
     assert isinstance(like, DTensor)
-    mesh, placements = like.device_mesh, like.placements
-    return distribute_tensor(values, mesh, placements, src_data_rank=None).to_local()
+    sharded = distribute_tensor(values, like.device_mesh, like.placements, src_data_rank=None)
+    return sharded.to_local()
 
 
 def _gathered(local: Tensor, like: Tensor) -> Tensor:

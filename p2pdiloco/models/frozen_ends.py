@@ -29,17 +29,19 @@ def compute_in_float32(model: PreTrainedModel) -> None:
 
     Most CPUs multiply bf16 matrices ten to a hundred times as slowly.
     """
-    head, narrow = model.get_output_embeddings(), set[Tensor]()
+    head = model.get_output_embeddings()
+    kept_in_half: set[Tensor] = set()
     if type(head) is torch.nn.Linear:
         embedding = model.get_input_embeddings()
         embedding.register_forward_hook(_widen_output)
         head.forward = partial(_apply_widened, head)  # type: ignore[method-assign]
-        narrow = {embedding.weight, head.weight}
+        kept_in_half = {embedding.weight, head.weight}
     for table in _layer_tables(model).values():
         table.register_forward_hook(_widen_output)
-        narrow.add(table.weight)
+        kept_in_half.add(table.weight)
     for tensor in (*model.parameters(), *model.buffers()):
-        if tensor.is_floating_point() and not (tensor in narrow or hasattr(tensor, "quant_state")):
+        keeps_type = tensor in kept_in_half or hasattr(tensor, "quant_state")
+        if tensor.is_floating_point() and not keeps_type:
             tensor.data = tensor.data.float()
 
 
@@ -56,7 +58,8 @@ def widen_products(model: PreTrainedModel) -> None:
 
 def keep_embedding_on_host(model: PreTrainedModel) -> None:
     """Moves the embedding from the device to the host, if it is neither tied nor adapted."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    embedding = model.get_input_embeddings()
+    head = model.get_output_embeddings()
     if isinstance(embedding, torch.nn.Embedding) and embedding.weight is not head.weight:
         model.set_input_embeddings(HostEmbedding(embedding))
 
@@ -64,7 +67,8 @@ def keep_embedding_on_host(model: PreTrainedModel) -> None:
 def look_up_tables_on_host(model: PreTrainedModel) -> None:
     """Makes a model on a device use its per-layer embeddings, which were loaded on the host."""
     for name, table in _layer_tables(model).items():
-        model.set_submodule(name, HostEmbedding(table.requires_grad_(False)))
+        table.requires_grad_(False)
+        model.set_submodule(name, HostEmbedding(table))
 
 
 class HostEmbedding(torch.nn.Module):

@@ -61,34 +61,32 @@ def _is_standard(module: torch.nn.Module) -> bool:
 
 def _pack(experts: Any, name: str, stack: Tensor) -> Any:
     """Returns a stack of experts quantized to NF4, or None for any other parameter."""
-    if (
-        stack.is_meta
-        or stack.ndim != 3
-        or not (_is_standard(experts) and stack.is_floating_point())
-    ):
+    if stack.is_meta or stack.ndim != 3:
+        return None
+    if not (_is_standard(experts) and stack.is_floating_point()):
         return None
     from bitsandbytes.functional import quantize_4bit  # an optional package
 
     stack_eoi = stack.detach().mT if experts.is_transposed else stack.detach()
-    blocks = torch.split(stack_eoi, max(1, UNPACKED_VALUES // stack[0].numel()))
+    experts_per_block = max(1, UNPACKED_VALUES // stack[0].numel())
     parts = [
-        quantize_4bit(b.contiguous(), quant_type="nf4", compress_statistics=True) for b in blocks
+        quantize_4bit(block.contiguous(), quant_type="nf4", compress_statistics=True)
+        for block in torch.split(stack_eoi, experts_per_block)
     ]
-    packed = torch.nn.Parameter(
-        torch.cat([data for data, _ in parts]).view(len(stack), -1, 1), False
-    )
+    packed_bytes = torch.cat([data for data, _ in parts]).view(len(stack), -1, 1)
+    packed = torch.nn.Parameter(packed_bytes, requires_grad=False)
     # peft reads the shape from `ds_shape`. Without the flag, transformers would draw new values.
     vars(packed).update(ds_shape=stack.shape, _is_hf_initialized=True)
-    vars(experts).setdefault("quant_states", {})[name] = [state for _, state in parts]
+    quant_states = vars(experts).setdefault("quant_states", {})
+    quant_states[name] = [state for _, state in parts]
     experts.forward = partial(_forward, experts)
     return packed
 
 
 def _forward_adapted(wrapper: Any, *inputs: Tensor, **named: Tensor) -> Any:
     experts = wrapper.get_base_layer()
-    is_grouped = experts.config._experts_implementation != "eager" or hasattr(
-        experts, "quant_states"
-    )
+    is_quantized = hasattr(experts, "quant_states")
+    is_grouped = experts.config._experts_implementation != "eager" or is_quantized
     if wrapper.disable_adapters or wrapper.merged or not is_grouped:
         return type(wrapper).forward(wrapper, *inputs, **named)
     adapters = [each for each in wrapper.modules() if isinstance(each, type(wrapper))]
@@ -112,7 +110,10 @@ def _forward(experts: Any, *inputs: Tensor, adapters: Sequence[Any] = (), **name
         for adapter in adapters:
             if adapter.parameter_name == name:
                 rows_no = rows_no + _adapter_product(adapter, rows_ni.to(rows_no.dtype), ends_e)
-        return rows_no + getattr(experts, f"{name}_bias")[chosen_n] if experts.has_bias else rows_no
+        if not experts.has_bias:
+            return rows_no
+        bias_eo = getattr(experts, f"{name}_bias")
+        return rows_no + bias_eo[chosen_n]
 
     rows = hidden_th[order_n // chosen_tk.shape[1]]
     if experts.has_gate:
@@ -129,18 +130,23 @@ def _base_product(experts: Any, name: str, rows_ni: Tensor, ends_e: Tensor) -> A
     stack = getattr(experts, name)
     if not hasattr(experts, "quant_states"):
         return _grouped_mm(rows_ni, stack if experts.is_transposed else stack.mT, ends_e)
-    if torch.is_autocast_enabled(kind := rows_ni.device.type):
-        rows_ni = rows_ni.to(torch.get_autocast_dtype(kind))
-    multiply = partial(_multiply, stack, experts.quant_states[name], ends_e, [0, *ends_e.tolist()])
+    device_type = rows_ni.device.type
+    if torch.is_autocast_enabled(device_type):
+        rows_ni = rows_ni.to(torch.get_autocast_dtype(device_type))
+    starts = [0, *ends_e.tolist()]
+    multiply = partial(_multiply, stack, experts.quant_states[name], ends_e, starts)
     return _PackedProduct.apply(rows_ni, multiply)  # type: ignore[no-untyped-call]
 
 
 def _adapter_product(adapter: Any, rows_ni: Tensor, ends_e: Tensor) -> Any:
     (name,) = adapter.active_adapters
-    rank, dtype = adapter.r[name], rows_ni.dtype
+    rank = adapter.r[name]
+    dtype = rows_ni.dtype
     a_eri = adapter.lora_A[name].weight.to(dtype).unflatten(0, (-1, rank))
     b_ero = adapter.lora_B[name].weight.to(dtype).unflatten(1, (rank, -1)).permute(2, 1, 0)
-    a_eri, b_ero = (pad(m, (0, 0, 0, -rank % _RANK_MULTIPLE)).contiguous() for m in (a_eri, b_ero))
+    rank_padding = (0, 0, 0, -rank % _RANK_MULTIPLE)
+    a_eri = pad(a_eri, rank_padding).contiguous()
+    b_ero = pad(b_ero, rank_padding).contiguous()
     rows_nr = _grouped_mm(rows_ni, a_eri.mT, ends_e) * adapter.scaling[name]
     return _grouped_mm(rows_nr, b_ero, ends_e)
 
@@ -156,14 +162,18 @@ def _multiply(
     """Multiplies each expert's rows by its matrix, and dequantizes only blocks that have rows."""
     from bitsandbytes.functional import dequantize_4bit
 
-    products, last = [], 0
+    products = []
+    last = 0
     for state in states:
-        first, last = last, last + state.shape[0]
-        if len(own := rows[starts[first] : starts[last]]):
+        first = last
+        last += state.shape[0]
+        block_rows = rows[starts[first] : starts[last]]
+        if len(block_rows):
             block_eoi = dequantize_4bit(packed[first:last].view(-1, 1), state).to(rows.dtype)
             ends = ends_e[first:last] - starts[first]
-            products.append(_grouped_mm(own, block_eoi if is_backward else block_eoi.mT, ends))
-            del block_eoi
+            matrices = block_eoi if is_backward else block_eoi.mT
+            products.append(_grouped_mm(block_rows, matrices, ends))
+            del block_eoi, matrices  # This frees the block before the next one is dequantized.
     return torch.cat(products)
 
 

@@ -15,9 +15,10 @@ from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.devices import FloatType
 from p2pdiloco.models.loader import repeat_grouped_heads
 
-_HEADS, _TOKENS = 2, 136
-"""The shape of the probe. No head has the size `_TOKENS`, so attention weights can be recognized by
-their shape."""
+_HEADS = 2
+_TOKENS = 136
+"""The length of the probe. No head has this size, so attention weights can be recognized by their
+shape."""
 _ROUNDING_SHARE = 0.05
 
 
@@ -30,11 +31,11 @@ def try_fused_attention(device: str, head_size: int) -> tuple[FloatType, ...]:
     if torch.version.hip:
         os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
     types: tuple[FloatType, ...] = ("float32", traits_of(device).half)
-    values = torch.randn(
-        3, 1, _HEADS, _TOKENS, head_size, generator=torch.Generator().manual_seed(0)
-    )
+    generator = torch.Generator().manual_seed(0)
+    values = torch.randn(3, 1, _HEADS, _TOKENS, head_size, generator=generator)
     with suppress(RuntimeError, TypeError):
-        if fused := tuple(t for t in types if _is_fused(values.to(device, float_type(t)))):
+        fused = tuple(each for each in types if _is_fused(values.to(device, float_type(each))))
+        if fused:
             repeat_grouped_heads()
         return fused
     torch.backends.cuda.enable_flash_sdp(False)  # these hold for every kind of device
@@ -49,17 +50,18 @@ def _is_fused(values: Tensor) -> bool:
     """
     shapes = set[tuple[int, ...]]()
 
-    def note(kept: Tensor) -> Tensor:
-        if 0 not in kept.stride():  # as in a mask that the heads share
+    def record_shape(kept: Tensor) -> Tensor:
+        if 0 not in kept.stride():  # A mask that the heads share has a stride of 0.
             shapes.add(tuple(kept.shape[-3:]))
         return kept.detach()
 
     for mask in (None, values.new_ones(_TOKENS, _TOKENS, dtype=torch.bool).tril()):
-        with torch.autograd.graph.saved_tensors_hooks(note, lambda kept: kept):
+        with torch.autograd.graph.saved_tensors_hooks(record_shape, lambda kept: kept):
             found = _gradient(values, mask)
         with sdpa_kernel(SDPBackend.MATH):
             expected = _gradient(values, mask)
-        if not (found - expected).abs().max() <= _ROUNDING_SHARE * expected.abs().max():
+        is_close = (found - expected).abs().max() <= _ROUNDING_SHARE * expected.abs().max()
+        if not is_close:
             raise RuntimeError("fused attention gives a wrong gradient")
     return (_HEADS, _TOKENS, _TOKENS) not in shapes
 

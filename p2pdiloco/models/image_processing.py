@@ -30,7 +30,8 @@ class ImageProcessing:
 
     def __init__(self, processor: Any) -> None:
         self._processor = processor
-        black, white = (self._whole(Image.new("RGB", (48, 48), c)) for c in ("black", "white"))
+        black = self._whole(Image.new("RGB", (48, 48), "black"))
+        white = self._whole(Image.new("RGB", (48, 48), "white"))
         self.size: tuple[int, int] = (black.shape[-2], black.shape[-1])
         """Height and width."""
         self._offset = black[:, :1, :1]
@@ -77,13 +78,15 @@ class ImageProcessing:
     def _require_faithful(self) -> None:
         """Raises UserError unless the two halves reproduce the processor, at one fixed size."""
         noise = Image.fromarray(np.random.default_rng(0).integers(0, 256, (40, 70, 3), np.uint8))
-        whole, name = self._whole(noise), type(self._processor).__name__.removesuffix("Pil")
+        whole = self._whole(noise)
+        name = type(self._processor).__name__.removesuffix("Pil")
         if whole.shape != (3, *self.size) or max(self.size) > IMAGE_SIZE_MAX:
             raise UserError(
                 f"the image processor {name} must give all images one size of at most "
                 f"{IMAGE_SIZE_MAX} pixels; set its size or crop_size in preprocessor_config.json"
             )
-        if not torch.allclose(self.normalize([self.resize(noise)])[0], whole, atol=1e-3):
+        in_halves = self.normalize([self.resize(noise)])[0]
+        if not torch.allclose(in_halves, whole, atol=1e-3):
             raise UserError(
                 f"the image processor {name} does more than scale, crop and normalize, so training "
                 "would not see what `pipeline` does; choose a model such as ViT or ResNet"

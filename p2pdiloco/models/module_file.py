@@ -43,9 +43,9 @@ class ModuleTensor(BaseModel, frozen=True):
 
 class ModuleAdapter(BaseModel, frozen=True):
     config: str
-    """Its adapter_config.json."""
+    """The content of the adapter's adapter_config.json."""
     names: dict[str, str]
-    """The run's name for each tensor of its file."""
+    """The run's name for each tensor in the adapter's file."""
 
 
 class ModuleLayout(BaseModel, frozen=True):
@@ -71,11 +71,14 @@ def describe(model: nn.Module) -> tuple[ModuleLayout, dict[str, Tensor]]:
 
     All ranks of a sharded model must call this together.
     """
-    state, module = ModuleState(model), unwrapped(model)
+    state = ModuleState(model)
+    module = unwrapped(model)
     roles = {name: state.role(name) for name in state}
     if "trained" not in roles.values():
         raise UserError("the model has no parameter that requires a gradient")
-    too_large, tensors, values = _too_large(state, roles), {}, {}
+    too_large = _too_large(state, roles)
+    tensors = {}
+    values = {}
     for name, tensor in state.items():
         if name not in too_large:
             dtype = tensor.dtype if roles[name] == "fixed" else torch.float32
@@ -86,9 +89,8 @@ def describe(model: nn.Module) -> tuple[ModuleLayout, dict[str, Tensor]]:
             is_embedding=roles[name] == "trained" and state.is_embedding(name),
             digest=digest_of(tensor) if name in too_large else None,
         )
-    name = type(module).__name__.removeprefix("FSDP")
     layout = ModuleLayout(
-        class_name=name,
+        class_name=type(module).__name__.removeprefix("FSDP"),
         tensors=tensors,
         aliases=state.aliases,
         config=_config_of(module),
@@ -104,7 +106,8 @@ def digest_of(tensor: Tensor) -> str:
     Floats are rounded to bf16 first, since members may load a base in either precision.
     """
     values = whole(tensor).cpu()
-    values = values.bfloat16() if values.is_floating_point() else values
+    if values.is_floating_point():
+        values = values.bfloat16()
     return hashlib.sha256(values.reshape(-1).view(torch.uint8).numpy().data).hexdigest()
 
 
@@ -120,7 +123,8 @@ def read_module_file(path: Path) -> tuple[ModuleLayout, dict[str, Tensor]]:
     """Reads what `write_module_file` wrote. Raises UserError."""
     try:
         with safe_open(path, "pt") as file:
-            layout = ModuleLayout.model_validate_json((file.metadata() or {})[_METADATA_KEY])
+            metadata = file.metadata() or {}
+            layout = ModuleLayout.model_validate_json(metadata[_METADATA_KEY])
             carried = [name for name, tensor in layout.tensors.items() if tensor.digest is None]
             return layout, {name: file.get_tensor(name) for name in carried}
     except (KeyError, ValidationError):
@@ -140,8 +144,10 @@ def read_layout(folder: Path) -> ModuleLayout:
 
 def _too_large(state: ModuleState, roles: dict[str, Role]) -> set[str]:
     """Returns the names of the fixed tensors that do not fit within `CARRIED_BYTES_MAX`."""
-    sizes = {n: state[n].numel() * state[n].element_size() for n in state if roles[n] == "fixed"}
-    total, names = 0, set()
+    fixed = [name for name in state if roles[name] == "fixed"]
+    sizes = {name: state[name].numel() * state[name].element_size() for name in fixed}
+    total = 0
+    names = set()
     for name in sorted(sizes, key=lambda name: (sizes[name], name)):
         total += sizes[name]
         if total > CARRIED_BYTES_MAX:

@@ -30,16 +30,19 @@ class MatchedState(Mapping[str, Tensor]):
     """
 
     def __init__(self, model: nn.Module, spec: RunSpec, layout: ModuleLayout) -> None:
-        self._state = state = ModuleState(model)
+        self._state = ModuleState(model)
         self._layout = layout
-        own = {name: name for name in state} | state.aliases
+        own = {name: name for name in self._state} | self._state.aliases
         if spec.adapter:
             own = {_as_in_adapter_run(name): first for name, first in own.items()}
         self._names = {name: own[name] for name in layout.tensors if name in own}
         problems = [*self._missing(spec), *self._surplus(spec), *_adapter_problems(model, spec)]
-        if problems := problems or list(self._other_values()):
-            more = len(problems) - PROBLEMS_SHOWN
-            shown = [*problems[:PROBLEMS_SHOWN], *([f"and {more} more"] if more > 0 else [])]
+        if not problems:
+            problems = list(self._other_values())
+        if problems:
+            shown = problems[:PROBLEMS_SHOWN]
+            if len(problems) > PROBLEMS_SHOWN:
+                shown.append(f"and {len(problems) - PROBLEMS_SHOWN} more")
             raise UserError(
                 f"the model does not match the run {spec.name}:"
                 + "".join(f"\n  {line}" for line in shown)
@@ -68,15 +71,19 @@ class MatchedState(Mapping[str, Tensor]):
 
     def _missing(self, spec: RunSpec) -> Iterator[str]:
         """Yields a problem for each run tensor that the model lacks or has in another form."""
-        taken: dict[str, str] = {}
+        first_run_names: dict[str, str] = {}
         for name, wanted in self._layout.tensors.items():
             if name not in self._names:
                 if spec.model.module or wanted.role != "fixed":
                     yield f"{name}: the run has it, but the model does not"
-            elif (shape := tuple(self[name].shape)) != wanted.shape:
+                continue
+            shape = tuple(self[name].shape)
+            if shape != wanted.shape:
                 yield f"{name}: the run has the shape {wanted.shape}, the model {shape}"
-            elif (other := taken.setdefault(self._names[name], name)) != name:
-                yield f"{name}: the model ties it to {other}, but the run does not"
+                continue
+            first_name = first_run_names.setdefault(self._names[name], name)
+            if first_name != name:
+                yield f"{name}: the model ties it to {first_name}, but the run does not"
             elif wanted.role == "fixed" and self[name].requires_grad:
                 yield f"{name}: the run keeps it frozen, but the model trains it"
             elif wanted.role != "fixed" and not self[name].is_floating_point():
@@ -92,7 +99,8 @@ class MatchedState(Mapping[str, Tensor]):
         for name, tensor in self._state.items():
             if name in matched or not (spec.model.module or tensor.requires_grad):
                 continue
-            if tied := self._layout.aliases.get(name):
+            tied = self._layout.aliases.get(name)
+            if tied:
                 yield f"{name}: the run ties it to {tied}, but the model does not"
             else:
                 yield f"{name}: the model has it, but the run does not"
@@ -100,7 +108,8 @@ class MatchedState(Mapping[str, Tensor]):
     def _other_values(self) -> Iterator[str]:
         """Yields a problem for each frozen tensor whose digest differs from the run's."""
         for name in self._names:
-            if (digest := self._layout.tensors[name].digest) and digest != digest_of(self[name]):
+            digest = self._layout.tensors[name].digest
+            if digest and digest != digest_of(self[name]):
                 yield f"{name}: it is frozen, and has other values than in the run"
 
 
@@ -139,10 +148,12 @@ def _as_in_adapter_run(name: str) -> str:
 
 
 def _adapter_problems(model: nn.Module, spec: RunSpec) -> Iterator[str]:
+    if not spec.adapter:
+        return
     configs = getattr(unwrapped(model), "peft_config", {})
-    for config in configs.values() if spec.adapter else ():
-        assert spec.adapter
-        if (alpha := getattr(config, "lora_alpha", None)) != spec.adapter.alpha:
+    for config in configs.values():
+        alpha = getattr(config, "lora_alpha", None)
+        if alpha != spec.adapter.alpha:
             yield f"lora_alpha: the run has {spec.adapter.alpha:g}, the model {alpha}"
 
 

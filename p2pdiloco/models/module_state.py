@@ -34,7 +34,8 @@ class ModuleState(Mapping[str, Tensor]):
             for attribute, tensor in _own_tensors(module):
                 name = prefix + attribute
                 _require_values(name, tensor)
-                if (first := first_names.setdefault(id(tensor), name)) != name:
+                first = first_names.setdefault(id(tensor), name)
+                if first != name:
                     self.aliases[name] = first
                 elif attribute in module._parameters:
                     self._parameters[name] = tensor

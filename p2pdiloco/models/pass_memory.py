@@ -42,8 +42,10 @@ def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[Pa
     pads = is_recurrent(model)
     length = max(2, min(length, LENGTH_MAX))
     shapes = [(1, length), (NUM_ROWS, length), (NUM_ROWS, length // 2)]
-    shapes += [(NUM_ROWS, min(length, PROBE_TOKENS))] if pads else []
-    probe, found = _Probe(model, packs and not pads), []
+    if pads:
+        shapes.append((NUM_ROWS, min(length, PROBE_TOKENS)))
+    probe = _Probe(model, packs and not pads)
+    passes = []
     for is_half, is_fused in product((False, True), repeat=2):
         with (
             _in_bf16(model) if is_half else nullcontext(),
@@ -51,13 +53,11 @@ def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[Pa
         ):
             measured = [probe.measure(*shape) for shape in shapes]
         costs = {name: _fitted(shapes, [each[name] for each in measured]) for name in measured[0]}
-        kept = costs["kept"]
-        shortest = max(0, measured[-1]["kept"] - kept.fixed) // NUM_ROWS // max(1, kept.per_token)
-        padding = max(0, shortest - PROBE_TOKENS) if pads else 0
-        found.append(
+        padding = _padding_tokens(costs["kept"], measured[-1]["kept"]) if pads else 0
+        passes.append(
             PassMemory(is_half=is_half, is_fused=is_fused, padding_tokens=padding, **costs)
         )
-    return tuple(found)
+    return tuple(passes)
 
 
 def bytes_per_token(passes: Sequence[PassMemory], length: int, num_logits: int) -> dict[str, int]:
@@ -67,8 +67,12 @@ def bytes_per_token(passes: Sequence[PassMemory], length: int, num_logits: int) 
     """
 
     def covering(cost: Callable[[PassMemory], Cost]) -> int:
-        rows = (cost(p).of(length, length) / (HALF_BASE_SHARE if p.is_half else 1) for p in passes)
-        return max(1, round(max(rows) / length)) + 4 * LOGIT_COPIES * num_logits
+        row_bytes = []
+        for memory in passes:
+            share_of_float32 = HALF_BASE_SHARE if memory.is_half else 1
+            row_bytes.append(cost(memory).of(length, length) / share_of_float32)
+        layer_bytes = max(1, round(max(row_bytes) / length))
+        return layer_bytes + 4 * LOGIT_COPIES * num_logits
 
     return {
         "activation_bytes_per_token": covering(lambda each: each.peak),
@@ -76,17 +80,29 @@ def bytes_per_token(passes: Sequence[PassMemory], length: int, num_logits: int) 
     }
 
 
+def _padding_tokens(kept: Cost, short_rows_bytes: int) -> int:
+    """Returns how many tokens a short row costs beyond its own, given what such rows keep."""
+    row_bytes = max(0, short_rows_bytes - kept.fixed) // NUM_ROWS
+    padded_length = row_bytes // max(1, kept.per_token)
+    return max(0, padded_length - PROBE_TOKENS)
+
+
 def _fitted(shapes: Sequence[Shape], num_bytes: Sequence[int]) -> Cost:
     """Solves for the fixed cost, the cost per token and the cost per pair.
 
     No cost is negative, and together they reproduce the measurement of the longest rows.
     """
-    (num_rows, long), (_, short) = shapes[1:3]
-    one, several, shorter = num_bytes[:3]
-    fixed = max(0, min(several, one - (several - one) // (num_rows - 1)))
-    of_long, of_short = (several - fixed) / num_rows / long, (shorter - fixed) / num_rows / short
-    per_pair = int(max(0, min((of_long - of_short) / (long - short), of_long / long)))
-    return Cost(fixed=fixed, per_token=round(of_long - per_pair * long), per_pair=per_pair)
+    num_rows, long_length = shapes[1]
+    _, short_length = shapes[2]
+    one_row_bytes, long_rows_bytes, short_rows_bytes = num_bytes[:3]
+    bytes_per_row = (long_rows_bytes - one_row_bytes) // (num_rows - 1)
+    fixed = max(0, min(long_rows_bytes, one_row_bytes - bytes_per_row))
+    per_long_token = (long_rows_bytes - fixed) / num_rows / long_length
+    per_short_token = (short_rows_bytes - fixed) / num_rows / short_length
+    slope = (per_long_token - per_short_token) / (long_length - short_length)
+    per_pair = int(max(0, min(slope, per_long_token / long_length)))
+    per_token = round(per_long_token - per_pair * long_length)
+    return Cost(fixed=fixed, per_token=per_token, per_pair=per_pair)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,16 +125,22 @@ class _Probe:
     """Runs a model as if it were checkpointed, and adds up what its layers would otherwise keep."""
 
     def __init__(self, model: PreTrainedModel, packs: bool) -> None:
-        self._model, self._packs, self._run = model, packs, DryRun()
+        self._model = model
+        self._packs = packs
+        self._run = DryRun()
         self._kinds = {layer: _kind_of(layer) for layer in _layers_of(model)}
         uncached = mixture_names(model)
-        trained = (w for n, w in model.named_parameters() if w.requires_grad and n not in uncached)
-        self._cast_bytes = 2 * sum(map(Tensor.numel, trained))
+        self._cast_bytes = 2 * sum(
+            weight.numel()
+            for name, weight in model.named_parameters()
+            if weight.requires_grad and name not in uncached
+        )
 
     def measure(self, num_rows: int, length: int) -> dict[str, int]:
         """Returns the bytes for each cost of a `PassMemory`."""
         self._run = DryRun(self._run)
-        model, run = self._model, self._run
+        model = self._model
+        run = self._run
         known: dict[str, _Layer] = {}
         inputs: list[object] = []
         kept = peak = checkpointed_peak = at_head = 0
@@ -126,7 +148,8 @@ class _Probe:
         def call(layer: torch.nn.Module, *args: Any, **options: Any) -> Any:
             nonlocal kept, peak, checkpointed_peak
             inputs.append((args, options))
-            held, kind = run.used_bytes, self._kinds[layer]
+            held = run.used_bytes
+            kind = self._kinds[layer]
             if kind not in known:
                 known[kind] = self._measure_layer(layer, args, options)
             checkpointed_peak = max(checkpointed_peak, held + known[kind].peak_bytes)
@@ -151,9 +174,11 @@ class _Probe:
             model(**batch, use_cache=False)
             raise ValueError("the model does not call its head")
         kept += at_head
-        peak, checkpointed_peak = max(peak, kept), max(checkpointed_peak, at_head)
+        peak = max(peak, kept)
+        checkpointed_peak = max(checkpointed_peak, at_head)
         if not model.supports_gradient_checkpointing:
-            at_head, checkpointed_peak = kept, peak
+            at_head = kept
+            checkpointed_peak = peak
         elif torch.is_autocast_enabled("cpu"):  # it keeps its copies until the forward pass ends
             at_head += self._cast_bytes
         return {
@@ -166,13 +191,15 @@ class _Probe:
     def _measure_layer(self, layer: torch.nn.Module, args: Any, options: dict[str, Any]) -> _Layer:
         """Runs one layer forward and backward, and measures its kept and peak memory."""
         run = self._run
-        run.peak_bytes = before = run.used_bytes
+        before = run.used_bytes
+        run.peak_bytes = before
         first = mapped(_leaf, args[:1])
         outputs = type(layer).forward(layer, *first, *args[1:], **options)
         output = tensors_in(outputs)[0]
         outputs = mapped(lambda each: each.new_zeros(()).expand(each.shape), outputs)
         kept = run.used_bytes - before - output.nbytes
-        if sources := [t for t in (*tensors_in(first), *layer.parameters()) if t.requires_grad]:
+        sources = [each for each in (*tensors_in(first), *layer.parameters()) if each.requires_grad]
+        if sources:
             with torch.autocast("cpu", enabled=False):
                 torch.autograd.grad(output, sources, torch.zeros_like(output), allow_unused=True)
         return _Layer(kept, run.peak_bytes - before, outputs)
@@ -184,7 +211,10 @@ def _leaf(tensor: Tensor) -> Tensor:
 
 def _layers_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
     for child in module.children():
-        yield from [child] if isinstance(child, GradientCheckpointingLayer) else _layers_of(child)
+        if isinstance(child, GradientCheckpointingLayer):
+            yield child
+        else:
+            yield from _layers_of(child)
 
 
 def _kind_of(layer: torch.nn.Module) -> str:

@@ -46,7 +46,8 @@ def split_off_tower(
             f"this {model.config.model_type} model cannot be trained on pictures; choose one such "
             "as SmolVLM, Qwen3-VL or Gemma 3, or learn only text with --task chat"
         )
-    parts = {name: part for name, part in drop_towers(model).items() if "audio" not in name}
+    towers = drop_towers(model)
+    parts = {name: part for name, part in towers.items() if "audio" not in name}
     _TOWERS[model] = PictureTower(parts, processor, cache_bytes)
 
 
@@ -109,7 +110,8 @@ class PictureTower:
         theirs = {name: value for name, value in theirs.items() if name in accepted}
         ours = model_inputs([self._output(model, image)] * 2, theirs["input_ids"])
         options = {"use_cache": False, "logits_to_keep": 1}
-        logits = model.eval()(input_ids=theirs["input_ids"], **ours, **options).logits
+        model.eval()
+        logits = model(input_ids=theirs["input_ids"], **ours, **options).logits
         with self._attached(model):
             expected = model(**theirs, **options).logits
         model.train()

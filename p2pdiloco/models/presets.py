@@ -85,9 +85,10 @@ def build_as_checkpoint(
 def build_config(spec: ModelSpec, sequence_length: int) -> PretrainedConfig:
     """Returns the transformers configuration of a preset, a `config` table or a checkpoint."""
     if spec.preset is None:
-        config = (
-            _config_from_table(spec.config) if spec.config else load_config(str(spec.checkpoint))
-        )
+        if spec.config:
+            config = _config_from_table(spec.config)
+        else:
+            config = load_config(str(spec.checkpoint))
         _check_positions(config, sequence_length)
         return config
     shared = {

@@ -56,7 +56,8 @@ def probe_image_logits(model: PreTrainedModel, size: tuple[int, int]) -> Tensor:
 
     Raises UserError unless they are finite.
     """
-    logits: Tensor = model.eval()(pixel_values=_probe_images(model, size)).logits.float()
+    model.eval()
+    logits: Tensor = model(pixel_values=_probe_images(model, size)).logits.float()
     model.train()
     _require_finite(logits)
     return logits
@@ -71,8 +72,9 @@ def overflows_fp16(model: PreTrainedModel, precision: Precision) -> bool:
     if product_type(precision, traits_of(model.device)) != "fp16":
         return False
     was_training = model.training
+    model.eval()
     with torch.autocast(model.device.type, torch.float16):
-        logits = model.eval()(input_ids=_probe(model), use_cache=False).logits
+        logits = model(input_ids=_probe(model), use_cache=False).logits
     model.train(was_training)
     return not logits.isfinite().all()
 
@@ -100,10 +102,10 @@ def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
     for key in keys:
         is_read = re.search(rf"""(config\.|["']){re.escape(key)}\b""", source)
         if not (hasattr(defaults, key) or is_read):
-            near = difflib.get_close_matches(key, list(defaults.to_dict()), n=1)
+            similar = difflib.get_close_matches(key, list(defaults.to_dict()), n=1)
+            advice = f"did you mean {similar[0]}?" if similar else "remove it"
             raise UserError(
-                f"model.config.{key}: unknown key for {model.config.model_type}; "
-                + (f"did you mean {near[0]}?" if near else "remove it")
+                f"model.config.{key}: unknown key for {model.config.model_type}; {advice}"
             )
 
 
@@ -134,7 +136,10 @@ def measure_footprint(
 
     num_values, vocabulary_size = count(1)
     # Adapted experts keep a copy of their adapters or weights, once for all tokens of a pass.
-    copies = max(0, 2 * num_values - count(2)[0]) if stack_names(model) else 0
+    copies = 0
+    if stack_names(model):
+        num_values_of_two_rows, _ = count(2)
+        copies = max(0, 2 * num_values - num_values_of_two_rows)
     layers = (num_values - copies) // PROBE_TOKENS + copies // example_tokens_max
     head = LOGIT_COPIES * vocabulary_size if keeps_logits else 0
     depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
@@ -148,8 +153,9 @@ def measure_footprint(
 def measure_image_footprint(model: PreTrainedModel, size: tuple[int, int]) -> Footprint:
     """Measures a classifier's footprint. An image counts as a token, and checkpointing saves
     nothing."""
+    model.eval()  # The probe must not change the statistics of batch normalization.
     with _counting_activations(model) as kept:
-        model.eval()(pixel_values=_probe_images(model, size))  # leaves the statistics alone
+        model(pixel_values=_probe_images(model, size))
     model.train()
     num_values = sum(kept.values()) // PROBE_IMAGES
     return _footprint(model, num_values, num_values, 1)
@@ -163,7 +169,8 @@ def _counting_activations(model: PreTrainedModel) -> Iterator[dict[StorageWeakRe
     kept: dict[StorageWeakRef, int] = {}
 
     def count(tensor: Tensor) -> None:
-        if (key := _storage_of(tensor)) not in weights:
+        key = _storage_of(tensor)
+        if key not in weights:
             kept[key] = tensor.untyped_storage().nbytes() // tensor.element_size()
 
     with torch.autograd.graph.saved_tensors_hooks(count, lambda _: torch.empty(0)):

@@ -33,7 +33,8 @@ class Reference:
     """
 
     def __init__(self, model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
-        self._model, self._path = model, files.model / _FILE
+        self._model = model
+        self._path = files.model / _FILE
         self._is_base = not listed(spec, f"model/{_FILE}")
 
     def in_place(self) -> AbstractContextManager[None]:

@@ -52,13 +52,15 @@ def objection_to_path(path: Path) -> str | None:
         return None
     files = sorted(each.name for each in path.glob("*") if each.is_file())
     needed = (name for pattern in _NEEDED for name in matching(files, pattern))
-    if pointer := next((name for name in needed if _is_lfs_pointer(path / name)), None):
+    pointer = next((name for name in needed if _is_lfs_pointer(path / name)), None)
+    if pointer:
         return (
             f"has a Git LFS pointer in place of {pointer}; run `git lfs install` and "
             "`git lfs pull` in that folder"
         )
-    if below := model_below(path):
-        return f"has its model further down; name {below}"
+    subfolder = model_below(path)
+    if subfolder:
+        return f"has its model in a subfolder; name {subfolder}"
     return objection_to_files(files, _base_of_adapter(path))
 
 
@@ -74,13 +76,17 @@ def objection_to_files(files: Collection[str], base: str | None = None) -> str |
             "that you mean"
         )
     if ADAPTER_CONFIG in files:
+        its_base = f"its base {base!r}" if base else "its base"
         return (
-            f"is an adapter, not a whole model; name its base{f' {base!r}' if base else ''}, or "
+            f"is an adapter, not a whole model; name {its_base}, or "
             "continue from it with `p2pdiloco new --model` and this name"
         )
     if matching(files, _WEIGHTS):
         return None
-    return next((why for pattern, why in _OTHER_FORMATS.items() if matching(files, pattern)), None)
+    for pattern, objection in _OTHER_FORMATS.items():
+        if matching(files, pattern):
+            return objection
+    return None
 
 
 def objection_to_family(table: Mapping[str, object]) -> str | None:
@@ -111,7 +117,8 @@ def objection_to_quantization(config: PretrainedConfig) -> str | None:
         return None
     name = "8 bits of bitsandbytes" if table.get("load_in_8bit") else method.upper()
     way_out = f"{_ORIGINAL}, or a 4-bit bitsandbytes copy (QLoRA)"
-    if unpacking := _UNPACKING_CONFIGS.get(method):
+    unpacking = _UNPACKING_CONFIGS.get(method)
+    if unpacking:
         way_out = (
             "name a copy in BF16, or make one: load it in transformers with quantization_config="
             f"{unpacking}(dequantize=True), and save_pretrained it with its tokenizer"

@@ -55,7 +55,8 @@ class RunModel:
         assert self.adapter is not None
         self.adapter.active_peft_config.base_model_name_or_path = base
         self.adapter.active_peft_config.revision = revision
-        self.model.name_or_path = self.model.config.name_or_path = base
+        self.model.name_or_path = base
+        self.model.config.name_or_path = base
         self.adapter.save_pretrained(folder, save_embedding_layers=False)
 
     def merged(self, blocks_of: BlocksOf = in_memory) -> tuple[PreTrainedModel, BlocksOf]:
@@ -67,22 +68,27 @@ class RunModel:
             return self.model, blocks_of
         name = self.adapter.active_adapter
         layers = {
-            each.get_param() if hasattr(each, "get_param") else each.get_base_layer().weight: each
+            _adapted_weight(each): each
             for each in self.model.modules()
             if hasattr(each, "get_delta_weight")
         }
 
         @torch.no_grad()
         def merge(weight: Tensor) -> Iterator[Tensor]:
-            end = 0
+            start = 0
             for block in blocks_of(weight):
-                rows = slice(end, end := end + len(block))
+                rows = slice(start, start + len(block))
+                start = rows.stop
                 yield _delta(layers[weight], name, rows).add_(block)
 
+        def merged_blocks(tensor: Tensor) -> Iterable[Tensor]:
+            return merge(tensor) if tensor in layers else blocks_of(tensor)
+
         for each in self.model.modules():  # unloading would put back the untrained head
-            if isinstance(copies := getattr(each, "modules_to_save", None), torch.nn.ModuleDict):
+            copies = getattr(each, "modules_to_save", None)
+            if isinstance(copies, torch.nn.ModuleDict):
                 each.original_module = copies[name]
-        return self.adapter.unload(), lambda each: (merge if each in layers else blocks_of)(each)
+        return self.adapter.unload(), merged_blocks
 
 
 def save_untrained(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
@@ -105,7 +111,8 @@ def rebuild_model(
     The frozen base is loaded in `precision`, unless it is passed as `base`.
     """
     assert spec.genesis
-    genesis, adapter = spec.genesis, None
+    genesis = spec.genesis
+    adapter = None
     if spec.adapter:
         model = base or load_checkpoint(str(files.base), precision, device, genesis=genesis)
         adapter = add_adapter(
@@ -133,8 +140,9 @@ def load_generation_config(files: RunFiles) -> GenerationConfig:
 
     transformers itself would report a missing folder as a wrong name on the hub.
     """
-    if not (path := files.model / _GENERATION).exists():
-        raise UserError(f"{path} is missing; start the node anew, and it fetches the file again")
+    path = files.model / _GENERATION
+    if not path.exists():
+        raise UserError(f"{path} is missing; restart the node to download the file again")
     return GenerationConfig.from_pretrained(files.model)
 
 
@@ -166,7 +174,8 @@ def require_layout(shapes: Mapping[str, tuple[int, ...]], spec: RunSpec) -> None
     """Checks names and shapes against the spec, since versions of transformers and peft differ."""
     assert spec.genesis
     signed = {(tensor.name, tensor.shape) for tensor in spec.genesis.tensors}
-    if differing := signed ^ set(shapes.items()):
+    differing = signed ^ set(shapes.items())
+    if differing:
         owners = spec.manifest.versions if spec.manifest else {}
         versions = "; ".join(
             f"{name} {version(name)} here, {owners.get(name, 'unknown')} at the owner's"
@@ -178,12 +187,19 @@ def require_layout(shapes: Mapping[str, tuple[int, ...]], spec: RunSpec) -> None
         )
 
 
+def _adapted_weight(layer: Any) -> Any:
+    """Returns the tensor of the base that a layer of peft adapts."""
+    return layer.get_param() if hasattr(layer, "get_param") else layer.get_base_layer().weight
+
+
 def _delta(layer: Any, adapter: str, rows: slice) -> Tensor:
     """Returns these rows of peft's `get_delta_weight`, whose whole result can take gigabytes."""
     if adapter in layer.lora_embedding_A:
-        left, right = layer.lora_embedding_A[adapter].T, layer.lora_embedding_B[adapter].T
+        left = layer.lora_embedding_A[adapter].T
+        right = layer.lora_embedding_B[adapter].T
     elif isinstance(layer.get_base_layer(), torch.nn.Linear):
-        left, right = layer.lora_B[adapter].weight, layer.lora_A[adapter].weight
+        left = layer.lora_B[adapter].weight
+        right = layer.lora_A[adapter].weight
     else:
         whole: Tensor = layer.get_delta_weight(adapter)
         return whole[rows]

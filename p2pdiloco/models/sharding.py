@@ -21,7 +21,8 @@ def shard_model(model: torch.nn.Module, device: str) -> None:
     mesh = DeviceMesh.from_group(dist.group.WORLD, torch.device(device).type)
     uses = _uses(model)
     for block in list(blocks_of(model)):
-        if all(uses[key] == count for key, count in _uses(block).items()):  # else it is tied
+        is_tied = any(uses[key] != count for key, count in _uses(block).items())
+        if not is_tied:
             fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
     if hasattr(model, "set_reduce_scatter_unused_params"):  # older torch lacks it

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable
 from itertools import combinations
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -43,22 +44,28 @@ def load_skeleton(
     keeps_towers: bool = False,
 ) -> PreTrainedModel:
     """Returns the skeleton of `load_checkpoint`'s model, and raises the same errors."""
-    config, folder = checkpoint.load_config(source), checkpoint.download(source)
-    if is_packed := is_4bit(config):
+    config = checkpoint.load_config(source)
+    folder = checkpoint.download(source)
+    is_packed = is_4bit(config)
+    if is_packed:
         for table in (config, config.get_text_config()):
             vars(table).pop("quantization_config", None)
     with checkpoint.loading(source):
-        stored, template = _Stored(folder), meta_model(config, genesis)
+        stored = _Stored(folder)
+        template = meta_model(config, genesis)
         if is_packed and stack_names(template) and any(map(_PACKED_EXPERT.search, stored.shapes)):
             raise ValueError(
                 "its experts are 4-bit bitsandbytes layers, one by one; name the checkpoint "
                 "in 16 bits, which a node quantizes itself"
             )
-        model, found = load_model(
+        meta_tensors = {
+            name: torch.empty(shape, device="meta") for name, shape in stored.shapes.items()
+        }
+        model, loading_info = load_model(
             type(template),
             None,
             config=template.config,
-            state_dict={n: torch.empty(shape, device="meta") for n, shape in stored.shapes.items()},
+            state_dict=meta_tensors,
             dtype=torch.float32,
             device_map="meta",
             ignore_mismatched_sizes=True,
@@ -66,15 +73,12 @@ def load_skeleton(
         )
         model.generation_config = _generation_config(folder)
         _tie_equal_tensors(model, stored)
-    if is_packed:  # such a weight is a column of bytes, and has scales beside it
-        found["mismatched_keys"] = [key for key in found["mismatched_keys"] if key[1][-1] != 1]
-        found["unexpected_keys"] = [
-            key for key in found["unexpected_keys"] if ".weight." not in key
-        ]
+    if is_packed:
+        _ignore_packed_weights(loading_info)
     _fill(model)
     if not keeps_towers:
         drop_towers(model, genesis.tensor_names if genesis else ())
-    checkpoint.require_whole(model, source, found, warn)
+    checkpoint.require_whole(model, source, loading_info, warn)
     checkpoint.state_own_head(model)
     return model.train()
 
@@ -92,10 +96,8 @@ class _Stored:
             if path.suffix == ".safetensors":
                 with safe_open(path, "pt", backend="pread") as file:
                     for name in file.offset_keys():
-                        self.shapes[name], self._paths[name] = (
-                            file.get_slice(name).get_shape(),
-                            path,
-                        )
+                        self.shapes[name] = file.get_slice(name).get_shape()
+                        self._paths[name] = path
 
     def has_twice(self, shape: list[int]) -> bool:
         """Returns whether two tensors of this shape are equal."""
@@ -106,6 +108,17 @@ class _Stored:
         with safe_open(self._paths[name], "pt", backend="pread") as file:
             tensor: Tensor = file.get_tensor(name)
             return tensor
+
+
+def _ignore_packed_weights(loading_info: dict[str, Any]) -> None:
+    """Removes what transformers reports about 4-bit weights from its loading info.
+
+    Such a weight has the shape of a column of bytes, and its scales are extra tensors.
+    """
+    mismatched = loading_info["mismatched_keys"]  # Each has the name, then the stored shape.
+    loading_info["mismatched_keys"] = [entry for entry in mismatched if entry[1][-1] != 1]
+    unexpected = loading_info["unexpected_keys"]
+    loading_info["unexpected_keys"] = [name for name in unexpected if ".weight." not in name]
 
 
 def _tie_equal_tensors(model: PreTrainedModel, stored: _Stored) -> None:
@@ -135,11 +148,12 @@ def _fill(model: PreTrainedModel) -> None:
     The weights share one block. Taking `.data` keeps autograd from treating peft's change to one
     weight as a change to all.
     """
-    zeros = torch.from_numpy(np.zeros(max(map(Tensor.numel, model.parameters())), np.float32))
-    weights = {
-        each: torch.nn.Parameter(zeros[: each.numel()].view(each.shape).to(each.dtype).data, False)
-        for each in model.parameters()
-    }
+    largest_size = max(each.numel() for each in model.parameters())
+    zeros = torch.from_numpy(np.zeros(largest_size, np.float32))
+    weights = {}
+    for each in model.parameters():
+        values = zeros[: each.numel()].view(each.shape).to(each.dtype)
+        weights[each] = torch.nn.Parameter(values.data, requires_grad=False)
     for module in model.modules():
         for name, each in list(module.named_parameters(recurse=False, remove_duplicate=False)):
             setattr(module, name, weights[each].requires_grad_(each.requires_grad))

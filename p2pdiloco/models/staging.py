@@ -49,9 +49,13 @@ def _download(pieces: list[Tensor], out: Tensor) -> None:
     if stage is None:
         for piece, part in zip(pieces, _split_like(out, pieces), strict=True):
             part.copy_(piece)
+        return
+    torch.cat(pieces, out=stage)
+    if pinned is None:
+        out.copy_(stage)
     else:
-        torch.cat(pieces, out=stage)
-        out.copy_(stage if pinned is None else pinned.copy_(stage))
+        pinned.copy_(stage)
+        out.copy_(pinned)
 
 
 def _upload(pieces: list[Tensor], values: Tensor, share: float) -> None:
@@ -60,7 +64,12 @@ def _upload(pieces: list[Tensor], values: Tensor, share: float) -> None:
         for piece, part in zip(pieces, _split_like(values, pieces), strict=True):
             assign(piece, part, share)
         return
-    parts = _split_like(stage.copy_(values if pinned is None else pinned.copy_(values)), pieces)
+    if pinned is None:
+        stage.copy_(values)
+    else:
+        pinned.copy_(values)
+        stage.copy_(pinned)
+    parts = _split_like(stage, pieces)
     if share:
         torch._foreach_mul_(pieces, share)
         torch._foreach_add_(pieces, parts)
@@ -80,7 +89,8 @@ def _transfers(tensors: Sequence[Tensor]) -> Iterator[tuple[list[Tensor], slice]
         for piece in torch.split(tensor.view(-1), STAGE_VALUES_MAX):
             if stop - start + len(piece) > STAGE_VALUES_MAX:
                 yield pieces, slice(start, stop)
-                pieces, start = [], stop
+                pieces = []
+                start = stop
             pieces.append(piece)
             stop += len(piece)
     yield pieces, slice(start, stop)

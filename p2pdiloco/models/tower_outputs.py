@@ -37,7 +37,8 @@ def model_inputs(outputs: Sequence[TowerOutput], tokens_bs: Tensor) -> dict[str,
     these pictures in this order."""
     if not outputs:
         return {}
-    first, device = outputs[0], tokens_bs.device
+    first = outputs[0]
+    device = tokens_bs.device
     features = {}
     for name in first.features:
         joined = _joined([each.features[name] for each in outputs])

@@ -61,7 +61,8 @@ def _used_by_text(model: PreTrainedModel) -> set[torch.nn.Module]:
     used: set[torch.nn.Module] = set()
     with ExitStack() as undo:
         undo.callback(model.train, model.training)
-        for module in model.eval().modules():
+        model.eval()
+        for module in model.modules():
             undo.enter_context(module.register_forward_pre_hook(lambda each, _: used.add(each)))
         tokens = torch.ones(1, 2, dtype=torch.long, device=model.device)
         try:
@@ -71,8 +72,9 @@ def _used_by_text(model: PreTrainedModel) -> set[torch.nn.Module]:
                 f"this {model.config.model_type} model does not run on text alone "
                 f"({one_line(error)}); choose one that does, such as Gemma 3, Mistral 3 or Qwen3-VL"
             ) from error
-    stacks = [each for each in model.modules() if isinstance(each, torch.nn.ModuleList)]
-    return used.union(*(stack.modules() for stack in stacks if not used.isdisjoint(stack)))
+    module_lists = [each for each in model.modules() if isinstance(each, torch.nn.ModuleList)]
+    used_lists = [each for each in module_lists if not used.isdisjoint(each)]
+    return used.union(*(each.modules() for each in used_lists))
 
 
 def _unused(module: torch.nn.Module, prefix: str, used: set[torch.nn.Module]) -> Iterator[str]:

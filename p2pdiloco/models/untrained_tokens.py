@@ -20,9 +20,12 @@ SAMPLE_ROWS = 1024
 """The number of rows that are sampled from the head. The error of their mean is a few percent of a
 row's usual distance from the mean."""
 
-NEAR_CENTRE, NEAR_OTHER = 0.2, 0.02
-"""A row counts as untrained within `NEAR_CENTRE` of the mean or of zero, or within `NEAR_OTHER` of
-another row. Both are shares of a row's usual distance from the mean."""
+NEAR_CENTRE = 0.2
+"""A row counts as untrained if it is this close to the mean or to zero. The value is a share of a
+row's usual distance from the mean."""
+
+NEAR_OTHER = 0.02
+"""A row also counts as untrained if it is this close to another row, in the same unit."""
 
 _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
@@ -35,16 +38,23 @@ def untrained_tokens(
     `added` holds the tokenizer's added tokens. The model need not have weights.
     """
     size = len(model.get_output_embeddings().weight)
-    tokens, sample = [t for t in tokens if t < size], range(0, size, -(-size // SAMPLE_ROWS))
+    tokens = [token for token in tokens if token < size]
+    sample = range(0, size, -(-size // SAMPLE_ROWS))
     others = {*(token for token in added if token < size), *range(size)[-8:], *sample}
-    wanted = [*tokens, *sorted(others - {*tokens})]
-    if not tokens or (rows := _head_rows(model, folder, wanted)) is None:
+    wanted = [*tokens, *sorted(others - set(tokens))]
+    if not tokens:
         return []
-    ours, usual = rows[: len(tokens)], rows[[token in sample for token in wanted]]
-    radius = (usual - (mean := usual.mean(0))).norm(dim=1).median()
+    rows = _head_rows(model, folder, wanted)
+    if rows is None:
+        return []
+    ours = rows[: len(tokens)]
+    sampled = rows[[token in sample for token in wanted]]
+    mean = sampled.mean(0)
+    radius = (sampled - mean).norm(dim=1).median()
     is_central = torch.minimum((ours - mean).norm(dim=1), ours.norm(dim=1)) <= NEAR_CENTRE * radius
     has_twin = (torch.cdist(ours, rows) <= NEAR_OTHER * radius).sum(1) > 1
-    return [token for token, is_so in zip(tokens, is_central | has_twin, strict=True) if is_so]
+    verdicts = zip(tokens, is_central | has_twin, strict=True)
+    return [token for token, is_untrained in verdicts if is_untrained]
 
 
 def trains_head(adapted: PreTrainedModel) -> bool:
@@ -53,7 +63,8 @@ def trains_head(adapted: PreTrainedModel) -> bool:
 
 def targets_with_head(adapted: PreTrainedModel) -> tuple[str, ...]:
     """Returns the `adapter.targets` that name the adapted layers of the text model and its head."""
-    linear, names = set(linear_layers(adapted).values()), set()
+    linear = set(linear_layers(adapted).values())
+    names = set()
     for name, each in adapted.get_decoder().named_modules():
         if hasattr(each, "get_base_layer") and not name.endswith("base_layer"):
             base = each.get_base_layer()  # a router, which peft may adapt, cannot be named
@@ -72,8 +83,9 @@ def _head_rows(model: PreTrainedModel, folder: Path, tokens: list[int]) -> Tenso
         ending = f".{_leaf(model, end)}.weight"
         for name in (name for name in weight_files(folder) if name.endswith(".safetensors")):
             with (folder / name).open("rb") as file:
-                if (rows := _rows_in(file, ending, shape, tokens)) is not None:
-                    return rows
+                rows = _rows_in(file, ending, shape, tokens)
+            if rows is not None:
+                return rows
     return None
 
 
@@ -83,14 +95,18 @@ def _rows_in(file: BinaryIO, ending: str, shape: list[int], tokens: list[int]) -
     This seeks in the file directly, since safetensors maps the whole file or reads the whole
     tensor.
     """
-    header = json.loads(file.read(min(int.from_bytes(file.read(8), "little"), 1 << 27)))
-    start, rows = file.tell(), bytearray()
+    header_bytes = int.from_bytes(file.read(8), "little")
+    header = json.loads(file.read(min(header_bytes, 1 << 27)))
+    data_start = file.tell()
     for key, stored in header.items():
         if f".{key}".endswith(ending) and stored["shape"] == shape and stored["dtype"] in _FLOATS:
             dtype = _FLOATS[stored["dtype"]]
+            tensor_start = data_start + stored["data_offsets"][0]
+            row_bytes = shape[1] * dtype.itemsize
+            rows = bytearray()
             for token in tokens:
-                file.seek(start + stored["data_offsets"][0] + token * shape[1] * dtype.itemsize)
-                rows += file.read(shape[1] * dtype.itemsize)
+                file.seek(tensor_start + token * row_bytes)
+                rows += file.read(row_bytes)
             return torch.frombuffer(rows, dtype=dtype).view(len(tokens), -1).float()
     return None
 

@@ -70,7 +70,8 @@ def stated_side(spec: ModelSpec) -> int | None:
 
 def side_for(spec: ModelSpec, usual_side: int) -> int:
     """Returns the side in pixels at which a new model sees images that mostly have `usual_side`."""
-    table, side = _table(spec), min(USUAL_SIDE_MAX, usual_side)
+    table = _table(spec)
+    side = min(USUAL_SIDE_MAX, usual_side)
     if table["model_type"] != "vit":
         side = max(CONVOLUTION_SIDE_MIN, side)
     patch = table.get("patch_size")
@@ -88,7 +89,8 @@ def new_config(spec: ModelSpec, side: int) -> PretrainedConfig:
     config = any_config(table)
     if hasattr(config, "image_size"):
         config.image_size = side
-    if model_type == "vit" and isinstance(patch := config.patch_size, int) and side % (patch or 1):
+    patch = config.patch_size if model_type == "vit" else None
+    if isinstance(patch, int) and patch != 0 and side % patch != 0:
         raise UserError(
             f"images of {side} pixels cannot be cut into patches of {patch}; set data.image_size "
             f"to a multiple of {patch}"
@@ -98,7 +100,8 @@ def new_config(spec: ModelSpec, side: int) -> PretrainedConfig:
 
 def checkpoint_config(source: str) -> PretrainedConfig:
     """Returns the configuration of a pretrained classifier or backbone."""
-    if is_4bit(config := read_config(source)):
+    config = read_config(source)
+    if is_4bit(config):
         raise UserError(f"model.checkpoint {source!r} is quantized; name the original classifier")
     return _usable(config, f"model.checkpoint {source!r}")
 
@@ -158,7 +161,11 @@ def adapt(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> "PeftModel":
 def merged_buffers(model: PreTrainedModel) -> dict[str, torch.Tensor]:
     """Returns the buffers that the run merges, such as the statistics of batch normalization."""
     saved = () if has_adapter(model) else model.state_dict().keys()
-    return {n: b for n, b in model.named_buffers() if n in saved and b.is_floating_point()}
+    return {
+        name: buffer
+        for name, buffer in model.named_buffers()
+        if name in saved and buffer.is_floating_point()
+    }
 
 
 def save_untrained_classifier(model: PreTrainedModel, spec: RunSpec, files: RunFiles) -> None:
@@ -174,7 +181,8 @@ def rebuild_classifier(
 
     `precision` applies to a frozen base.
     """
-    config, adapter = checkpoint_config(str(files.model)), None
+    config = checkpoint_config(str(files.model))
+    adapter = None
     if spec.adapter:
         model = pretrained_classifier(str(files.base), config, spec.seed, precision, device)
         adapter = adapt(model, spec.adapter, spec.seed)
@@ -187,11 +195,17 @@ def rebuild_classifier(
 
 
 def _table(spec: ModelSpec) -> dict[str, Any]:
-    return dict(_PRESETS[spec.preset] if spec.preset else spec.config or {})
+    if spec.preset:
+        return dict(_PRESETS[spec.preset])
+    return dict(spec.config or {})
 
 
 def _patches_per_side(side: int) -> int:
-    return 2 if side < 16 else 4 if side < 32 else 8
+    if side < 16:
+        return 2
+    if side < 32:
+        return 4
+    return 8
 
 
 def _patch_for(side: int) -> int:
@@ -215,7 +229,8 @@ def _usable(config: PretrainedConfig, what: str) -> PretrainedConfig:
             f"{what} is a {config.model_type} model, which does not classify images; choose one "
             "such as ViT or ResNet, or another task"
         )
-    if (num_channels := getattr(config, "num_channels", 3)) != 3:
+    num_channels = getattr(config, "num_channels", 3)
+    if num_channels != 3:
         raise UserError(
             f"{what} has num_channels {num_channels}, expected 3: `pipeline` turns every image "
             "into RGB, grey ones too"
