@@ -37,7 +37,8 @@ from p2pdiloco.spec.files import RunFiles
 CHECKPOINT_FOLDER = "checkpoint"
 """The folder for the model in its checkpoint's form, where that differs from its state dict."""
 
-_OF_TRAINING = ("use_cache", "dtype", "architectures", "transformers_version", "_name_or_path")
+_INCIDENTAL_KEYS = ("use_cache", "dtype", "architectures", "transformers_version", "_name_or_path")
+"""The keys of a config that loading or training sets, and that an export does not take over."""
 
 
 def keep_module_origin(layout: ModuleLayout, files: RunFiles) -> None:
@@ -57,19 +58,22 @@ def write_adapter(
     layout: ModuleLayout, state: Mapping[str, Tensor], origin: Origin, folder: Path
 ) -> list[str]:
     """Writes the adapter in the form that peft loads, and returns warnings."""
-    if (adapter := layout.adapter) is None:
+    adapter = layout.adapter
+    if adapter is None:
         raise UserError(
             "the run has no adapter that peft could load: the owner's script attached no PeftModel "
             "with one adapter, or did so before 0.3.0; leave out --adapter to get the state dict"
         )
-    if lacking := [own for own in adapter.names.values() if own not in state]:
+    lacking = [own for own in adapter.names.values() if own not in state]
+    if lacking:
         raise UserError(f"the run does not carry the adapter's frozen {lacking[0]}")
     tensors = {name: state[own].clone() for name, own in adapter.names.items()}
     save_file(tensors, folder / "adapter_model.safetensors", {"format": "pt"})
     write_beside_adapter(origin, folder)
     (folder / "adapter_config.json").write_text(adapter.config, encoding="utf-8")
     held = set(adapter.names.values())
-    if outside := [name for name in layout.names("trained") if name not in held]:
+    outside = [name for name in layout.names("trained") if name not in held]
+    if outside:
         return [
             (
                 f"the run also trained {len(outside)} tensors outside the adapter, such as "
@@ -93,7 +97,8 @@ def write_module(
     save_file(state | aliases, folder / WEIGHTS_FILE, {"format": "pt"})
     if layout.adapter:
         return write_adapter(layout, state, origin, folder)
-    if lacking := layout.tensors.keys() - state.keys():
+    lacking = layout.tensors.keys() - state.keys()
+    if lacking:
         origin.write_files(folder, but=("config.json", INDEX_FILE))
         where = f", and {layout.source} is not on this machine as it was" if layout.source else ""
         return [
@@ -118,16 +123,19 @@ def _write_config(layout: ModuleLayout, folder: Path, precision: Precision) -> l
     for the same type of model, it is the script's own config.
     """
     assert layout.config
-    now, path = _config_of(layout), folder / "config.json"
-    with editing(path) as table:
-        is_same = now is not None and table.get("model_type") == now.model_type
-        changes = _changes(folder, now) if is_same else {}
-        if not is_same:
+    config = _config_of(layout)
+    with editing(folder / "config.json") as table:
+        is_same_type = config is not None and table.get("model_type") == config.model_type
+        if is_same_type:
+            changes = _changes(folder, config)
+            table |= changes
+        else:
+            changes = {}
             table.clear()
-        table |= changes if is_same else json.loads(layout.config)
-        if now is not None:
-            if not is_same or "rope_parameters" in changes:
-                add_older_keys(table, now)
+            table |= json.loads(layout.config)
+        if config is not None:
+            if not is_same_type or "rope_parameters" in changes:
+                add_older_keys(table, config)
             table["architectures"] = [layout.class_name]
             set_dtype(table, dtype_of(precision))
     if "vocab_size" in changes and has_tokenizer(folder):
@@ -135,23 +143,24 @@ def _write_config(layout: ModuleLayout, folder: Path, precision: Precision) -> l
     return []
 
 
-def _changes(folder: Path, now: PretrainedConfig) -> dict[str, Any]:
-    """Returns the settings in which the config `now` differs from the config in `folder`."""
+def _changes(folder: Path, config: PretrainedConfig) -> dict[str, Any]:
+    """Returns the settings in which `config` differs from the config in `folder`."""
     with loading(str(folder)):
         original = AutoConfig.from_pretrained(folder, trust_remote_code=False)
-    before, after = (json.loads(each.to_json_string(use_diff=False)) for each in (original, now))
+    before = json.loads(original.to_json_string(use_diff=False))
+    after = json.loads(config.to_json_string(use_diff=False))
     return {
-        k: v
-        for k, v in after.items()
-        if _settled(before.get(k)) != _settled(v) and k not in _OF_TRAINING
+        key: value
+        for key, value in after.items()
+        if key not in _INCIDENTAL_KEYS and _essential(before.get(key)) != _essential(value)
     }
 
 
-def _settled(value: object) -> object:
+def _essential(value: object) -> object:
     """Returns a config value without the keys that loading and training set, at any depth."""
     if not isinstance(value, dict):
         return value
-    return {key: _settled(each) for key, each in value.items() if key not in _OF_TRAINING}
+    return {key: _essential(each) for key, each in value.items() if key not in _INCIDENTAL_KEYS}
 
 
 def _write_as_checkpoint(
@@ -162,15 +171,16 @@ def _write_as_checkpoint(
     precision: Precision,
 ) -> str:
     """Writes the model again in the checkpoint's form, in a subfolder, and returns a warning."""
-    model, inner = _skeleton(layout), folder / CHECKPOINT_FOLDER
+    model = _skeleton(layout)
     model.load_state_dict(state, assign=True)
     model.tie_weights()
-    inner.mkdir()
-    write_model(model, origin, inner, precision)
-    with editing(inner / "config.json") as table:
-        is_same = table.get("model_type") == model.config.model_type
-    if is_same:
-        _write_config(layout, inner, precision)
+    subfolder = folder / CHECKPOINT_FOLDER
+    subfolder.mkdir()
+    write_model(model, origin, subfolder, precision)
+    with editing(subfolder / "config.json") as table:
+        is_same_type = table.get("model_type") == model.config.model_type
+    if is_same_type:
+        _write_config(layout, subfolder, precision)
     return (
         "the checkpoint has other tensors or names than the script's model; its subfolder "
         f"{CHECKPOINT_FOLDER} has the export in that form, for programs other than the script"
@@ -183,7 +193,10 @@ def _frozen_from_source(layout: ModuleLayout, state: Mapping[str, Tensor]) -> di
     Only tensors whose digests match the layout are returned.
     """
     wanted = {name: each.digest for name, each in layout.tensors.items() if name not in state}
-    if not (wanted and layout.source and (kind := _class_of(layout))):
+    if not (wanted and layout.source):
+        return {}
+    kind = _class_of(layout)
+    if kind is None:
         return {}
     try:
         with loading(layout.source):
@@ -196,14 +209,19 @@ def _frozen_from_source(layout: ModuleLayout, state: Mapping[str, Tensor]) -> di
             ).state_dict()
     except UserError:
         return {}
-    return {n: found[n].clone() for n in wanted if n in found and digest_of(found[n]) == wanted[n]}
+    return {
+        name: found[name].clone()
+        for name, digest in wanted.items()
+        if name in found and digest_of(found[name]) == digest
+    }
 
 
 def _is_its_checkpoint(layout: ModuleLayout) -> bool:
     """Returns whether the script's model is the checkpoint's, or its text part, with no new
     head."""
     assert layout.source
-    if (config := _config_of(layout)) is None:
+    config = _config_of(layout)
+    if config is None:
         return False
     folder = checkpoint_folder(layout.source)
     try:
@@ -223,7 +241,10 @@ def _class_of(layout: ModuleLayout) -> Any:
 
 def _config_of(layout: ModuleLayout) -> Any:
     """Returns the script's config object, or None unless its model is a class of transformers."""
-    if not (layout.config and (kind := _class_of(layout))):
+    if not layout.config:
+        return None
+    kind = _class_of(layout)
+    if kind is None:
         return None
     table = PretrainedConfig._decode_special_floats(json.loads(layout.config))
     return kind.config_class.from_dict(table)

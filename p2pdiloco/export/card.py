@@ -48,11 +48,16 @@ def lineage_of(origin: Origin) -> dict[str, Any]:
     card = origin.text_of(CARD_FILE) or ""
     inherited = _metadata_of(card) if card.lstrip().startswith("---") else {}
     lineage = {key: inherited[key] for key in _INHERITED if inherited.get(key)}
-    is_ours = "p2pdiloco" in str(inherited.get("tags"))  # another card names its model's parent
-    base = origin.repository or (inherited.get("base_model") if is_ours else None)
-    base = base[0] if isinstance(base, list) and len(base) == 1 else base
+    # The `base_model` of anyone else's card is the checkpoint's parent, and not our base.
+    is_our_card = "p2pdiloco" in str(inherited.get("tags"))
+    inherited_base = inherited.get("base_model") if is_our_card else None
+    base = origin.repository or inherited_base
+    if isinstance(base, list) and len(base) == 1:
+        base = base[0]
     is_on_hub = isinstance(base, str) and re.fullmatch(r"\w[\w.-]*(/[\w.-]+)?", base)
-    return lineage | ({"base_model": base} if is_on_hub else {})
+    if is_on_hub:
+        lineage["base_model"] = base
+    return lineage
 
 
 def write_card(
@@ -66,14 +71,16 @@ def write_card(
     """Writes the card. `base` is the checkpoint as the owner named it."""
     _write_earlier_cards(folder, origin)
     metadata = lineage_of(origin)
-    library = next((_LIBRARIES[n] for n in _LIBRARIES if any(folder.glob(n))), "pytorch")
+    library = _library_of(folder)
     if "base_model" in metadata:
-        fits_it = library == "peft" and origin.repository
-        metadata["base_model_relation"] = "adapter" if fits_it else "finetune"
+        adapts_the_base = library == "peft" and origin.repository
+        metadata["base_model_relation"] = "adapter" if adapts_the_base else "finetune"
     if spec.traits.pipeline_tag:
         metadata["pipeline_tag"] = spec.traits.pipeline_tag
     head = ModelCardData(library_name=library, tags=["p2pdiloco"], **metadata).to_yaml()
-    facts = _facts(spec, origin.repository or (base and PurePath(base).name), outcome)
+    base_name = PurePath(base).name if base else None
+    facts = _facts(spec, origin.repository or base_name, outcome)
+    settings = "\n".join(_settings(spec))
     parts = [
         f"---\n{head}\n---",
         f"# {spec.name}",
@@ -81,17 +88,26 @@ def write_card(
         "\n".join(f"- **{name}:** {value}" for name, value in facts),
         *([_system_section(system)] if system else []),
         *_question_section(spec),
-        f"## Settings\n\n```toml\n{chr(10).join(_settings(spec))}\n```",
+        f"## Settings\n\n```toml\n{settings}\n```",
         f"## Members\n\n{_members(outcome.members)}",
     ]
     (folder / CARD_FILE).write_text("\n\n".join(parts) + "\n", encoding="utf-8")
+
+
+def _library_of(folder: Path) -> str:
+    """Returns the name of the library that loads the export in `folder`."""
+    for pattern, library in _LIBRARIES.items():
+        if any(folder.glob(pattern)):
+            return library
+    return "pytorch"
 
 
 def _write_earlier_cards(folder: Path, origin: Origin) -> None:
     """Copies the cards of the checkpoint's ancestors, and adds its own under the next free name."""
     for name in chain([BASE_CARD_FILE], (f"BASE_{number}_README.md" for number in count(2))):
         earlier = origin.text_of(name)
-        if text := earlier or origin.text_of(CARD_FILE):
+        text = earlier or origin.text_of(CARD_FILE)
+        if text:
             (folder / name).write_text(text, encoding="utf-8", newline="")
         if not earlier:
             return
@@ -99,8 +115,12 @@ def _write_earlier_cards(folder: Path, origin: Origin) -> None:
 
 def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[str, str]]:
     """Yields the name and the value of each item in the card's list of facts."""
-    new = "the owner's script" if spec.model.module else "none, trained from random weights"
-    yield "Base", f"{_code(base)}, whose licence applies" if base else new
+    if base:
+        yield "Base", f"{_code(base)}, whose licence applies"
+    elif spec.model.module:
+        yield "Base", "the owner's script"
+    else:
+        yield "Base", "none, trained from random weights"
     yield "Task", spec.task_name
     yield "Data", _data(spec)
     count = "not counted by this peer" if outcome.tokens is None else f"{outcome.tokens:,}"
@@ -144,28 +164,33 @@ def _data(spec: RunSpec) -> str:
 
 def _settings(spec: RunSpec) -> Iterator[str]:
     """Yields the spec's settings. An amendment or autoscaling may have changed the rates since."""
-    shown: dict[str, tuple[str, ...]] = {
-        "outer": ("learning_rate", "momentum"),
-        "sync": ("strategy", "inner_steps", "wire"),
-    }
-    if spec.outer.trend_decay:
-        shown["outer"] = ("learning_rate", "trend_decay")
-    if not spec.model.module:
-        rate = ("muon_learning_rate",) if spec.inner.optimizer == "muon" else ()
-        divisor = ("batch_divisor",) if spec.inner.batch_steps > 1 else ()
-        critical = ("critical_batch_size",) if spec.inner.critical_steps else ()
-        batch = ("batch_size", *divisor, *critical)
-        inner = ("optimizer", *rate, "learning_rate", "schedule", *batch, "autoscale")
-        shown = {"inner": inner, **shown}
-        if spec.traits.has_sequences:
-            shown = {"data": ("sequence_length",), **shown}
-    if spec.adapter:
-        shown = {"adapter": ("kind", "rank", "alpha", "dropout", "targets"), **shown}
-    for section, keys in shown.items():
+    for section, keys in _shown_keys(spec).items():
         for key in keys:
             value = getattr(getattr(spec, section), key)
             if value != ():
                 yield f"{section}.{key} = {json.dumps(value)}"
+
+
+def _shown_keys(spec: RunSpec) -> dict[str, list[str]]:
+    """Returns the keys of each table that the card shows, in their order on the card."""
+    shown: dict[str, list[str]] = {}
+    if spec.adapter:
+        shown["adapter"] = ["kind", "rank", "alpha", "dropout", "targets"]
+    if not spec.model.module:
+        if spec.traits.has_sequences:
+            shown["data"] = ["sequence_length"]
+        inner = ["optimizer"]
+        if spec.inner.optimizer == "muon":
+            inner.append("muon_learning_rate")
+        inner += ["learning_rate", "schedule", "batch_size"]
+        if spec.inner.batch_steps > 1:
+            inner.append("batch_divisor")
+        if spec.inner.critical_steps:
+            inner.append("critical_batch_size")
+        shown["inner"] = [*inner, "autoscale"]
+    shown["outer"] = ["learning_rate", "trend_decay" if spec.outer.trend_decay else "momentum"]
+    shown["sync"] = ["strategy", "inner_steps", "wire"]
+    return shown
 
 
 def _members(names: tuple[str, ...] | None) -> str:

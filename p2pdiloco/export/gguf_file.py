@@ -73,11 +73,10 @@ def write_gguf(
     `lineage` is metadata in the terms of a model card. Our tokens are compared with llama.cpp's on
     `texts`.
     """
-    (model, blocks_of), tokenizer = (
-        merged or (load_export(source), in_memory),
-        load_tokenizer(str(source)),
-    )
-    config, path = model.config.get_text_config(), folder / f"{name}-{kind}.gguf"
+    model, blocks_of = merged or (load_export(source), in_memory)
+    tokenizer = load_tokenizer(str(source))
+    config = model.config.get_text_config()
+    path = folder / f"{name}-{kind}.gguf"
     architectures.require_architecture(config.model_type)
     settings = GenerationConfig.from_pretrained(source) if merged else model.generation_config
     ends = end_tokens_of(tokenizer, settings)
@@ -92,13 +91,15 @@ def write_gguf(
         add_vocabulary(writer, tokenizer, config.vocab_size, ends, adds_bos(tokenizer))
         return _write_file(writer, shapes, types, _tensors(model, blocks_of), progress)
 
-    shapes = {n: joined(each).shape for n, each in _tensors(model, lambda t: [t.to("meta")])}
-    types = {n: _type(n, shapes[n], _TYPES[kind][0]) for n in shapes}
-    if overflowing := write(types):
+    meta_tensors = _tensors(model, lambda tensor: [tensor.to("meta")])
+    shapes = {key: joined(blocks).shape for key, blocks in meta_tensors}
+    types = {key: _type(key, shape, _TYPES[kind][0]) for key, shape in shapes.items()}
+    overflowing = write(types)
+    if overflowing:
         path.unlink()
         write(types | dict.fromkeys(overflowing, GGMLQuantizationType.F32))
     warnings = write_modelfile(path, tokenizer, settings, system)
-    chat = tokenizer.chat_template and rendered(tokenizer, system, 2)
+    chat = rendered(tokenizer, system, 2) if tokenizer.chat_template else None
     warnings += compare_with_llama_cpp(tokenizer, [*texts, chat or ""])
     return warnings if config is model.config else [*warnings, TEXT_ALONE]
 
@@ -107,9 +108,9 @@ def load_export(source: Path) -> PreTrainedModel:
     """Loads a whole model, or an adapter merged into its base."""
     if not (has_tokenizer(source) and any((source / name).exists() for name in _CONFIGS)):
         raise UserError(
-            "--gguf needs a language model with its config and tokenizer, which this run does not "
-            "have whole; export without --gguf, add them, and give that folder to llama.cpp's "
-            "convert_hf_to_gguf.py"
+            "--gguf needs a language model with its config and tokenizer, and this run lacks a "
+            "part of that; export without --gguf, add the missing files, and give that folder to "
+            "llama.cpp's convert_hf_to_gguf.py"
         )
     if not (source / "adapter_config.json").exists():
         return load_checkpoint(str(source))
@@ -121,7 +122,8 @@ def _with_adapter_merged(source: Path) -> PreTrainedModel:
     import peft  # Importing takes a second, which other exports can save.
 
     with editing(source / "adapter_config.json") as config:
-        if is_guessed := not config.get("task_type"):  # scripts often leave it out
+        is_guessed = not config.get("task_type")  # scripts often leave it out
+        if is_guessed:
             config["task_type"] = "CAUSAL_LM"
     with loading(str(source)):
         model = load_model(
@@ -138,10 +140,12 @@ def _with_adapter_merged(source: Path) -> PreTrainedModel:
 
 def _add_lineage(writer: GGUFWriter, lineage: Mapping[str, Any]) -> None:
     for key in ("license", "license_name", "license_link"):
-        if value := lineage.get(key):
+        value = lineage.get(key)
+        if value:
             text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
             writer.add_string(f"general.{key.replace('_', '.')}", text)
-    if base := lineage.get("base_model"):
+    base = lineage.get("base_model")
+    if base:
         writer.add_base_model_count(1)
         writer.add_base_model_name(0, base)
         writer.add_base_model_repo_url(0, f"https://huggingface.co/{base}")
@@ -149,7 +153,8 @@ def _add_lineage(writer: GGUFWriter, lineage: Mapping[str, Any]) -> None:
 
 def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:
     """Adds the model's hyperparameters, and refuses settings that llama.cpp cannot reproduce."""
-    length, kind = config.max_position_embeddings, config.model_type
+    length = config.max_position_embeddings
+    kind = config.model_type
     writer.add_block_count(config.num_hidden_layers)
     writer.add_embedding_length(config.hidden_size)
     writer.add_head_count(config.num_attention_heads)
@@ -199,14 +204,15 @@ def _add_rope(writer: GGUFWriter, config: PretrainedConfig) -> None:
 
 def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
     """Adds Gemma's settings. llama.cpp has its pattern of layers and attention scale built in."""
-    num_layers, local = config.num_hidden_layers, config.rope_parameters["sliding_attention"]
+    num_layers = config.num_hidden_layers
+    local_rope = config.rope_parameters["sliding_attention"]
     layers = ["sliding_attention" if (n + 1) % 6 else "full_attention" for n in range(num_layers)]
-    of_27b = config.hidden_size // config.num_attention_heads
-    scalar = of_27b if num_layers == 62 else config.head_dim
+    is_27b = num_layers == 62
+    scalar = config.hidden_size // config.num_attention_heads if is_27b else config.head_dim
     _require(config, layer_types=layers, query_pre_attn_scalar=scalar)
     _require(config, hidden_activation="gelu_pytorch_tanh", attention_bias=False)
     writer.add_sliding_window(config.sliding_window)
-    writer.add_rope_freq_base_swa(local["rope_theta"])
+    writer.add_rope_freq_base_swa(local_rope["rope_theta"])
     if config.final_logit_softcapping:
         writer.add_final_logit_softcapping(config.final_logit_softcapping)
 
@@ -214,7 +220,8 @@ def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
 def _require(config: PretrainedConfig, **expected: object) -> None:
     """Raises UserError unless the config has the values that llama.cpp assumes."""
     for key, value in expected.items():
-        if (found := getattr(config, key)) != value:
+        found = getattr(config, key)
+        if found != value:
             raise UserError(  # llama.cpp's converter would write a file with wrong results.
                 f"this model cannot be written as GGUF: its {key} is {found!r:.80}, "
                 f"and llama.cpp assumes {value!r:.80}"
@@ -227,22 +234,26 @@ def _head_size(config: PretrainedConfig) -> int:
 
 def _tensors(model: PreTrainedModel, blocks_of: BlocksOf) -> Iterator[tuple[str, Iterable[Tensor]]]:
     """Yields the model's tensors under their GGUF names. Embedding and head stay in blocks."""
-    config, decoder = model.config.get_text_config(), model.get_decoder()
+    config = model.config.get_text_config()
+    decoder = model.get_decoder()
     names = gguf.get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
     if config.model_type == "gpt2":
-        decoder, prefix = model.transformer, "transformer."
+        decoder = model.transformer
+        prefix = "transformer."
     else:
         prefix = "model."
-    embedding, head = model.get_input_embeddings().weight, model.get_output_embeddings().weight
+    embedding = model.get_input_embeddings().weight
+    head = model.get_output_embeddings().weight
     yield "token_embd.weight", blocks_of(embedding)
     for own, parameter in decoder.named_parameters():
         if parameter is embedding:
             continue
         module = decoder.get_submodule(own.rpartition(".")[0])
         for name, tensor in _converted(prefix + own, joined(blocks_of(parameter)), module, config):
-            if (found := names.get_name(name, try_suffixes=(".weight", ".bias"))) is None:
+            gguf_name = names.get_name(name, try_suffixes=(".weight", ".bias"))
+            if gguf_name is None:
                 raise NotConvertibleError(f"it has the tensor {own}")
-            yield found, [tensor]
+            yield gguf_name, [tensor]
     if head is not embedding:
         yield "output.weight", blocks_of(head)
     if getattr(config, "rope_parameters", {}).get("rope_type") == "llama3":
@@ -268,8 +279,10 @@ def _converted(
         yield name, halves.transpose(1, 2).flatten(0, 2)
     elif kind == gguf.MODEL_ARCH.GEMMA3 and name.endswith("norm.weight"):
         yield name, tensor.float() + 1
+    elif isinstance(module, Conv1D) and tensor.ndim == 2:
+        yield name, tensor.T
     else:
-        yield name, tensor.T if isinstance(module, Conv1D) and tensor.ndim == 2 else tensor
+        yield name, tensor
 
 
 def _type(name: str, shape: torch.Size, kind: GGMLQuantizationType) -> GGMLQuantizationType:
@@ -292,10 +305,13 @@ def _write_file(
 
     The tensors' data is appended here in blocks, because `GGUFWriter` takes only whole tensors.
     """
-    sizes = {n: prod(gguf.quant_shape_to_byte_shape(shapes[n], types[n])) for n in shapes}
-    for name in shapes:
-        writer.add_tensor_info(name, shapes[name], None, sizes[name], types[name])
-    progress(done := 0, total := sum(sizes.values()))
+    total_bytes = 0
+    for name, shape in shapes.items():
+        num_bytes = prod(gguf.quant_shape_to_byte_shape(shape, types[name]))
+        writer.add_tensor_info(name, shape, None, num_bytes, types[name])
+        total_bytes += num_bytes
+    written_bytes = 0
+    progress(written_bytes, total_bytes)
     with closing(writer):
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
@@ -309,8 +325,7 @@ def _write_file(
                 values = (block.half() if is_half else block.float()).contiguous()
                 if is_half and not torch.stack(values.aminmax()).isfinite().all():
                     overflowing.append(name)
-                progress(
-                    done := done + file.write(gguf.quantize(values.numpy(), types[name])), total
-                )
+                written_bytes += file.write(gguf.quantize(values.numpy(), types[name]))
+                progress(written_bytes, total_bytes)
         writer.write_padding(file, file.tell())
     return overflowing

@@ -42,7 +42,8 @@ def add_vocabulary(
     backend = getattr(tokenizer, "backend_tokenizer", None)
     parts: dict[str, Any]
     parts = json.loads(backend.to_str()) if backend else {"model": {"type": "not a fast one"}}
-    if (model := parts["model"])["type"] != "BPE":
+    model = parts["model"]
+    if model["type"] != "BPE":
         raise NotConvertibleError(f"its tokenizer is {model['type']}, not BPE")
     known = {index: token for token, index in tokenizer.get_vocab().items()}
     tokens = [known.get(index, f"[PAD{index}]") for index in range(size)]
@@ -62,7 +63,8 @@ def add_vocabulary(
     _add_special_tokens(writer, tokenizer, end_tokens, size)
     writer.add_add_bos_token(adds_bos)
     writer.add_add_eos_token(False)
-    if isinstance(template := tokenizer.chat_template, dict):
+    template = tokenizer.chat_template
+    if isinstance(template, dict):
         writer.add_chat_template([{"name": n, "template": text} for n, text in template.items()])
     elif template:
         writer.add_chat_template(template)
@@ -75,19 +77,24 @@ def compare_with_llama_cpp(tokenizer: PreTrainedTokenizerBase, texts: Sequence[s
     white space around them.
     """
     parts = json.loads(tokenizer.backend_tokenizer.to_str())
-    model, is_pieces = parts["model"], parts["model"].get("byte_fallback")
+    model = parts["model"]
+    is_sentencepiece = model.get("byte_fallback")
     for token in parts["added_tokens"]:
         token |= dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
-    split = None if is_pieces else _name_of_split(parts["pre_tokenizer"], bool(model["merges"]))
-    model["ignore_merges"] = split == "llama-bpe"
-    parts |= {"normalizer": None, "pre_tokenizer": split and parts["pre_tokenizer"]}
+    parts["normalizer"] = None
+    if is_sentencepiece:
+        parts["pre_tokenizer"] = None
+        model["ignore_merges"] = False
+    else:
+        split = _name_of_split(parts["pre_tokenizer"], bool(model["merges"]))
+        model["ignore_merges"] = split == "llama-bpe"
     theirs = Tokenizer.from_str(json.dumps(parts))
-    if is_pieces:
+    cause = ""
+    if is_sentencepiece:
         prefix = [normalizers.Prepend("▁")] if _adds_space(tokenizer) else []
         theirs.normalizer = normalizers.Sequence([*prefix, normalizers.Replace(" ", "▁")])
-    cause = "; it puts a space (▁) at the start and after each special token, or at neither"
-    found = difference(tokenizer, theirs, texts, "llama.cpp")
-    return [warning + (cause if is_pieces else "") for warning in found]
+        cause = "; it puts a space (▁) at the start and after each special token, or at neither"
+    return [warning + cause for warning in difference(tokenizer, theirs, texts, "llama.cpp")]
 
 
 def _adds_space(tokenizer: PreTrainedTokenizerBase) -> bool:
@@ -127,12 +134,16 @@ def _add_sentencepiece(
 
 def _name_of_split(splitter: dict[str, Any] | None, has_merges: bool) -> str:
     """Returns llama.cpp's name for a pre-tokenizer, or raises NotConvertibleError."""
-    steps = (splitter.get("pretokenizers") or [splitter]) if splitter else []
-    found, is_byte_level = [], False
+    steps: list[dict[str, Any]] = []
+    if splitter:
+        steps = splitter.get("pretokenizers") or [splitter]
+    found: list[str] = []
+    is_byte_level = False
     for step in steps:
         if step["type"] == "ByteLevel" and not step["add_prefix_space"]:
             is_byte_level = True
-            found += ["words"] if step.get("use_regex", True) else []
+            if step.get("use_regex", True):
+                found.append("words")
         elif step["type"] == "Digits" and step["individual_digits"]:
             found.append("digits")
         else:

@@ -36,12 +36,13 @@ SAMPLE_SIZE = 200
 
 class Lessons(BaseModel, frozen=True):
     system: str | None = None
-    """The system message of at least nine chats in ten, unless it is the template's default; else
-    the spec's, if the examples have it."""
+    """The system message that at least nine chats in ten have, unless it is the template's default.
+    If there is none, this is the spec's system message, provided that the examples have it."""
     special_tokens: tuple[str, ...] = ()
-    """Those among the targets, without the ones that begin, end or pad a text."""
+    """The special tokens that the model learns to write, except those that begin, end or pad a
+    text."""
     thinking: Thinking | None = added(None)
-    """The setting with which a prompt ends as in the examples, unless it is the template's."""
+    """The setting that makes a prompt end as in the examples, or None if the template's does."""
     row_opening: str | None = added(None)
     """The text between question and answer in a prompt, if the model has learnt conversations as
     plain rows."""
@@ -81,14 +82,14 @@ def lessons_of(
     targets -= {getattr(tokenizer, f"{name}_token_id") for name in ("bos", "eos", "pad", "unk")}
     known = tokenizer.added_tokens_decoder
     special = tuple(known[i].content for i in sorted(targets & known.keys()) if known[i].special)
-    some = _some(examples)
+    sample = _sample(examples)
     if not tokenizer.chat_template:
-        texts = _decoded([each.tokens for each in some], tokenizer)
+        texts = _decoded([each.tokens for each in sample], tokenizer)
         opening = opening_of_rows(texts, tokenizer) if has_rows and tokenizer.eos_token else None
         return Lessons(special_tokens=special, row_opening=opening)
-    prompts = [each.tokens[: each.is_target.argmax()] for each in some]
+    prompts = [each.tokens[: each.is_target.argmax()] for each in sample]
     system = _system_message(list(_decoded(prompts, tokenizer)), tokenizer)
-    chats = list(_decoded([each.tokens for each in some], tokenizer))
+    chats = list(_decoded([each.tokens for each in sample], tokenizer))
     if not system and given_system and any(given_system.strip() in chat for chat in chats):
         system = given_system  # The task `text` joins chats, so it has no prompts to compare.
     earlier = defaults_in(tokenizer)
@@ -111,13 +112,13 @@ def lessons_of_prompts(prompts: Sequence[object]) -> Lessons:
 
 def texts_of(examples: Sequence[Example], tokenizer: PreTrainedTokenizerBase) -> list[str]:
     """Returns some examples as a program would send them: chats rendered, documents bare."""
-    some = _some(examples)
-    if all(each.is_target.all() for each in some):
-        return [str(tokenizer.decode(each.tokens, skip_special_tokens=True)) for each in some]
-    return list(_decoded([each.tokens for each in some], tokenizer))
+    sample = _sample(examples)
+    if all(each.is_target.all() for each in sample):
+        return [str(tokenizer.decode(each.tokens, skip_special_tokens=True)) for each in sample]
+    return list(_decoded([each.tokens for each in sample], tokenizer))
 
 
-def _some(examples: Sequence[Example]) -> Sequence[Example]:
+def _sample(examples: Sequence[Example]) -> Sequence[Example]:
     """Returns an evenly spaced sample of at most `SAMPLE_SIZE` examples."""
     return examples[:: 1 + len(examples) // SAMPLE_SIZE]
 
@@ -126,7 +127,8 @@ def _decoded(rows: list[NDArray[np.int64]], tokenizer: PreTrainedTokenizerBase) 
     """Decodes without the space that some tokenizers put after each added token."""
     known = tokenizer.added_tokens_decoder
     for tokens in (row.tolist() for row in rows):
-        text = bare = str(tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+        text = str(tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+        bare = text
         for token in sorted(known.keys() & tokens):
             bare = bare.replace(f"{known[token]} ", str(known[token]))
         is_bare = bare != text and tokenizer.encode(bare, add_special_tokens=False) == tokens
@@ -135,9 +137,14 @@ def _decoded(rows: list[NDArray[np.int64]], tokenizer: PreTrainedTokenizerBase) 
 
 def _system_message(prompts: list[str], tokenizer: PreTrainedTokenizerBase) -> str | None:
     """Returns the system message of nine prompts in ten, unless it is the template's default."""
-    if not (prompts and (around := around_system(tokenizer))):
+    if not prompts:
         return None
-    ordered, num_others = sorted(prompts), len(prompts) // 10
+    around = around_system(tokenizer)
+    if not around:
+        return None
+    # Once sorted, any nine tenths that share a prefix are neighbours, so their ends show it.
+    ordered = sorted(prompts)
+    num_others = len(prompts) // 10
     ends = zip(ordered, ordered[-1 - num_others :], strict=False)
     shared = max((commonprefix(pair) for pair in ends), key=len)  # noqa: RUF071
     before, after = around

@@ -19,7 +19,10 @@ from p2pdiloco.data.chat.rendering import end_of_turn_ids
 FOUR_BITS = "q4_k_m"
 """The quantization type of Ollama's own models, as llama-quantize names it."""
 
-_SYSTEM, _USER, _ANSWER = "Sxq0", "Uxq{}", "Axq{}"
+# These placeholders stand for messages in test prompts. No template contains them by itself.
+_SYSTEM = "Sxq0"
+_USER = "Uxq{}"
+_ANSWER = "Axq{}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +76,13 @@ def write_modelfile(
     is_plain = system and '"""' not in system and re.sub("[\n\t]", "", system).isprintable()
     template, warnings = _template(tokenizer, None if is_plain else system)
     lines = [f'TEMPLATE """{template}"""'] if template else []
-    lines += [f'SYSTEM """{system}"""'] if is_plain else []
+    if is_plain:
+        lines.append(f'SYSTEM """{system}"""')
     stops = tokenizer.batch_decode([[token] for token in end_tokens_of(tokenizer, settings)])
     lines += [f'PARAMETER stop "{stop}"' for stop in stops if stop.strip() and '"' not in stop]
     for key in ("temperature", "top_k", "top_p", "min_p"):
-        if (value := getattr(settings, key)) is not None:
+        value = getattr(settings, key)
+        if value is not None:
             lines.append(f"PARAMETER {key} {value}")
     lines.append(f"PARAMETER repeat_penalty {settings.repetition_penalty or 1.0}")  # Ollama: 1.1
     for file, modelfile in ((weights, weights.with_name("Modelfile")), in_four_bits(weights)):
@@ -95,7 +100,10 @@ def end_tokens_of(tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig
     """Returns the tokens that end an answer, with the likeliest ones first."""
     own = settings.eos_token_id
     ends = [tokenizer.eos_token_id, *end_of_turn_ids(tokenizer)]
-    ends += [own] if isinstance(own, int) else own or []
+    if isinstance(own, int):
+        ends.append(own)
+    elif own:
+        ends.extend(own)
     return [token for token in dict.fromkeys(ends) if token is not None and token < len(tokenizer)]
 
 
@@ -121,7 +129,8 @@ def frame_of(tokenizer: PreTrainedTokenizerBase) -> Frame | None:
         return None
     start, before_answer, after_answer, end = found.groups()
     before_system, after_system = around_system(tokenizer) or (start, "\n\n")
-    before_system = before_system.removeprefix(tokenizer.bos_token if adds_bos(tokenizer) else "")
+    if adds_bos(tokenizer):
+        before_system = before_system.removeprefix(tokenizer.bos_token)
     return Frame(start, before_system, after_system, before_answer, after_answer, end)
 
 
@@ -150,7 +159,8 @@ def _template(
     """Returns the Go template, or None if none can be made, and warnings about what it lacks."""
     if not tokenizer.chat_template:
         return "{{ .Prompt }}", []
-    if (frame := frame_of(tokenizer)) is None:
+    frame = frame_of(tokenizer)
+    if frame is None:
         return None, [
             (
                 "the chat template cannot be put into a Modelfile, so an older Ollama would guess "
@@ -166,7 +176,8 @@ def _template(
         frame = replace(frame, start=frame.before_system + default_system + frame.after_system)
     lacks = ["how it arranges longer chats or a system message"] if differs else []
     own_template = with_defaults(tokenizer, PromptDefaults()).chat_template
-    lacks += ["tool calls"] if "tool" in str(own_template) else []
+    if "tool" in str(own_template):
+        lacks.append("tool calls")
     if not lacks:
         return frame.in_go(), []
     return frame.in_go(), [
@@ -193,4 +204,5 @@ def _literal(text: str) -> str:
     """Quotes text for a Go template, which reads JSON's strings. The dash drops the line break
     before it."""
     quoted = json.dumps(text, ensure_ascii=False)
-    return "{{- " + "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in quoted) + " }}"
+    escaped = "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in quoted)
+    return "{{- " + escaped + " }}"

@@ -36,20 +36,49 @@ FILES_BYTES_MAX = 128 << 20
 """The limit for all small files together. The largest tokenizers take 40 MB."""
 
 TOKENIZER_FILES = (
-    *("tokenizer*", "vocab*", "merges.txt", "*.model", "*.tiktoken", "tekken.json"),
-    *("special_tokens_map.json", "added_tokens.json", "chat_template*", f"{TEMPLATES_FOLDER}/*"),
+    "tokenizer*",
+    "vocab*",
+    "merges.txt",
+    "*.model",
+    "*.tiktoken",
+    "tekken.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template*",
+    f"{TEMPLATES_FOLDER}/*",
 )
 LICENCE_FILES = ("licen[cs]e*", "notice*", "copying*", "*policy*")
 _USUAL = (
     *TOKENIZER_FILES,
     *LICENCE_FILES,
-    *("*config.json", "params.json", "*.index.json", "*readme.md"),
-    *("configuration_*.py", "modeling_*.py", "tokenization_*.py", "*processing_*.py"),
+    "*config.json",
+    "params.json",
+    "*.index.json",
+    "*readme.md",
+    "configuration_*.py",
+    "modeling_*.py",
+    "tokenization_*.py",
+    "*processing_*.py",
 )
 _STALE = (
-    *("*.safetensors", "*.bin", "*.pt", "*.pth", "*.ckpt", "*.gguf", "*.onnx*", "*.h5", "*.ot"),
-    *("*.msgpack", "*.tflite", "*.bin.index.json", "*.h5.index.json", "*.msgpack.index.json"),
-    *("trainer_state.json", "*_results.json", "events.out.*", "system_message.txt"),
+    "*.safetensors",
+    "*.bin",
+    "*.pt",
+    "*.pth",
+    "*.ckpt",
+    "*.gguf",
+    "*.onnx*",
+    "*.h5",
+    "*.ot",
+    "*.msgpack",
+    "*.tflite",
+    "*.bin.index.json",
+    "*.h5.index.json",
+    "*.msgpack.index.json",
+    "trainer_state.json",
+    "*_results.json",
+    "events.out.*",
+    "system_message.txt",
 )
 """Files that training makes obsolete: the old weights in any format, and a trainer's records of
 them."""
@@ -81,7 +110,7 @@ class Origin:
         self._has_archive = bool(listed(spec, f"model/{ARCHIVE_FILE}"))
         self._has_base = bool(listed(spec, "base/"))
         contents = self._contents()
-        hub = spec.manifest and spec.manifest.hub
+        hub = spec.manifest.hub if spec.manifest else None
         self.repository = hub.repository if hub else contents.repository
         """The checkpoint's name on the hub, if it came from there."""
         self.tensors = stored_tensors(files.base) if self._has_base else contents.tensors
@@ -110,11 +139,17 @@ class Origin:
     def tensor(self, name: str) -> Tensor:
         """Reads a tensor of the base, or one that the model does not load, and unpacks it."""
         path = self._files.base / self.tensors[name].file
-        path = path if self._has_base else self._files.model / UNUSED_FILE
+        if not self._has_base:
+            path = self._files.model / UNUSED_FILE
         if name not in self.packed:
             return _read(path, name)
-        parts = (each for each in self.tensors if f"{each}.".startswith(f"{name}."))
-        return unpacked({n: _read(path, n) if n == name else self.tensor(n) for n in parts})[name]
+        parts = {}
+        for part in self.tensors:
+            if part == name:
+                parts[part] = _read(path, part)
+            elif part.startswith(f"{name}."):
+                parts[part] = self.tensor(part)
+        return unpacked(parts)[name]
 
     def _contents(self) -> _Contents:
         if not self._has_archive:
@@ -144,7 +179,8 @@ def keep_origin(
     Without `model`, the run keeps nothing of the weights. If `source` is a local folder,
     `is_private` is asked about each file in it that checkpoints do not usually have.
     """
-    folder, is_on_hub = checkpoint_folder(source), not Path(source).expanduser().is_dir()
+    folder = checkpoint_folder(source)
+    is_on_hub = not Path(source).expanduser().is_dir()
     if is_on_hub:
         _download_small_files(source, folder.name, warn)
     paths = _small_files(folder)
@@ -159,7 +195,8 @@ def keep_origin(
         archive.writestr(ZipInfo(_CONTENTS), contents.model_dump_json(), ZIP_DEFLATED)
         for name, path in _within_limit(paths, warn).items():
             archive.writestr(ZipInfo(name), path.read_bytes(), ZIP_DEFLATED)
-    if model is not None and (unused := TensorNames(model, tensors).unused):
+    unused = TensorNames(model, tensors).unused if model is not None else []
+    if unused:
         values = {name: _read(folder / tensors[name].file, name) for name in unused}
         save_file(values, files.model / UNUSED_FILE)
 
@@ -228,8 +265,11 @@ def _without_private(
     paths: Mapping[str, Path], is_private: Callable[[Path], bool], warn: Callable[[str], None]
 ) -> dict[str, Path]:
     """Drops the unusual files that are private, and warns of the unusual files that remain."""
-    kept = {n: path for n, path in paths.items() if matches(n, _USUAL) or not is_private(path)}
-    if unusual := [name for name in kept if not matches(name, _USUAL)]:
+    kept = {
+        name: path for name, path in paths.items() if matches(name, _USUAL) or not is_private(path)
+    }
+    unusual = [name for name in kept if not matches(name, _USUAL)]
+    if unusual:
         warn(
             f"the checkpoint's folder also has {', '.join(unusual)}; its files go to every member "
             "and into every export, so move away what is private"
@@ -239,9 +279,12 @@ def _without_private(
 
 def _within_limit(paths: Mapping[str, Path], warn: Callable[[str], None]) -> dict[str, Path]:
     """Returns the files that fit `FILES_BYTES_MAX`, preferring usual and then small files."""
-    kept, total = {}, 0
-    for name in sorted(paths, key=lambda n: (not matches(n, _USUAL), paths[n].stat().st_size, n)):
-        if (total := total + paths[name].stat().st_size) <= FILES_BYTES_MAX:
+    sizes = {name: path.stat().st_size for name, path in paths.items()}
+    kept = {}
+    total_bytes = 0
+    for name in sorted(paths, key=lambda name: (not matches(name, _USUAL), sizes[name], name)):
+        total_bytes += sizes[name]
+        if total_bytes <= FILES_BYTES_MAX:
             kept[name] = paths[name]
         else:
             warn(f"{name} of the checkpoint is too large to carry; copy it into exports yourself")

@@ -43,8 +43,8 @@ def opening_of_rows(texts: Iterable[str], tokenizer: PreTrainedTokenizerBase) ->
     """
     whole = (row for text in texts for row in text.split(tokenizer.eos_token)[:-1])
     rows = [row for row in whole if _SEPARATOR in row] or [f"a{_SEPARATOR}b"]
-    some = rows[:: 1 + len(rows) // _ROWS_MAX]
-    counts = {each: sum(_begins(row, each, tokenizer) for row in some) for each in _OPENINGS}
+    sample = rows[:: 1 + len(rows) // _ROWS_MAX]
+    counts = {each: sum(_begins(row, each, tokenizer) for row in sample) for each in _OPENINGS}
     most = max(counts.values())
     return next(each for each in _OPENINGS if is_nearly_all(counts[each], most))
 
@@ -67,8 +67,9 @@ def _start(tokenizer: PreTrainedTokenizerBase) -> str:
     learnt = tokenizer.encode("a")
     if learnt[:1] != [tokenizer.bos_token_id]:
         return ""
-    first = {space: _encode(f"{tokenizer.bos_token}{space}a", tokenizer)[:2] for space in ("", " ")}
-    needs_space = first[""] != learnt[:2] and first[" "] == learnt[:2]
+    without_space = _encode(f"{tokenizer.bos_token}a", tokenizer)
+    with_space = _encode(f"{tokenizer.bos_token} a", tokenizer)
+    needs_space = without_space[:2] != learnt[:2] and with_space[:2] == learnt[:2]
     return "{{- bos_token + ' ' -}}\n" if needs_space else "{{- bos_token -}}\n"
 
 

@@ -31,12 +31,15 @@ def differences(
     `config` is used in place of the config.json of `source`.
     """
     try:
-        in_file, auto = tokenizer_in_file(str(source)), auto_tokenizer(str(source), config)
+        in_file = tokenizer_in_file(str(source))
+        auto = auto_tokenizer(str(source), config)
     except UserError as error:
         yield f"AutoTokenizer fails: {error}"
         return
     for key in ("bos_token", "eos_token"):
-        if (own := getattr(ours, key)) not in (None, other := getattr(auto, key)):
+        own = getattr(ours, key)
+        other = getattr(auto, key)
+        if own is not None and own != other:
             yield f"AutoTokenizer takes {other!r} for the {key}, and the run {own!r}"
     if in_file:
         yield from difference(ours, in_file, texts, "the model's tokenizer.json")
@@ -56,7 +59,8 @@ def difference(
     theirs.no_padding()
     for text in texts:
         own = ours.encode(text, add_special_tokens=False, verbose=False)
-        if (other := theirs.encode(text, add_special_tokens=False)).ids != own:
+        other = theirs.encode(text, add_special_tokens=False)
+        if other.ids != own:
             start = len(commonprefix([own, other.ids]))  # noqa: RUF071
             near = slice(max(0, start - 2), start + _CONTEXT_TOKENS)
             return [

@@ -9,7 +9,7 @@ import copy
 import json
 import shutil
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +37,8 @@ def editing(path: Path) -> Iterator[Table]:
     The object is empty if the file does not exist.
     """
     before = json.loads(path.read_bytes()) if path.exists() else {}
-    yield (table := copy.deepcopy(before))
+    table = copy.deepcopy(before)
+    yield table
     if table != before:
         path.write_text(json.dumps(table, indent=2) + "\n", encoding="utf-8")
 
@@ -52,24 +53,34 @@ def add_older_keys(table: Table, config: PretrainedConfig) -> None:
     for alias, name in config.attribute_map.items():
         if name in table and "expert" in alias:
             table.setdefault(alias, table[name])
-    rope = dict(table.get("rope_parameters") or {})
-    if local := rope.get("sliding_attention"):
-        table["rope_local_base_freq"] = local["rope_theta"]
-    rope = dict(rope.get("full_attention") or rope)
-    if "rope_theta" in rope:
-        table |= {k: rope.pop(k) for k in ("rope_theta", "partial_rotary_factor") if k in rope}
-        if config.model_type == "gpt_neox":
-            table["rotary_emb_base"] = table["rope_theta"]
-            table["rotary_pct"] = table.get("partial_rotary_factor", 1.0)
-        is_scaled = rope.get("rope_type", "default") != "default" or "mrope_section" in rope
-        if is_scaled:
-            table["rope_scaling"] = rope
+    _add_older_rope_keys(table, config)
+
+
+def _add_older_rope_keys(table: Table, config: PretrainedConfig) -> None:
+    """Adds the separate keys that held the content of `rope_parameters` in transformers 4."""
+    parameters = dict(table.get("rope_parameters") or {})
+    local_rope = parameters.get("sliding_attention")
+    if local_rope:
+        table["rope_local_base_freq"] = local_rope["rope_theta"]
+    rope = dict(parameters.get("full_attention") or parameters)
+    if "rope_theta" not in rope:
+        return
+    for key in ("rope_theta", "partial_rotary_factor"):
+        if key in rope:
+            table[key] = rope.pop(key)
+    if config.model_type == "gpt_neox":
+        table["rotary_emb_base"] = table["rope_theta"]
+        table["rotary_pct"] = table.get("partial_rotary_factor", 1.0)
+    is_scaled = rope.get("rope_type", "default") != "default" or "mrope_section" in rope
+    if is_scaled:
+        table["rope_scaling"] = rope
 
 
 def add_end_tokens(folder: Path, settings: GenerationConfig, tokens: Sequence[int]) -> list[int]:
     """Makes the model stop at `tokens` too, and returns those that are new to `settings`."""
-    own, path = settings.eos_token_id, folder / "generation_config.json"
-    known = [own] if isinstance(own, int) else own or []
+    path = folder / "generation_config.json"
+    own = settings.eos_token_id
+    known = [own] if isinstance(own, int) else list(own or ())
     added = sorted(set(tokens) - set(known))
     if not path.exists():
         settings.to_json_file(path)
@@ -106,9 +117,11 @@ def write_tokenizer(
     for name in ("special_tokens_map.json", "added_tokens.json"):
         (folder / name).unlink(missing_ok=True)
     save_tokenizer(tokenizer, folder)
-    with editing(folder / "tokenizer.json") if shown else nullcontext(Table()) as rules:
-        for token in rules.get("added_tokens", ()):
-            token["special"] &= token["content"] not in shown
+    if shown:
+        with editing(folder / "tokenizer.json") as rules:
+            for token in rules.get("added_tokens", ()):
+                if token["content"] in shown:
+                    token["special"] = False
     if (carried / SENTENCEPIECE_FILE).exists():
         shutil.copyfile(carried / SENTENCEPIECE_FILE, folder / SENTENCEPIECE_FILE)
     with editing(folder / "tokenizer_config.json") as table:

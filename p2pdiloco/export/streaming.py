@@ -43,7 +43,8 @@ def _stored_base(spec: RunSpec, files: RunFiles) -> tuple[torch.nn.Module, Block
     assert spec.adapter
     model = load_skeleton(str(files.base), lambda _: None, spec.genesis)
     origin = Origin(spec, files)
-    names, head = TensorNames(model, origin.tensors), model.get_output_embeddings()
+    names = TensorNames(model, origin.tensors)
+    head = model.get_output_embeddings()
     transposed = {each.weight for each in model.modules() if isinstance(each, Conv1D)}
     stored_head = head.weight
     if adapts_an_end(model, spec.adapter):  # The adapter would untie the head by copying it.
@@ -58,9 +59,11 @@ def _stored_base(spec: RunSpec, files: RunFiles) -> tuple[torch.nn.Module, Block
         else:
             yield origin.tensor(name)
 
-    return model, lambda tensor: names.load(
-        stored_head if tensor is head.weight else tensor, partial(read, tensor)
-    )
+    def blocks_of(tensor: Tensor) -> Iterator[Tensor]:
+        loaded_into = stored_head if tensor is head.weight else tensor
+        return names.load(loaded_into, partial(read, tensor))
+
+    return model, blocks_of
 
 
 def _read_rows(path: Path, name: str) -> Iterator[Tensor]:
@@ -70,12 +73,14 @@ def _read_rows(path: Path, name: str) -> Iterator[Tensor]:
     the whole file.
     """
     with path.open("rb") as file:
-        entry = json.loads(file.read(int.from_bytes(file.read(8), "little")))[name]
+        header_bytes = int.from_bytes(file.read(8), "little")
+        entry = json.loads(file.read(header_bytes))[name]
         file.seek(file.tell() + entry["data_offsets"][0])
         num_rows, *rest = entry["shape"]
         for start in range(0, num_rows, BLOCK_ROWS):
             shape = (min(BLOCK_ROWS, num_rows - start), *rest)
             block = torch.empty(shape, dtype=FLOATS[entry["dtype"]])
-            if file.readinto(block.view(torch.uint8).numpy().data) < block.nbytes:
+            read_bytes = file.readinto(block.view(torch.uint8).numpy().data)
+            if read_bytes < block.nbytes:
                 raise OSError(f"{path} was cut short")
             yield block

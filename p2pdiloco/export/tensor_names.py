@@ -50,7 +50,8 @@ class TensorNames:
     """
 
     def __init__(self, model: PreTrainedModel, stored: Collection[str]) -> None:
-        self._model, self._stored = model, stored
+        self._model = model
+        self._stored = stored
         self._state: dict[str, Tensor] = model.state_dict(keep_vars=True)
         self._rules = get_model_conversion_mapping(model)
         converters = (rule for rule in self._rules if isinstance(rule, WeightConverter))
@@ -60,7 +61,11 @@ class TensorNames:
         self._fused = defaultdict[Tensor, list[tuple[str, str, str]]](list)
         """The stored parts of each tensor that the model converts on loading. A part is its name in
         the model, its name in the checkpoint, and the pattern of its converter."""
-        loaded = {name for name in sorted(stored, key=dot_natural_key) if self._follow(name)}
+        loaded: set[str] = set()
+        for name in sorted(stored, key=dot_natural_key):
+            is_loaded = self._record_destination(name)
+            if is_loaded:
+                loaded.add(name)
         self._sources = {self._state[own]: name for name, own in self._renamed.items()}
         self.unused = [name for name in stored if not is_part_of(name, loaded)]
         """The checkpoint's tensors that the model does not load."""
@@ -73,7 +78,9 @@ class TensorNames:
         """
         if tensor in self._sources:
             yield from read(self._sources[tensor])
-        elif parts := self._fused.get(tensor):
+            return
+        parts = self._fused.get(tensor)
+        if parts:
             first, _, pattern = parts[0]
             rule = copy.deepcopy(self._converters[pattern])
             for own, name, pattern in parts:
@@ -92,34 +99,41 @@ class TensorNames:
             yield name, Value(self._state[own].shape, partial(blocks_of, self._state[own]))
         as_loaded = copy.copy(self._model)
         as_loaded._weight_conversions = [rule for rule in self._rules if rule.was_used()]
-        seen, layers = set(self._sources), defaultdict[str, list[str]](list)
+        seen = set(self._sources)
+        layers = defaultdict[str, list[str]](list)
         head = getattr(self._model.get_output_embeddings(), "weight", None)
         for name, tensor in self._state.items():
             if tensor is head and not (tensor in seen or tensor in self._fused):  # it was untied
                 (stored,) = revert_weight_conversion(as_loaded, {name: tensor})
                 yield stored, Value(tensor.shape, partial(blocks_of, tensor))
             elif tensor not in seen:
-                layers[layer[0] if (layer := re.match(r".*?\.\d+\.", name)) else ""].append(name)
+                layers[_layer_prefix(name)].append(name)
             seen.add(tensor)
         for names in layers.values():
-            rest = {n: joined(blocks) for n in names if (blocks := [*blocks_of(self._state[n])])}
+            rest = {}
+            for name in names:
+                blocks = list(blocks_of(self._state[name]))
+                if blocks:
+                    rest[name] = joined(blocks)
             for name, tensor in revert_weight_conversion(as_loaded, rest).items():
                 bare = name.removeprefix(f"{self._model.base_model_prefix}.")
-                yield bare if bare in self._stored else name, Value.of(tensor)
+                stored_name = bare if bare in self._stored else name
+                yield stored_name, Value.of(tensor)
 
-    def _follow(self, name: str) -> bool:
+    def _record_destination(self, name: str) -> bool:
         """Records where the model loads a stored tensor, and returns whether it loads it at all."""
         renamings = [rule for rule in self._rules if isinstance(rule, WeightRenaming)]
         converters = [rule for rule in self._rules if isinstance(rule, WeightConverter)]
         prefix = self._model.base_model_prefix
         own, converter = rename_source_key(name, renamings, converters, prefix, self._state)
         if own not in self._state and name in self._state:
-            own, converter = name, None
+            own = name
+            converter = None
         if own in self._state and converter is None:
             self._renamed[name] = own
         elif own in self._state:
-            first, *_ = targets = self._converters[converter].target_patterns
-            for each in (own.replace(first, target) for target in targets):
+            targets = self._converters[converter].target_patterns
+            for each in (own.replace(targets[0], target) for target in targets):
                 if each in self._state:
                     self._fused[self._state[each]].append((own, name, converter))
         return own in self._state
@@ -130,3 +144,9 @@ def is_part_of(name: str, tensors: Collection[str]) -> bool:
     do."""
     parts = name.split(".")
     return any(".".join(parts[: end + 1]) in tensors for end in range(len(parts)))
+
+
+def _layer_prefix(name: str) -> str:
+    """Returns a tensor's name up to the number of its layer, or "" if it is in no layer."""
+    found = re.match(r".*?\.\d+\.", name)
+    return found[0] if found else ""

@@ -17,7 +17,8 @@ from p2pdiloco.data.chat.prompt_defaults import (
 )
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS
 
-_QUESTION, _ANSWER = "qu73059", "an73059"
+_QUESTION = "qu73059"
+_ANSWER = "an73059"
 _THINK_TAG = re.compile("think|thought", re.IGNORECASE)
 
 
@@ -44,8 +45,10 @@ def thinking_of(
             if other_start == start:  # examples are rendered without switches
                 by_end.setdefault(end, switched)
     counts = {end: sum(end in chat for chat in chats) for end in by_end}
-    if most := max(counts.values()):
-        return by_end[max((end for end in by_end if is_nearly_all(counts[end], most)), key=len)]
+    most = max(counts.values())
+    if most:
+        common_ends = [end for end in by_end if is_nearly_all(counts[end], most)]
+        return by_end[max(common_ends, key=len)]
     return _without_switch(chats, tokenizer) if _THINK_TAG.search(usual_end) else None
 
 

@@ -64,7 +64,8 @@ def write_run_adapter(built: RunModel, spec: RunSpec, files: RunFiles, folder: P
     peft resolves a relative path from the working directory. The config therefore names a copy of
     the base outside the export, which remains valid when the export is moved.
     """
-    if hub := spec.manifest and spec.manifest.hub:
+    hub = spec.manifest.hub if spec.manifest else None
+    if hub:
         built.save_adapter(folder, hub.repository, hub.revision)
         return
     built.save_adapter(folder, str(_original_base(spec, folder) or files.base))
@@ -130,8 +131,11 @@ def _write_shards(
     It goes through the tensors twice, because a file's header comes first and a tensor's dtype
     depends on its values. For a changed tensor, the first block is enough to choose the dtype.
     """
-    names, stored = TensorNames(model, origin.tensors), origin.tensors
-    carried = {n for n in names.unused if not is_part_of(n.rpartition(".")[0], origin.packed)}
+    stored = origin.tensors
+    names = TensorNames(model, stored)
+    carried = {
+        name for name in names.unused if not is_part_of(name.rpartition(".")[0], origin.packed)
+    }
     floats = Counter(FLOATS[each.dtype] for each in stored.values() if each.dtype in FLOATS)
     usual = max(floats, key=floats.__getitem__, default=dtype)
 
@@ -141,28 +145,38 @@ def _write_shards(
 
     layout: dict[str, Tensor] = {}
     for name, value in values():
-        came_as = FLOATS.get(stored[name].dtype) if name in stored else None
-        if came_as is usual and usual.itemsize > dtype.itemsize:
-            came_as = None  # the export is meant to be smaller
-        layout[name] = torch.empty(value.shape, dtype=_type(value, came_as, dtype), device="meta")
-    progress(done := 0, total := sum(each.nbytes for each in layout.values()))
+        stored_dtype = FLOATS.get(stored[name].dtype) if name in stored else None
+        if stored_dtype is usual and usual.itemsize > dtype.itemsize:
+            stored_dtype = None  # the export is meant to be smaller
+        export_dtype = _export_dtype(value, stored_dtype, dtype)
+        layout[name] = torch.empty(value.shape, dtype=export_dtype, device="meta")
+    total_bytes = sum(each.nbytes for each in layout.values())
+    written_bytes = 0
+    progress(written_bytes, total_bytes)
     origin.write_files(folder)
     last_file = max(each.file for each in stored.values())
     places = {name: stored[name].file if name in stored else last_file for name in layout}
     offsets: dict[str, int] = {}
     for file in set(places.values()):
-        offsets |= _write_header(folder / file, {n: layout[n] for n in layout if places[n] == file})
+        file_layout = {name: tensor for name, tensor in layout.items() if places[name] == file}
+        offsets |= _write_header(folder / file, file_layout)
     for name, value in values():
         with (folder / places[name]).open("r+b") as shard:
             shard.seek(offsets[name])
             for block in value.blocks():
                 flat = block.to(layout[name].dtype).contiguous().view(-1)
-                progress(done := done + shard.write(flat.view(torch.uint8).numpy().data), total)
+                written_bytes += shard.write(flat.view(torch.uint8).numpy().data)
+                progress(written_bytes, total_bytes)
+    _write_index(folder, places, total_bytes)
+
+
+def _write_index(folder: Path, places: dict[str, str], total_bytes: int) -> None:
+    """Records which file holds each tensor. A model in a single file needs no index."""
     if set(places.values()) == {WEIGHTS_FILE}:
         (folder / INDEX_FILE).unlink(missing_ok=True)
         return
     with editing(folder / INDEX_FILE) as index:
-        index["metadata"] = index.get("metadata", {}) | {"total_size": total}
+        index["metadata"] = index.get("metadata", {}) | {"total_size": total_bytes}
         index["weight_map"] = places
 
 
@@ -173,9 +187,12 @@ def _write_header(path: Path, layout: Mapping[str, Tensor]) -> dict[str, int]:
     order that keeps the tensors aligned.
     """
     empty = {name: torch.empty(0, dtype=each.dtype) for name, each in layout.items()}
-    header, starts, end = json.loads(save(empty, {"format": "pt"})[8:]), {}, 0
+    header = json.loads(save(empty, {"format": "pt"})[8:])
+    starts = {}
+    end = 0
     for name in (name for name in header if name in layout):
-        starts[name], end = end, end + layout[name].nbytes
+        starts[name] = end
+        end += layout[name].nbytes
         header[name] |= {"shape": layout[name].shape, "data_offsets": (starts[name], end)}
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
@@ -183,18 +200,18 @@ def _write_header(path: Path, layout: Mapping[str, Tensor]) -> dict[str, int]:
     return {name: 8 + len(text) + start for name, start in starts.items()}
 
 
-def _type(value: Value, came_as: torch.dtype | None, dtype: torch.dtype) -> torch.dtype:
+def _export_dtype(value: Value, stored: torch.dtype | None, dtype: torch.dtype) -> torch.dtype:
     """Returns the dtype in which to store a tensor.
 
-    That is the checkpoint's dtype, `came_as`, if it loses nothing, so that an unchanged tensor
-    keeps its bytes. Otherwise it is the export's `dtype`. Integer tensors keep their own.
+    That is the checkpoint's dtype, `stored`, if it loses nothing, so that an unchanged tensor keeps
+    its bytes. Otherwise it is the export's `dtype`. Integer tensors keep their own.
     """
     for block in value.blocks():
-        if block.dtype == came_as or block.dtype not in FLOATS.values():
+        if block.dtype == stored or block.dtype not in FLOATS.values():
             return block.dtype
-        if came_as in (None, dtype) or not torch.equal(block.to(came_as).to(block.dtype), block):
+        if stored in (None, dtype) or not torch.equal(block.to(stored).to(block.dtype), block):
             return dtype
-    return came_as or dtype
+    return stored or dtype
 
 
 def _has_own_head(model: PreTrainedModel) -> bool:
@@ -207,4 +224,6 @@ def _says_tied(config: dict[str, object], model: PreTrainedModel) -> bool:
     text = config.get("text_config")
     tables = (config, text if isinstance(text, dict) else {})
     said = [table["tie_word_embeddings"] for table in tables if "tie_word_embeddings" in table]
-    return any(said or [getattr(type(model.config), "tie_word_embeddings", False)])
+    if said:
+        return any(said)
+    return bool(getattr(type(model.config), "tie_word_embeddings", False))
