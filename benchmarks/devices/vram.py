@@ -125,7 +125,7 @@ def measure_memory(name: str, num_layers: int | None, work: Path) -> dict[str, A
         patch.object(checkpoint, "unmapped_files", nullcontext),
         patch.object(cross_entropy, "_probe", probe_head),
         patch.multiple(InnerLoop, _packs=packs, _takes_trees=packs),
-        patch.object(shortcuts._Trial, "equals", return_value=True),
+        patch.object(shortcuts._ProbePass, "equals", return_value=True),
     ):
         peak = peak_bytes(stepped, fit)
     return {

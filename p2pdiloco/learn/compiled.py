@@ -23,19 +23,21 @@ class CompiledLayers:
         """The reason why the layers run uncompiled, if they do."""
         if not traits_of(device).compiles:
             self.problem = f"torch cannot compile training for this {device} device"
-        elif not (blocks := list(blocks_of(model))):
+            return
+        blocks = list(blocks_of(model))
+        if not blocks:
             self.problem = "the model has no list of layers"
-        else:
-            _fail_in_forward_passes()
-            leave_to_compiler(model)
-            for block in blocks:
-                block.forward = self._compiled(block.forward)
+            return
+        _compile_backward_with_forward()
+        leave_to_compiler(model)
+        for block in blocks:
+            block.forward = self._compiled(block.forward)
 
     def _compiled(self, forward: Callable[..., object]) -> Callable[..., object]:
         """Wraps a layer's `forward` so that training runs it compiled, unless compiling fails."""
         try:
             compiled = torch.compile(forward, dynamic=True, options={"compile_threads": 1})
-        except RuntimeError as error:  # as for a Python that is too new
+        except RuntimeError as error:  # for example, if this Python is too new for torch
             self.problem = one_line(error)
             return forward
 
@@ -51,7 +53,7 @@ class CompiledLayers:
         return run
 
 
-def _fail_in_forward_passes() -> None:
+def _compile_backward_with_forward() -> None:
     """Makes torch compile each backward pass together with its forward pass.
 
     A failure then shows in the forward pass, which can still be repeated uncompiled.

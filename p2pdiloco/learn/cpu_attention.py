@@ -32,7 +32,8 @@ the queries, and do not check that they get them."""
 
 TIMED_LENGTHS = (64, 256, 1024)
 """The row lengths at which `tune` times the kernel, whose products stop growing at the last one."""
-_TIMED_HEAD_SIZE, _TIMED_REPEATS = 64, 3
+_TIMED_HEAD_SIZE = 64
+_TIMED_REPEATS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,7 @@ class _Block:
     mask_b1qk: Tensor | None = None
 
     def keys_of(self, values_bgsd: Tensor) -> Tensor:
+        """Selects the keys, or the values, of the tokens that this block attends to."""
         return values_bgsd if self.keys_k is None else values_bgsd.index_select(2, self.keys_k)
 
 
@@ -70,17 +72,19 @@ class CpuAttention:
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Makes all models of this process use this attention within the `with` block."""
-        usual = ALL_ATTENTION_FUNCTIONS["sdpa"]
+        original = ALL_ATTENTION_FUNCTIONS["sdpa"]
 
         def attend(module: torch.nn.Module, *inputs: Any, **options: Any) -> Any:
             output_bshd = self._attend(module, *inputs, **options)
-            return usual(module, *inputs, **options) if output_bshd is None else (output_bshd, None)
+            if output_bshd is None:
+                return original(module, *inputs, **options)
+            return output_bshd, None
 
         ALL_ATTENTION_FUNCTIONS["sdpa"] = attend
         try:
             yield
         finally:
-            ALL_ATTENTION_FUNCTIONS["sdpa"] = usual
+            ALL_ATTENTION_FUNCTIONS["sdpa"] = original
 
     def tune(self, dtype: torch.dtype, clock: Callable[[], float]) -> None:
         """Measures up to which length the backward pass is faster in float32 than in `dtype`."""
@@ -97,7 +101,9 @@ class CpuAttention:
 
         self.widened_pairs_max = 0
         for length in TIMED_LENGTHS:
-            if seconds(length, 0) < seconds(length, math.inf):
+            narrow_s = seconds(length, widened_pairs_max=0)
+            widened_s = seconds(length, widened_pairs_max=math.inf)
+            if narrow_s < widened_s:
                 return
             self.widened_pairs_max = length**2
         self.widened_pairs_max = math.inf
@@ -133,8 +139,9 @@ class CpuAttention:
             return None
         if not _KERNEL_GROUPS_HEADS:
             repeats = query.shape[1] // key.shape[1]
-            key, value = key.repeat_interleave(repeats, 1), value.repeat_interleave(repeats, 1)
-        query, key, value = (_dense(each.to(dtype)) for each in (query, key, value))
+            key = key.repeat_interleave(repeats, 1)
+            value = value.repeat_interleave(repeats, 1)
+        query, key, value = (_with_contiguous_heads(each.to(dtype)) for each in (query, key, value))
         return _attention(query, key, value, blocks, scaling, self.widened_pairs_max)
 
     def _blocks_of(self, mask: Tensor, length: int) -> Sequence[_Block]:
@@ -142,15 +149,16 @@ class CpuAttention:
         if mask.requires_grad or mask.shape[1:] != (1, length, length):
             return ()
         if mask not in self._blocks:
-            self._blocks[mask] = _cut(mask)
+            self._blocks[mask] = _cut_into_blocks(mask)
         blocks: Sequence[_Block] = self._blocks[mask]
         return blocks
 
 
-def _cut(mask_b1ss: Tensor) -> list[_Block]:
+def _cut_into_blocks(mask_b1ss: Tensor) -> list[_Block]:
     """Cuts a mask, boolean or additive, into blocks of equal size."""
     length = mask_b1ss.shape[2]
-    size = math.ceil(length / math.ceil(length / BLOCK_QUERIES))
+    num_blocks = math.ceil(length / BLOCK_QUERIES)
+    size = math.ceil(length / num_blocks)
     blocks = []
     for first in range(0, length, size):
         queries = slice(first, first + size)
@@ -164,7 +172,7 @@ def _cut(mask_b1ss: Tensor) -> list[_Block]:
     return blocks
 
 
-def _dense(values: Tensor) -> Tensor:
+def _with_contiguous_heads(values: Tensor) -> Tensor:
     """Makes each head's values contiguous, which the kernel assumes without checking."""
     return values if values.stride(-1) == 1 else values.contiguous()
 
@@ -200,7 +208,8 @@ class _BlockAttention(torch.autograd.Function):
         scale: float | None,
         widened_pairs_max: float,
     ) -> Tensor:
-        outputs, log_sums = [], []
+        outputs = []
+        log_sums = []
         for block in blocks:
             output_bhqd, log_sum_bhq = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
                 query_bhsd[:, :, block.queries],
@@ -222,10 +231,10 @@ class _BlockAttention(torch.autograd.Function):
         query_bhsd, key_bgsd, value_bgsd, output_bshd, *log_sums = context.saved_tensors
         blocks, scale, widened_pairs_max = context.settings
         kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
-        of_query = torch.empty_like(query_bhsd)
+        grad_query = torch.empty_like(query_bhsd)
         sum_type = torch.promote_types(key_bgsd.dtype, torch.float32)
-        of_key = torch.zeros_like(key_bgsd, dtype=sum_type)
-        of_value = torch.zeros_like(value_bgsd, dtype=sum_type)
+        grad_key = torch.zeros_like(key_bgsd, dtype=sum_type)
+        grad_value = torch.zeros_like(value_bgsd, dtype=sum_type)
         for block, log_sum_bhq in zip(blocks, log_sums, strict=True):
             query_bhqd = query_bhsd[:, :, block.queries]
             key_bgkd = block.keys_of(key_bgsd)
@@ -239,12 +248,17 @@ class _BlockAttention(torch.autograd.Function):
             if query_bhqd.shape[2] * key_bgkd.shape[2] <= widened_pairs_max:
                 tensors = [each.to(sum_type) for each in tensors]
             is_causal = block.keys_k is None
-            of_query[:, :, block.queries], *parts = kernel(
+            grad_query[:, :, block.queries], *parts = kernel(
                 *tensors, log_sum_bhq, 0.0, is_causal, attn_mask=block.mask_b1qk, scale=scale
             )
-            for total, part in zip((of_key, of_value), parts, strict=True):
+            for total, part in zip((grad_key, grad_value), parts, strict=True):
                 if is_causal:
                     total.add_(part)
                 else:
                     total.index_add_(2, block.keys_k, part.to(sum_type))
-        return of_query, of_key.to(key_bgsd.dtype), of_value.to(value_bgsd.dtype), None, None, None
+        grad_inputs = (
+            grad_query,
+            grad_key.to(key_bgsd.dtype),
+            grad_value.to(value_bgsd.dtype),
+        )
+        return *grad_inputs, None, None, None

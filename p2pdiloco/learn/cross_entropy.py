@@ -20,8 +20,10 @@ from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.models.fit import LOGIT_CHUNK_VALUES
 from p2pdiloco.models.probes import PROBE_TOKENS
 
-_TINY, _HUGE = 2.0**-20, 2.0**30
-"""An output of the head at which a soft cap is still linear, and one at which it is flat."""
+_TINY = 2.0**-20
+"""An output of the head that is so small that a soft cap is still linear there."""
+_HUGE = 2.0**30
+"""An output of the head that is so large that a soft cap is flat there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,21 +51,25 @@ class Head:
         return logits if self.scale == 1 else logits * self.scale
 
     def mean_loss(self, hidden_nh: Tensor, targets_n: Tensor) -> Tensor:
-        """Returns the mean nats per target, given the layer's inputs. It can be differentiated
-        once."""
-        trains = torch.is_grad_enabled()
-        weights = [each for each in self.layer.parameters() if trains and each.requires_grad]
-        nats, of_hidden, of_weights = [], [], list[Tensor]()
+        """Returns the mean nats per target, given the layer's inputs.
+
+        The result can be differentiated only once.
+        """
+        is_training = torch.is_grad_enabled()
+        weights = [each for each in self.layer.parameters() if is_training and each.requires_grad]
+        nats = []
+        grad_hidden = []
+        grad_weights: list[Tensor] = []
         for first in range(0, len(targets_n), self.chunk_tokens):
             chunk = slice(first, first + self.chunk_tokens)
-            hidden = hidden_nh[chunk].detach().requires_grad_(trains)
+            hidden = hidden_nh[chunk].detach().requires_grad_(is_training)
             loss = cross_entropy(self.logits(self.layer(hidden)), targets_n[chunk], reduction="sum")
             nats.append(loss.detach())
-            if trains:
-                of_hidden.append(_differentiate(loss, hidden, weights, of_weights))
+            if is_training:
+                grad_hidden.append(_differentiate(loss, hidden, weights, sums=grad_weights))
         total = torch.stack(nats).sum()
-        if trains:
-            gradients = [torch.cat(of_hidden), *of_weights]
+        if is_training:
+            gradients = [torch.cat(grad_hidden), *grad_weights]
             total = _Differentiated.apply(total, gradients, hidden_nh, *weights)  # type: ignore[no-untyped-call]
         return total / len(targets_n)
 
@@ -78,7 +84,8 @@ def head_of(model: torch.nn.Module) -> Head | None:
     """
     layer = model.get_output_embeddings() if isinstance(model, PreTrainedModel) else None
     known = _HEADS.get(model)
-    if model not in _HEADS or (known and known.layer is not layer):  # an adapter has wrapped it
+    is_stale = known is not None and known.layer is not layer  # an adapter has wrapped the layer
+    if model not in _HEADS or is_stale:
         _HEADS[model] = None if layer is None else _probe(model, layer)
     return _HEADS[model]
 
@@ -90,37 +97,40 @@ def _probe(model: PreTrainedModel, layer: torch.nn.Module) -> Head | None:
     The config cannot tell them, because the keys differ between architectures, and some values are
     constants in the code. Returns None if a `Head` does not reproduce the logits.
     """
-    given: list[Tensor] = []
+    injected: list[Tensor] = []
 
     def replace(_layer: object, _inputs: object, outputs: Tensor) -> Tensor:
         ramp = torch.linspace(-64, 64, outputs.shape[-1])
-        ramp[0], ramp[1] = _TINY, _HUGE
-        given.append(ramp.to(outputs.device).expand_as(outputs))
-        return given[-1].clone()
+        ramp[0] = _TINY
+        ramp[1] = _HUGE
+        injected.append(ramp.to(outputs.device).expand_as(outputs))
+        return injected[-1].clone()
 
     tokens = torch.zeros(1, PROBE_TOKENS, dtype=torch.long, device=model.device)
     uncached = torch.autocast(model.device.type, enabled=False)  # older torch would keep the casts
     with eval_mode(model), uncached, layer.register_forward_hook(replace):
         logits = model(input_ids=tokens, use_cache=False).logits.float()
-    if [each.shape[:-1] for each in given] != [tokens.shape]:
+    if [each.shape[:-1] for each in injected] != [tokens.shape]:
         return None
     at_tiny, at_huge = logits[0, 0, :2].tolist()
     scale = at_tiny / _TINY
-    head = Head(layer, logits.shape[-1], scale, at_huge if at_huge < scale * _HUGE / 2 else None)
-    expected = head.logits(given[0])
-    return head if expected.shape == logits.shape and expected.allclose(logits, 1e-4) else None
+    is_capped = at_huge < scale * _HUGE / 2
+    head = Head(layer, logits.shape[-1], scale, cap=at_huge if is_capped else None)
+    expected = head.logits(injected[0])
+    is_reproduced = expected.shape == logits.shape and expected.allclose(logits, 1e-4)
+    return head if is_reproduced else None
 
 
 def _differentiate(
     loss: Tensor, hidden: Tensor, weights: Sequence[Tensor], sums: list[Tensor]
 ) -> Tensor:
     """Returns the gradient for `hidden`, and adds the gradients for the weights to `sums`."""
-    of_hidden, *of_weights = torch.autograd.grad(loss, [hidden, *weights])
+    grad_hidden, *grad_weights = torch.autograd.grad(loss, [hidden, *weights])
     if sums:
-        torch._foreach_add_(sums, of_weights)
+        torch._foreach_add_(sums, grad_weights)
     else:
-        sums += of_weights
-    return of_hidden
+        sums += grad_weights
+    return grad_hidden
 
 
 class _Differentiated(torch.autograd.Function):

@@ -3,11 +3,13 @@
 import math
 from collections.abc import Iterable
 
-CLEAR_SHARE, CLEAR_NATS = 0.02, 0.02
-"""The relative and the absolute margin by which an earlier model's loss must be lower.
+CLEAR_SHARE = 0.02
+"""The relative margin by which an earlier model's loss must be lower than the last model's.
 
-It must outweigh the further training, whose gain a small sample may miss.
+The margin must outweigh the further training, whose gain a small sample may miss.
 """
+CLEAR_NATS = 0.02
+"""The absolute margin, which applies where it is larger than the relative one."""
 PATIENCE_SHARE = 0.05
 """The least share of a run that must lie between two evaluations for both to count.
 
@@ -38,8 +40,11 @@ def scores_since(best_tokens: int, scored_at: Iterable[int], end_tokens: int | N
     `scored_at` has the run's tokens at each evaluation. For a run without an end, the tokens so far
     stand in for its length.
     """
-    count, last = 0, best_tokens
+    count = 0
+    last_counted = best_tokens
     for tokens in scored_at:
-        if tokens > last and tokens - last >= PATIENCE_SHARE * (end_tokens or tokens):
-            count, last = count + 1, tokens
+        run_tokens = end_tokens or tokens
+        if tokens > last_counted and tokens - last_counted >= PATIENCE_SHARE * run_tokens:
+            count += 1
+            last_counted = tokens
     return count

@@ -88,11 +88,12 @@ def held_out_loss(
     windows = _held_out_windows(text, sequence_length, windows_per_block)
     device = next(model.parameters()).device
 
-    def summed(piece: slice) -> float:
+    def summed_loss(piece: slice) -> float:
         batch = torch.from_numpy(np.stack(windows[piece]).astype(np.int64))
         return next_token_loss(model, batch.to(device)).item() * len(batch)
 
-    sums = in_pieces(model, summed, len(windows), max(1, _BATCH_TOKENS // len(windows[0])))
+    batch_size = max(1, _BATCH_TOKENS // len(windows[0]))
+    sums = in_pieces(model, summed_loss, len(windows), batch_size)
     return sum(sums) / len(windows) / text.held_out_bytes_per_token
 
 
@@ -116,14 +117,18 @@ def sample_text(
     tokens = [int(token) for token in tokenizer.encode(prompt.encode() or b"\n")]
     num_prompt = len(tokens)
     if not tokens:
-        raise UserError(f"the tokenizer makes nothing of the prompt {prompt!r:.80}; give another")
+        raise UserError(
+            f"the tokenizer finds no tokens in the prompt {prompt!r:.80}; give another prompt"
+        )
     with evaluating(model) as device:
         for _ in range(num_tokens):
             window = torch.tensor([tokens[-sequence_length:]], device=device)
             logits = model(input_ids=window, use_cache=False).logits[0, -1].float().cpu()
             tokens.append(_sample_token(logits, temperature, generator))
     # Decode together with the prompt, since some tokenizers drop a leading space.
-    return tokenizer.decode(tokens)[len(tokenizer.decode(tokens[:num_prompt])) :]
+    whole_text = tokenizer.decode(tokens)
+    prompt_text = tokenizer.decode(tokens[:num_prompt])
+    return whole_text[len(prompt_text) :]
 
 
 def greedy_tokens(
@@ -141,13 +146,15 @@ def greedy_tokens(
     `other_inputs`, such as those of its pictures.
     """
     if len(prompts) > 1 and "position_ids" not in signature(model.forward).parameters:
-        return [  # Such a model may read the padding, as RWKV does.
+        # Such a model may read the padding, as RWKV does, so it gets one prompt at a time.
+        return [
             greedy_tokens(model, [prompt], [limit], ends, time_s / len(prompts))[0]
             for prompt, limit in zip(prompts, limits, strict=True)
         ]
-    own, timer = model.generation_config.eos_token_id, MaxTimeCriteria(time_s)
-    ends = [*ends, *([own] if isinstance(own, int) else own or ())]
-    answers, is_cut = [list[int]() for _ in prompts], [True for _ in prompts]
+    ends = [*ends, *_end_tokens_of(model)]
+    timer = MaxTimeCriteria(time_s)
+    answers: list[list[int]] = [[] for _ in prompts]
+    is_cut = [True for _ in prompts]
     # A row leaves the batch at its limit, or it would run past the model's last position.
     while rows := [n for n, limit in enumerate(limits) if is_cut[n] and len(answers[n]) < limit]:
         num_max = min(limits[n] - len(answers[n]) for n in rows)
@@ -159,6 +166,14 @@ def greedy_tokens(
         if len(written[0]) < num_max:  # the time is up, or all have ended
             break
     return list(zip(answers, is_cut, strict=True))
+
+
+def _end_tokens_of(model: PreTrainedModel) -> list[int]:
+    """Returns the model's own end tokens. Its config may name none, one or several."""
+    configured = model.generation_config.eos_token_id
+    if isinstance(configured, int):
+        return [configured]
+    return list(configured or ())
 
 
 def _generate(
@@ -191,10 +206,11 @@ def _generate(
 
 def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:
     """Samples a token from float32 logits. Raises UserError if the largest logit is not finite."""
-    if not math.isfinite(largest := float(logits.max())):
+    largest = float(logits.max())
+    if not math.isfinite(largest):
         raise UserError(
-            f"the model writes nothing: a prediction is {largest}, expected a finite number; its "
-            "training has diverged or its weights are damaged, so take those of an earlier time"
+            f"the model cannot write text: a prediction is {largest}, expected a finite number; "
+            "its training has diverged or its weights are damaged, so use an earlier model"
         )
     if temperature == 0:
         return int(logits.argmax())
@@ -210,4 +226,4 @@ def _held_out_windows(text: Text, sequence_length: int, windows_per_block: int) 
         for part in text.held_out
         for start in np.linspace(part.start, part.stop - width, windows_per_block)
     ]
-    return [text.tokens[at : at + width] for at in starts]
+    return [text.tokens[start : start + width] for start in starts]

@@ -43,7 +43,7 @@ def loss_and_matches(
     passes = []
     with CpuAttention().applied():
         for tree, _ in fill(branches_of(examples), width):
-            passes += _in_passes(model, tree, len(tree), _merged, make_batch)
+            passes += _in_passes(model, tree, len(tree), _as_one_tree, make_batch)
     return _totals(passes)
 
 
@@ -53,18 +53,20 @@ def padded_loss_and_matches(
     """Works like `loss_and_matches`, but `make_batch` collates each example in a row of its own."""
     ordered = sorted(examples, key=lambda each: len(each.tokens))
     size = max(1, pass_tokens // len(ordered[-1].tokens))
-    return _totals(_in_passes(model, ordered, size, _apart, make_batch))
+    return _totals(_in_passes(model, ordered, size, _as_separate_rows, make_batch))
 
 
 def _totals(passes: Sequence[tuple[float, int]]) -> tuple[float, int]:
-    return sum(nats for nats, _ in passes), sum(matches for _, matches in passes)
+    total_nats = sum(nats for nats, _ in passes)
+    num_matches = sum(matches for _, matches in passes)
+    return total_nats, num_matches
 
 
-def _apart(examples: Sequence[Example]) -> list[Row]:
+def _as_separate_rows(examples: Sequence[Example]) -> list[Row]:
     return [[each] for each in examples]
 
 
-def _merged(examples: Sequence[Example]) -> list[Row]:
+def _as_one_tree(examples: Sequence[Example]) -> list[Row]:
     return [Tree(examples) if len(examples) > 1 else examples]
 
 
@@ -75,6 +77,8 @@ def _in_passes(
     as_rows: Callable[[Sequence[Example]], Sequence[Row]],
     make_batch: _Collate,
 ) -> list[tuple[float, int]]:
+    """Evaluates the examples `size` at a time, and returns the nats and matches of each pass."""
+
     def evaluate(piece: slice) -> tuple[float, int]:
         rows = as_rows(examples[piece])
         return _one_pass(model, rows, make_batch(rows))
@@ -85,15 +89,19 @@ def _in_passes(
 def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> tuple[float, int]:
     """Returns the summed nats of one batch, and the number of its examples that match exactly."""
     head = head_of(model)
-    num_targets, likeliest = len(batch.targets_n), list[torch.Tensor]()
+    num_targets = len(batch.targets_n)
+    likeliest: list[torch.Tensor] = []
 
     def record(_module: object, _inputs: object, output: Any) -> None:
         tokens = (head.logits(output) if head else output.logits).argmax(-1).flatten()
-        likeliest.append(tokens if head or batch.wanted_n is None else tokens[batch.wanted_n])
+        if head is None and batch.wanted_n is not None:  # a head sees only the wanted positions
+            tokens = tokens[batch.wanted_n]
+        likeliest.append(tokens)
 
-    with (head.layer if head else model).register_forward_hook(record):
+    hooked = head.layer if head else model
+    with hooked.register_forward_hook(record):
         nats = batch_loss(model, batch).item() * num_targets
-    # A chunked head first sees one position that is no part of the loss.
+    # A chunked head first sees one position that is not part of the loss.
     is_right = (torch.cat(likeliest)[-num_targets:] == batch.targets_n).cpu()
     answers = is_right.split_with_sizes([each.num_targets for row in rows for each in row])
     return nats, sum(bool(answer.all()) for answer in answers)

@@ -19,7 +19,11 @@ class ExpertCounter:
     def __init__(self, model: torch.nn.Module) -> None:
         self._counts: dict[str, Tensor] = {}
         self._mask: Tensor | None = None
-        layers = {n: m for n, m in expert_modules(model).items() if hasattr(m, "num_experts")}
+        layers = {
+            name: module
+            for name, module in expert_modules(model).items()
+            if hasattr(module, "num_experts")
+        }
         for name, module in layers.items():
             module.register_forward_pre_hook(partial(self._count, name))
         if layers:
@@ -27,7 +31,8 @@ class ExpertCounter:
 
     def take(self) -> dict[str, list[int]]:
         """Returns the counts since the last call, by layer and expert. A dense model has none."""
-        counts, self._counts = self._counts, {}
+        counts = self._counts
+        self._counts = {}
         return {name: each[:-1].tolist() for name, each in counts.items()}
 
     def _note_mask(self, _model: object, _inputs: object, options: dict[str, object]) -> None:
@@ -43,12 +48,12 @@ class ExpertCounter:
         chosen = inputs[1] if len(inputs) > 1 else None
         if not module.training or not isinstance(chosen, Tensor) or chosen.is_floating_point():
             return
-        rest = module.num_experts
-        assert isinstance(rest, int)
-        bins = chosen.long().clamp(max=rest)
+        extra_bin = module.num_experts
+        assert isinstance(extra_bin, int)
+        bins = chosen.long().clamp(max=extra_bin)
         weights = torch.ones_like(bins)
         if self._mask is not None and len(self._mask) == len(bins):
             weights *= self._mask[:, None]
         if name not in self._counts:
-            self._counts[name] = bins.new_zeros(rest + 1)
+            self._counts[name] = bins.new_zeros(extra_bin + 1)
         self._counts[name].index_add_(0, bins.flatten(), weights.flatten())

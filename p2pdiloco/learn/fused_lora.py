@@ -28,26 +28,29 @@ def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list[
     """
     inputs: dict[str, list[Tensor]] = {}
 
-    def note(name: str, _layer: object, given: tuple[Tensor, ...]) -> None:
-        inputs.setdefault(name, []).append(given[0])
+    def record_input(name: str, _layer: object, arguments: tuple[Tensor, ...]) -> None:
+        inputs.setdefault(name, []).append(arguments[0])
 
     head = model.get_output_embeddings()
     with ExitStack() as hooks:
         for name, layer in model.named_modules():
             if layer is not head and _is_fusable(layer):
-                hooks.enter_context(layer.register_forward_pre_hook(partial(note, name)))
+                hooks.enter_context(layer.register_forward_pre_hook(partial(record_input, name)))
         run_pass()
     sharing: dict[tuple[str, int], list[torch.nn.Module]] = {}
-    for name, (given, *later) in inputs.items():
-        if not later:
+    for name, (first_input, *later_inputs) in inputs.items():
+        if not later_inputs:  # a layer that is called more than once joins no group
             parent = name.rpartition(".")[0]
-            sharing.setdefault((parent, id(given)), []).append(model.get_submodule(name))
+            siblings = sharing.setdefault((parent, id(first_input)), [])
+            siblings.append(model.get_submodule(name))
     return [Group(layers) for layers in sharing.values()]
 
 
 def _is_fusable(layer: Any) -> bool:
-    """Returns whether a layer is plain LoRA without dropout, which would give each layer another
-    input."""
+    """Returns whether a layer is plain LoRA without dropout.
+
+    Dropout would give each layer of a group a different input.
+    """
     if f"{type(layer).__module__}.{type(layer).__name__}" not in _LAYER_TYPES:
         return False
     (adapter,) = layer.active_adapters
@@ -70,35 +73,36 @@ class Group:
 
     def forget(self) -> None:
         """Drops the outputs of a failed pass, which would keep all its activations alive."""
-        self._input, self._waiting = None, {}
+        self._input = None
+        self._waiting = {}
 
-    def _forward(self, index: int, given: Tensor) -> Tensor:
+    def _forward(self, index: int, layer_input: Tensor) -> Tensor:
         layer = self._layers[index]
         if layer.disable_adapters or layer.merged:  # A user's own loss may do either.
-            of_peft: Tensor = type(layer).forward(layer, given)
-            return of_peft
-        if given is not self._input or index not in self._waiting:
-            self._waiting = dict(enumerate(self._outputs(given)))
+            peft_output: Tensor = type(layer).forward(layer, layer_input)
+            return peft_output
+        if layer_input is not self._input or index not in self._waiting:
+            self._waiting = dict(enumerate(self._outputs(layer_input)))
         output = self._waiting.pop(index)
-        self._input = given if self._waiting else None
+        self._input = layer_input if self._waiting else None
         return output
 
-    def _outputs(self, given: Tensor) -> list[Tensor]:
+    def _outputs(self, layer_input: Tensor) -> list[Tensor]:
         # The matrices are looked up each time, since DPO's reference exchanges them.
         matrices = [layer.lora_A[self._adapter].weight for layer in self._layers]
         matrices += [layer.lora_B[self._adapter].weight for layer in self._layers]
-        kind = given.device.type
-        is_autocast = torch.is_autocast_enabled(kind)
-        dtype = torch.get_autocast_dtype(kind) if is_autocast else matrices[0].dtype
+        device_type = layer_input.device.type
+        is_autocast = torch.is_autocast_enabled(device_type)
+        dtype = torch.get_autocast_dtype(device_type) if is_autocast else matrices[0].dtype
         projections = [_Projection.of(layer, self._adapter, dtype) for layer in self._layers]
-        input_ni = given.reshape(-1, given.shape[-1]).to(dtype)
+        input_ni = layer_input.reshape(-1, layer_input.shape[-1]).to(dtype)
         products = _Products.apply(input_ni, projections, *matrices)  # type: ignore[no-untyped-call]
         outputs = []
         for layer, projection, product_no in zip(self._layers, projections, products, strict=True):
-            output = product_no.view(*given.shape[:-1], product_no.shape[1])
+            output = product_no.view(*layer_input.shape[:-1], product_no.shape[1])
             if projection.weight_oi is None:
-                of_base = layer.base_layer(given)
-                output = (of_base + output).to(of_base.dtype)
+                base_output = layer.base_layer(layer_input)
+                output = (base_output + output).to(base_output.dtype)
             outputs.append(output)
         return outputs
 
@@ -114,7 +118,8 @@ class _Projection:
 
     @staticmethod
     def of(layer: Any, adapter: str, dtype: torch.dtype) -> "_Projection":
-        base, scale = layer.base_layer, layer.scaling[adapter]
+        base = layer.base_layer
+        scale = layer.scaling[adapter]
         is_plain = type(base) is torch.nn.Linear and "forward" not in vars(base)
         if is_plain and base.weight.dtype == dtype:
             return _Projection(scale, base.weight, base.bias)
@@ -155,27 +160,32 @@ class _Products(torch.autograd.Function):
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         input_ni, joined, low_rn, *matrices = context.saved_tensors
-        joined = _join(matrices, low_rn.dtype) if joined is None else joined
+        if joined is None:
+            joined = _join(matrices, low_rn.dtype)
         a_ri, all_b = _split(joined, matrices)
-        of_joined = torch.empty_like(joined)
-        of_a_ri, of_all_b = _split(of_joined, matrices)
-        of_low_nr = low_rn.new_empty(low_rn.T.shape)
+        grad_joined = torch.empty_like(joined)
+        grad_a_ri, grad_all_b = _split(grad_joined, matrices)
+        grad_low_nr = low_rn.new_empty(low_rn.T.shape)
         ranks = [b.shape[1] for b in all_b]
-        lows, of_lows = low_rn.split_with_sizes(ranks), of_low_nr.split_with_sizes(ranks, 1)
+        lows = low_rn.split_with_sizes(ranks)
+        grad_lows = grad_low_nr.split_with_sizes(ranks, 1)
         for n, projection in enumerate(context.projections):
-            of_all_b[n].addmm_(gradients[n].T, lows[n].T, beta=0, alpha=projection.scale)
-            of_lows[n].addmm_(gradients[n], all_b[n], beta=0, alpha=projection.scale)
+            grad_all_b[n].addmm_(gradients[n].T, lows[n].T, beta=0, alpha=projection.scale)
+            grad_lows[n].addmm_(gradients[n], all_b[n], beta=0, alpha=projection.scale)
         if input_ni is not None:
-            of_a_ri.addmm_(of_low_nr.T, input_ni, beta=0)
-        of_input_ni = None
+            grad_a_ri.addmm_(grad_low_nr.T, input_ni, beta=0)
+        grad_input_ni = None
         if context.needs_input_grad[0]:
-            of_input_ni = of_low_nr @ a_ri
+            grad_input_ni = grad_low_nr @ a_ri
             for projection, gradient_no in zip(context.projections, gradients, strict=True):
                 if projection.weight_oi is not None:
-                    of_input_ni.addmm_(gradient_no, projection.weight_oi)
-        of_matrices = _views(of_joined.to(matrices[0].dtype), matrices)
-        wanted = zip(of_matrices, context.needs_input_grad[2:], strict=True)
-        return of_input_ni, None, *(each if is_wanted else None for each, is_wanted in wanted)
+                    grad_input_ni.addmm_(gradient_no, projection.weight_oi)
+        grad_matrices = _views(grad_joined.to(matrices[0].dtype), matrices)
+        needed = [
+            gradient if is_needed else None
+            for gradient, is_needed in zip(grad_matrices, context.needs_input_grad[2:], strict=True)
+        ]
+        return grad_input_ni, None, *needed
 
 
 def _join(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
@@ -192,4 +202,6 @@ def _split(joined: Tensor, matrices: Sequence[Tensor]) -> tuple[Tensor, list[Ten
     """Returns views of a joined vector: all A matrices stacked into one, and each B matrix."""
     half = len(matrices) // 2
     size = sum(each.numel() for each in matrices[:half])
-    return joined[:size].view(-1, matrices[0].shape[1]), _views(joined[size:], matrices[half:])
+    a_ri = joined[:size].view(-1, matrices[0].shape[1])
+    all_b = _views(joined[size:], matrices[half:])
+    return a_ri, all_b

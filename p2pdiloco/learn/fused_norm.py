@@ -16,7 +16,7 @@ from p2pdiloco.learn.fused_lora import Forward
 
 _OFFSETS = (0, 1)
 """The numbers that an architecture may add to the weight: Llama adds 0, and Gemma adds 1."""
-_ROUNDINGS = 8
+_TOLERANCE_EPSILONS = 8
 """The tolerance between our result and the layer's own, in epsilons of their type."""
 
 
@@ -27,7 +27,8 @@ def norm_forwards(model: torch.nn.Module) -> dict[torch.nn.Module, Forward]:
     for layer in filter(_is_frozen_norm, model.modules()):
         if type(layer) not in offsets:
             offsets[type(layer)] = _offset_of(layer)
-        if (offset := offsets[type(layer)]) is not None:
+        offset = offsets[type(layer)]
+        if offset is not None:
             forwards[layer] = partial(_forward, layer, offset)
     return forwards
 
@@ -50,8 +51,10 @@ def _offset_of(layer: Any) -> int | None:
         expected = layer(values_h)
     except (TypeError, RuntimeError):  # The layer takes a gate, or values in another shape.
         return None
-    tolerance = _ROUNDINGS * torch.finfo(values_h.dtype).eps
-    for offset in _OFFSETS if isinstance(expected, Tensor) else ():
+    tolerance = _TOLERANCE_EPSILONS * torch.finfo(values_h.dtype).eps
+    if not isinstance(expected, Tensor):
+        return None
+    for offset in _OFFSETS:
         found = _forward(layer, offset, values_h)
         if found.dtype == expected.dtype and found.allclose(expected, tolerance):
             return offset
@@ -83,7 +86,7 @@ class _Norm(torch.autograd.Function):
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
         values_h, gain_h, factor = context.saved_tensors
         unit_h = values_h * factor
-        of_unit_h = gradients[0] * gain_h
-        along = (of_unit_h * unit_h).mean(-1, keepdim=True)
-        across_h = torch.addcmul(of_unit_h, unit_h, along, value=-1, out=unit_h)
+        grad_unit_h = gradients[0] * gain_h
+        along = (grad_unit_h * unit_h).mean(-1, keepdim=True)
+        across_h = torch.addcmul(grad_unit_h, unit_h, along, value=-1, out=unit_h)
         return torch.mul(across_h, factor, out=torch.empty_like(values_h)), None, None

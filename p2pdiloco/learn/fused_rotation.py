@@ -22,10 +22,10 @@ Rotation = Callable[..., tuple[Tensor, Tensor]]
 def rotations(model: torch.nn.Module) -> dict[ModuleType, Rotation]:
     """Returns the function that replaces `FUNCTION_NAME` in each of the model's Python modules."""
     sources = {sys.modules[type(layer).__module__] for layer in model.modules()}
-    usual = {source: getattr(source, FUNCTION_NAME, None) for source in sources}
+    originals = {source: getattr(source, FUNCTION_NAME, None) for source in sources}
     return {
         source: partial(_rotate, function)
-        for source, function in usual.items()
+        for source, function in originals.items()
         if function and _rotates_halves(function)
     }
 
@@ -46,15 +46,18 @@ def _rotates_halves(function: Rotation) -> bool:
     return found.shape == expected.shape and found.allclose(expected, atol=1e-5)
 
 
-def _rotate(usual: Rotation, *inputs: Tensor, **options: object) -> tuple[Tensor, Tensor]:
-    """Rotates queries and keys in the fused form, or by `usual` for unsupported inputs."""
+def _rotate(original: Rotation, *inputs: Tensor, **options: object) -> tuple[Tensor, Tensor]:
+    """Rotates queries and keys in the fused form, or by `original` for unsupported inputs."""
     is_plain = len(inputs) == 4 and not options
     # Some models rotate only a part of each head, and some types are rounded in their own way.
     if not is_plain or len({(each.shape[-1], each.dtype) for each in inputs}) > 1:
-        return usual(*inputs, **options)
+        return original(*inputs, **options)
     query_bhsd, key_bhsd, cos_bsd, sin_bsd = inputs
-    angles = cos_bsd.unsqueeze(1), sin_bsd.unsqueeze(1)
-    return _Rotation.apply(query_bhsd, *angles), _Rotation.apply(key_bhsd, *angles)  # type: ignore[no-untyped-call]
+    cos_b1sd = cos_bsd.unsqueeze(1)
+    sin_b1sd = sin_bsd.unsqueeze(1)
+    rotated_query = _Rotation.apply(query_bhsd, cos_b1sd, sin_b1sd)  # type: ignore[no-untyped-call]
+    rotated_key = _Rotation.apply(key_bhsd, cos_b1sd, sin_b1sd)  # type: ignore[no-untyped-call]
+    return rotated_query, rotated_key
 
 
 class _Rotation(torch.autograd.Function):
@@ -64,16 +67,19 @@ class _Rotation(torch.autograd.Function):
     def forward(context: Any, values: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
         context.save_for_backward(cos, sin)
         first_sin, second_sin = sin.chunk(2, -1)
-        return _mixed(values, cos, first_sin, second_sin, sign=1)
+        return _mix_halves(values, cos, first_sin, second_sin, sign=1)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
         cos, sin = context.saved_tensors
         first_sin, second_sin = sin.chunk(2, -1)
-        return _mixed(gradients[0], cos, second_sin, first_sin, sign=-1), None, None
+        return _mix_halves(gradients[0], cos, second_sin, first_sin, sign=-1), None, None
 
 
-def _mixed(values: Tensor, cos: Tensor, to_first: Tensor, to_second: Tensor, sign: int) -> Tensor:
+def _mix_halves(
+    values: Tensor, cos: Tensor, to_first: Tensor, to_second: Tensor, sign: int
+) -> Tensor:
+    """Scales the values by `cos`, and adds a signed multiple of each half to the other half."""
     first, second = values.chunk(2, -1)
     result = values * cos
     new_first, new_second = result.chunk(2, -1)

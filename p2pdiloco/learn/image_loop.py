@@ -20,8 +20,7 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import Augmentation, InnerSpec
 
 SCORE_PIXELS = 1 << 18
-"""The most pixels that are evaluated at once: five images with a side of 224, or 64 with a side of
-64."""
+"""The most pixels that are evaluated at once: 5 images of 224 x 224, or 64 images of 64 x 64."""
 
 SHIFT_SHARE = 1 / 8
 """The largest shift as a share of an image's side, as in the usual recipe for CIFAR."""
@@ -54,7 +53,9 @@ class ImageLoop(MicroBatchLoop[ImageExample]):
         augment: Augmentation = "none",
     ) -> None:
         super().__init__(model, spec, fragments, device, fit or Fit("float32", spec.batch_size))
-        self._stream, self._processing, self._augment = stream, processing, augment
+        self._stream = stream
+        self._processing = processing
+        self._augment = augment
         self._dealt = stream if isinstance(stream, DealtStream) else None
 
     @property
@@ -76,8 +77,10 @@ class ImageLoop(MicroBatchLoop[ImageExample]):
     def _loss(self, examples: Sequence[ImageExample]) -> Tensor:
         # One image has no batch statistics, so the running ones stand in for them.
         layers = self.model.modules() if len(examples) == 1 else ()
-        with eval_mode(*(layer for layer in layers if isinstance(layer, _BatchNorm))):
-            return cross_entropy(*_logits_and_labels(self.model, self._processing, examples))
+        batch_norms = [layer for layer in layers if isinstance(layer, _BatchNorm)]
+        with eval_mode(*batch_norms):
+            logits, labels = _logits_and_labels(self.model, self._processing, examples)
+            return cross_entropy(logits, labels)
 
     def _num_targets(self, examples: Sequence[ImageExample]) -> int:
         return len(examples)
@@ -85,7 +88,9 @@ class ImageLoop(MicroBatchLoop[ImageExample]):
 
 def augmented(example: ImageExample, how: Augmentation, rng: np.random.Generator) -> ImageExample:
     """Shifts the image, repeating its edge, and perhaps mirrors it."""
-    rows, columns = (_shifted(side, rng) for side in example.pixels.shape[:2])
+    height, width = example.pixels.shape[:2]
+    rows = _shifted(height, rng)
+    columns = _shifted(width, rng)
     if how == "shift-and-flip" and rng.random() < 0.5:
         columns = columns[::-1]
     return ImageExample(example.pixels.take(rows, 0).take(columns, 1), example.label)
@@ -96,13 +101,15 @@ def loss_and_accuracy(
 ) -> tuple[float, float]:
     """Evaluates the examples, and returns the nats per image and the share classified correctly."""
 
-    def summed(piece: slice) -> tuple[float, int]:
+    def evaluate(piece: slice) -> tuple[float, int]:
         logits, labels = _logits_and_labels(model, processing, examples[piece])
         nats = cross_entropy(logits, labels, reduction="sum").item()
-        return nats, int((logits.argmax(1) == labels).sum())
+        num_right = int((logits.argmax(1) == labels).sum())
+        return nats, num_right
 
     size = max(1, SCORE_PIXELS // (processing.size[0] * processing.size[1]))
-    nats, num_right = zip(*in_pieces(model, summed, len(examples), size), strict=True)
+    results = in_pieces(model, evaluate, len(examples), size)
+    nats, num_right = zip(*results, strict=True)
     return sum(nats) / len(examples), sum(num_right) / len(examples)
 
 
@@ -110,13 +117,14 @@ def _logits_and_labels(
     model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
 ) -> tuple[Tensor, Tensor]:
     """Returns the logits as float32 [images, classes], and the labels as int64 [images]."""
-    first = next(model.parameters())
-    pixels = processing.normalize([example.pixels for example in examples], first.device)
-    labels = torch.tensor([example.label for example in examples], device=first.device)
-    return model(pixel_values=pixels.to(first.dtype)).logits.float(), labels
+    parameter = next(model.parameters())
+    pixels = processing.normalize([example.pixels for example in examples], parameter.device)
+    labels = torch.tensor([example.label for example in examples], device=parameter.device)
+    return model(pixel_values=pixels.to(parameter.dtype)).logits.float(), labels
 
 
 def _shifted(side: int, rng: np.random.Generator) -> np.ndarray:
     """Returns the indices along one side of an image after a random shift that repeats the edge."""
     reach = round(side * SHIFT_SHARE)
-    return (np.arange(side) + int(rng.integers(-reach, reach + 1))).clip(0, side - 1)
+    shift = int(rng.integers(-reach, reach + 1))
+    return (np.arange(side) + shift).clip(0, side - 1)

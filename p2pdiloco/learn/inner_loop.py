@@ -38,13 +38,16 @@ DRAWS_MAX = 8
 """The most attempts to draw the same batch on all ranks. Their batches differ only if a shard
 arrives or is removed between their draws."""
 
-REGROWTH_STEPS_MIN, REGROWTH_STEPS_MAX = 32, 4096
-"""The bounds on the steps after which a fit that ran out of memory is tried again. A failed attempt
-costs up to one step, and doubles the wait."""
+REGROWTH_STEPS_MIN = 32
+"""The number of steps after which a fit that ran out of memory is first tried again. A failed
+attempt costs up to one step, and doubles the wait."""
+REGROWTH_STEPS_MAX = 4096
+"""The longest wait, in steps, before a fit that ran out of memory is tried again."""
 
-OVERHEAD_TOKENS, OVERHEAD_PASSES = 4, 3
-"""The fixed cost of a pass is measured as the fastest of `OVERHEAD_PASSES` passes with
-`OVERHEAD_TOKENS` tokens each."""
+OVERHEAD_TOKENS = 4
+"""The tokens of the short pass whose time is taken as the fixed cost of any pass."""
+OVERHEAD_PASSES = 3
+"""The number of times that the short pass is timed. The fastest time counts."""
 TIMED_PREFIX_TOKENS_MAX = 128
 """The longest common prefix that is timed. The cost of a longer one is extrapolated, which keeps
 the warm-up short."""
@@ -85,13 +88,16 @@ class FittedLoop(LocalModel):
         self.remarks: set[str] = set()
         """Sentences for the log that explain why steps are slower or take more memory than usual.
         """
-        self._traits = traits = traits_of(device)
+        traits = traits_of(device)
+        self._traits = traits
         product = product_type(fit.precision, traits)
         if product in traits.fuses_attention and product not in traits.fuses_grouped_attention:
             repeat_grouped_heads()
         self._adopt(fit)
         self._larger_fits: list[Fit] = []
-        self._regrowth_steps, self._steps_at_fit, self._has_grown = REGROWTH_STEPS_MIN, 0, False
+        self._regrowth_steps = REGROWTH_STEPS_MIN
+        self._steps_at_fit = 0
+        self._has_grown = False
 
     def _probe_kernels(self) -> Kernels:
         """Probes a language model's fused kernels, and adds a remark if they cannot be used."""
@@ -106,7 +112,8 @@ class FittedLoop(LocalModel):
 
         The ranks need not agree, because each lays out its own share of the batch.
         """
-        if objection := objection_to_trees(self.model):
+        objection = objection_to_trees(self.model)
+        if objection:
             self.remarks.add(f"a common prefix is computed for each example: {objection}")
         return objection is None
 
@@ -129,13 +136,16 @@ class FittedLoop(LocalModel):
             self._shrink(num_examples)
 
     def _shrink(self, num_examples: int) -> None:
-        """Switches to the next smaller fit. Raises an error if there is none, or the step cannot
-        repeat."""
+        """Switches to the next smaller fit.
+
+        Raises an error if there is no smaller fit, or if this rank cannot repeat the step.
+        """
         self._optimizer.zero_grad()
         before = self.fit
         if not self.parallelism.can_repeat and before.smaller():
             raise MemoryError(f"out of memory with micro-batches of {before.micro_batch_size}")
-        self._adopt(before.at_most(num_examples).smaller() or before)
+        smaller = before.at_most(num_examples).smaller()
+        self._adopt(smaller or before)
         if self.fit == before:
             raise TooLittleMemoryError(
                 f"out of memory on {self._device} with one sequence at a time; close other "
@@ -144,7 +154,8 @@ class FittedLoop(LocalModel):
         self._larger_fits.append(before)
         if self._has_grown:
             self._regrowth_steps = min(2 * self._regrowth_steps, REGROWTH_STEPS_MAX)
-        self._steps_at_fit, self._has_grown = 0, False
+        self._steps_at_fit = 0
+        self._has_grown = False
 
     def _regrow(self) -> None:
         """Undoes the last `_shrink` after a while, since another program may have freed its memory.
@@ -157,11 +168,12 @@ class FittedLoop(LocalModel):
             larger = self._larger_fits.pop()
             if self.fit.gradient_checkpointing and not larger.gradient_checkpointing:
                 self.model.activation_checkpointing_disable()
-            self.fit, self._steps_at_fit, self._has_grown = larger, 0, True
+            self.fit = larger
+            self._steps_at_fit = 0
+            self._has_grown = True
 
     def _adopt(self, fit: Fit) -> None:
-        """Switches to this fit, but without gradient checkpointing if the model does not support
-        that."""
+        """Switches to this fit, but leaves out gradient checkpointing if the model lacks it."""
         if fit.gradient_checkpointing and self.model.supports_gradient_checkpointing:
             self.model.activation_checkpointing_enable()
             self.fit = fit
@@ -193,23 +205,23 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         return self._num_targets(examples)
 
     def step(self) -> StepResult:
-        """Takes one inner step. If the gradient is not finite, the step is skipped and counts no
-        tokens."""
+        """Takes one inner step.
+
+        If the gradient is not finite, the step is skipped and counts no tokens.
+        """
         examples = self._draw()
         self._begin_step()
-        passes = partial(self._accumulate, examples)
-        if (
-            self.parallelism.is_alone
-        ):  # No other rank uses the gradient, so clipping can repeat too.
-            loss, is_finite = self._with_room(lambda: (passes(), self._clip()), len(examples))
+        if self.parallelism.is_alone:
+            # No other rank uses the gradient, so the clipping can be repeated too.
+            accumulate_and_clip = partial(self._accumulate_and_clip, examples)
+            loss, is_finite = self._with_room(accumulate_and_clip, len(examples))
         else:
-            own_loss = self._with_room(passes, len(examples))
+            own_loss = self._with_room(partial(self._accumulate, examples), len(examples))
             loss = self.parallelism.combine(self._parameters.values(), own_loss)
             is_finite = self._clip()
         tokens = self._update(self._num_targets(examples)) if is_finite else 0
-        return StepResult(
-            loss, tokens, self._batch_factor, self._dealt.begun if self._dealt else ()
-        )
+        blocks = self._dealt.begun if self._dealt else ()
+        return StepResult(loss, tokens, self._batch_factor, blocks)
 
     def deal(self, spans: Sequence[Span]) -> None:
         if self._dealt:
@@ -235,13 +247,20 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         Each micro-batch counts by its weight, so the gradient does not depend on how the batch is
         split.
         """
-        weight, losses = self._weight(examples), []
+        weight = self._weight(examples)
+        losses = []
         for part, factor in self._passes(examples):
             with self._precision.autocast():
                 loss = self._loss(part) * (factor * self._weight(part) / weight)
             self._precision.backward(loss)
             losses.append(loss.detach())
         return sum(torch.stack(losses).tolist()) if losses else 0.0
+
+    def _accumulate_and_clip(self, examples: Sequence[E]) -> tuple[float, bool]:
+        """Computes the clipped gradient. Returns the loss, and whether the gradient is finite."""
+        loss = self._accumulate(examples)
+        is_finite = self._clip()
+        return loss, is_finite
 
 
 class InnerLoop(MicroBatchLoop[Row]):
@@ -269,13 +288,13 @@ class InnerLoop(MicroBatchLoop[Row]):
             keep_embedding_on_host(self.model)
         self._objective = objective or Objective(self.model, takes_trees=True)
         self._planned = fit
-        """The initial fit. All ranks pack by it, so they pack alike even if one has since shrunk
-        its fit."""
+        """The initial fit. All ranks pack their rows by it, so they pack alike even if a rank has
+        shrunk its fit since."""
         self._layers = [m for m in model.modules() if hasattr(m, "gradient_checkpointing")]
         has_delta_rule = any(type(m).__name__.endswith("GatedDeltaNet") for m in model.modules())
         if has_delta_rule and self._traits.speeds_up_linear_attention and not find_spec("fla"):
             self.remarks.add(
-                "this model's linear attention runs as a slow loop; for its kernels: "
+                "this model's linear attention runs as a slow loop; to speed it up, run: "
                 + install_command("flash-linear-attention")
             )
         self._stream = stream
@@ -291,8 +310,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         self._stream.cursor = value
 
     def tune_kernels(self, clock: Callable[[], float]) -> None:
-        """Measures which form of attention is the fastest here. `clock` returns the time in
-        seconds."""
+        """Measures which form of attention is the fastest here. `clock` returns seconds."""
         self._kernels.tune(self._precision.dtype, clock)
 
     def measure_overhead_s(self, clock: Callable[[], float], prefix_tokens: int = 0) -> float:
@@ -331,19 +349,24 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     def _next_examples(self, batch_size: int) -> Sequence[Row]:
         examples = _as_examples(self._stream.next_batch(batch_size))
-        return [[e] for e in sorted(examples, key=lambda e: -len(e.tokens))]  # least padding
+        # Neighbours of similar length need the least padding.
+        longest_first = sorted(examples, key=lambda example: -len(example.tokens))
+        return [[example] for example in longest_first]
 
     def _draw(self) -> Sequence[Row]:
         """Returns the next batch, packed into fewer rows if the objective and model allow it."""
         rows = super()._draw()
         if not self._objective.packs_rows:
             return rows
-        examples, budget = [example for (example,) in rows], self._planned.budget
+        examples = [example for (example,) in rows]
+        budget = self._planned.budget
         # Short examples must not be packed into rows beyond the budget.
         widths = map(self._layout.width, rows)
         num_long = sum(not budget.num_rows(width) for width in widths) if budget else 0
-        groups = filter(None, (examples[:num_long], examples[num_long:]))
-        packed = [row for group in groups for row in pack(group)]
+        packed: list[Row] = []
+        for group in (examples[:num_long], examples[num_long:]):
+            if group:
+                packed += pack(group)
         return packed if len(packed) < len(rows) and self._packs else rows
 
     def _accumulate(self, examples: Sequence[Row]) -> float:
@@ -369,13 +392,13 @@ class InnerLoop(MicroBatchLoop[Row]):
         width_multiple = WIDTH_MULTIPLE if self._traits.caches_shapes else 1
         if not self._takes_trees:
             return Layout(width_multiple)
-        skips = self._kernels.skips_masked_pairs
-        return Layout(width_multiple, tree_rules(self.model, self._objective.num_sequences, skips))
+        skips_masked_pairs = self._kernels.skips_masked_pairs
+        rules = tree_rules(self.model, self._objective.num_sequences, skips_masked_pairs)
+        return Layout(width_multiple, rules)
 
     @cached_property
     def _kernels(self) -> Kernels:
-        """The fused kernels. Like all probes, theirs runs on first use, which all ranks reach
-        together."""
+        """The fused kernels. They are probed on first use, which all ranks reach together."""
         return self._probe_kernels()
 
     @cached_property
@@ -385,8 +408,10 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     @cached_property
     def _packs(self) -> bool:
-        """Whether the model takes packed rows on every rank. All must agree, as they share out the
-        rows."""
+        """Whether the model takes packed rows on every rank.
+
+        The ranks must agree, because they divide the rows among themselves.
+        """
         objection = objection_to_packing(self.model)
         if not self.parallelism.all_have(int(objection is None)):
             objection = objection or "another device cannot pack them"

@@ -22,13 +22,17 @@ class InnerOptimizer:
         """The settings, whose peak rates may be replaced between steps."""
         self._device = device
         self._parameters = trained_parameters(model)
-        own = hidden_matrix_names(model) if spec.optimizer == "muon" else self._parameters
-        self._kinds = {n: spec.optimizer if n in own else "adamw" for n in self._parameters}
+        # AdamW takes the parameters that the spec's optimizer does not cover.
+        covered = hidden_matrix_names(model) if spec.optimizer == "muon" else self._parameters
+        self._kinds = {
+            name: spec.optimizer if name in covered else "adamw" for name in self._parameters
+        }
         """The name of each parameter's optimizer."""
         self._optimizers: dict[str, torch.optim.Optimizer] = {}
         for kind in sorted(set(self._kinds.values())):
-            group = [each for n, each in self._parameters.items() if self._kinds[n] == kind]
-            self._optimizers[kind] = resolve_name(OPTIMIZERS[kind].factory)(group, spec)
+            group = [each for name, each in self._parameters.items() if self._kinds[name] == kind]
+            make_optimizer = resolve_name(OPTIMIZERS[kind].factory)
+            self._optimizers[kind] = make_optimizer(group, spec)
 
     def step(self, learning_rate: float) -> None:
         """Applies the gradients at this learning rate.
@@ -49,12 +53,7 @@ class InnerOptimizer:
         for name, parameter in self._parameters.items():
             states = self._optimizer_of(name).state
             if parameter.grad is not None and not states.get(parameter):
-                states[parameter] = {
-                    key: torch.zeros((), device=self._counter_device(name))
-                    if key == "step"
-                    else torch.zeros_like(parameter)
-                    for key in self._keys_of(name)
-                }
+                states[parameter] = self._initial_state(name)
 
     def zero_grad(self) -> None:
         """Frees the gradients."""
@@ -73,19 +72,31 @@ class InnerOptimizer:
 
     def restore(self, tensors: Mapping[str, Tensor]) -> None:
         """Loads the result of `state`. If it raises KeyError or ValueError, nothing has changed."""
-        left = dict(tensors)
-        states = {name: self._take_state(name, left) for name in self._parameters}
-        if left:
-            raise ValueError(f"the model has no tensor for {min(left)}")
+        unclaimed = dict(tensors)
+        states = {}
+        for name in self._parameters:
+            states[name] = self._take_state(name, unclaimed)
+        if unclaimed:
+            raise ValueError(f"the model has no tensor for {min(unclaimed)}")
         for name, state in states.items():
             if state:
                 self._optimizer_of(name).state[self._parameters[name]] = state
+
+    def _initial_state(self, name: str) -> dict[str, Tensor]:
+        """Returns one parameter's step counter and moments, all zero."""
+        state = {}
+        for key in self._keys_of(name):
+            if key == "step":
+                state[key] = torch.zeros((), device=self._counter_device(name))
+            else:
+                state[key] = torch.zeros_like(self._parameters[name])
+        return state
 
     def _take_state(self, name: str, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
         """Removes one parameter's moments from `tensors`, and returns them on the right devices."""
         keys = self._keys_of(name)
         if not keys or f"{keys[0]}/{name}" not in tensors:
-            return {}  # never had a gradient
+            return {}  # the parameter has never had a gradient
         state = {key: tensors.pop(f"{key}/{name}") for key in keys}
         parameter = self._parameters[name]
         shape = parameter.shape

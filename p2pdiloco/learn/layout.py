@@ -55,8 +55,7 @@ class Pass:
 
 @dataclass(frozen=True, slots=True)
 class TreeRules:
-    """The limits on prefix trees for a model on its device, and the cost model that compares
-    passes."""
+    """The limits on prefix trees for a model on its device, and the cost model for its passes."""
 
     nodes_max: int
     num_sequences: int
@@ -73,8 +72,11 @@ class TreeRules:
         that lie in the future.
         """
         pair_cost = self.pair_cost / 2 if is_causal else self.pair_cost
-        rows = (len(each.rows) * each.width * (1 + pair_cost * each.width) for each in passes)
-        return len(passes) * self.pass_tokens + sum(rows)
+        fixed_cost = len(passes) * self.pass_tokens
+        token_cost = sum(
+            len(each.rows) * each.width * (1 + pair_cost * each.width) for each in passes
+        )
+        return fixed_cost + token_cost
 
 
 def tree_rules(model: PreTrainedModel, num_sequences: int, skips_masked_pairs: bool) -> TreeRules:
@@ -102,14 +104,19 @@ class Layout:
         return self._padded(max(1, sum(len(example.tokens) - 1 for example in row)))
 
     def passes(self, rows: Sequence[Row], budget: TokenBudget | None) -> list[Pass]:
-        """Plans the passes for rows that are sorted widest first. Without a budget, there is one
-        pass."""
+        """Plans the passes for rows that are sorted widest first.
+
+        Without a budget, there is one pass.
+        """
         if budget is None:
             return self._within_own_size(Pass(rows, max(map(self.width, rows))))
         num_long = sum(not budget.num_rows(self.width(row)) for row in rows)
-        long = (Pass([row], self.width(row), is_beyond_budget=True) for row in rows[:num_long])
-        short = list(self._cut(rows[num_long:], budget))
-        return [*chain(*map(self._within_own_size, long)), *self._cheapest(short, budget)]
+        short_passes = list(self._cut(rows[num_long:], budget))
+        planned: list[Pass] = []
+        for row in rows[:num_long]:
+            long_pass = Pass([row], self.width(row), is_beyond_budget=True)
+            planned += self._within_own_size(long_pass)
+        return planned + self._cheapest(short_passes, budget)
 
     def _cut(self, rows: Sequence[Row], budget: TokenBudget) -> Iterator[Pass]:
         """Cuts sorted rows into plain passes that keep to the budget and need little padding."""
@@ -147,17 +154,23 @@ class Layout:
         rows = [row for each in plain for row in each.rows]
         branches = branches_of(list(chain(*rows)), self.trees.num_sequences)
         cheapest = plain
-        lowest = (1 - GAIN_MIN) * self.trees.cost(plain, is_causal=len(rows) == len(branches))
+        is_unpacked = len(rows) == len(branches)
+        cost_to_beat = (1 - GAIN_MIN) * self.trees.cost(plain, is_causal=is_unpacked)
         for width in self._widths(branches, budget):
             passes = list(self._cut_trees(fill(branches, width), budget))
-            if len(passes) <= len(plain) and (cost := self.trees.cost(passes)) < lowest:
-                cheapest, lowest = passes, cost
+            if len(passes) > len(plain):
+                continue
+            cost = self.trees.cost(passes)
+            if cost < cost_to_beat:
+                cheapest = passes
+                cost_to_beat = cost
         return cheapest
 
     def _widths(self, branches: Sequence["Branch"], budget: TokenBudget) -> Iterator[int]:
         """Yields limits on the trees' width, from one tree for all down to the widest example."""
         assert self.trees
-        width = min(self.trees.nodes_max, budget.num_tokens, sum(each.added for each in branches))
+        num_nodes = sum(each.added for each in branches)
+        width = min(self.trees.nodes_max, budget.num_tokens, num_nodes)
         while width >= max(each.alone for each in branches):
             if budget.num_trees(self._padded(width)):
                 yield width
@@ -189,20 +202,26 @@ class Branch:
 
 def branches_of(examples: Sequence[Example], num_sequences: int = 1) -> list[Branch]:
     """Returns the examples as branches, with those that share a prefix next to each other."""
-    inputs = [[each.tokens[:-1] for each in e.sequences(num_sequences)] for e in examples]
+    inputs = [
+        [sequence.tokens[:-1] for sequence in example.sequences(num_sequences)]
+        for example in examples
+    ]
     branches: list[Branch] = []
-    before = inputs[0][0][:0]
+    previous = inputs[0][0][:0]  # an empty sequence
     for index in by_prefix([first for first, *_ in inputs]):
         first, *others = inputs[index]
         alone = len(first) + sum(len(other) - common_length(first, other) for other in others)
-        branches.append(Branch(examples[index], alone, alone - common_length(before, first)))
-        before = first
+        added = alone - common_length(previous, first)
+        branches.append(Branch(examples[index], alone, added))
+        previous = first
     return branches
 
 
 def fill(branches: Sequence[Branch], width_max: int) -> list[tuple[Tree, int]]:
-    """Fills one tree after the other, and returns each with its width. A branch that is too wide
-    gets a tree of its own."""
+    """Fills one tree after the other, and returns each with its width.
+
+    A branch that is too wide gets a tree of its own.
+    """
     trees: list[Tree] = []
     widths: list[int] = []
     for branch in branches:

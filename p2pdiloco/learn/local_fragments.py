@@ -33,7 +33,8 @@ class LocalFragments:
     def rebase_fragment(self, p: int, base: Vector, share: float, steps: int, tokens: int) -> None:
         """Sets fragment p to `base`, f32 [n], plus `share` times itself, and sets its counters."""
         self.tensors.write(p, base, share)
-        self.steps[p], self.tokens[p] = steps, tokens
+        self.steps[p] = steps
+        self.tokens[p] = tokens
 
     def add_to_fragment(self, p: int, values: Vector) -> None:
         """Adds `values`, f32 [n], to fragment p; its counters are kept."""

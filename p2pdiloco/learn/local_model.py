@@ -75,7 +75,8 @@ class LocalModel(LocalFragments):
         self._precision = MixedPrecision(precision, self._device)
         self._steps_behind = 0
         """The number of steps by which the schedule is ahead of `num_steps`."""
-        self._rate_factor, self._batch_factor = 1.0, spec.batch_steps
+        self._rate_factor = 1.0
+        self._batch_factor = spec.batch_steps
         self._parameters = trained_parameters(model)
         merged = {slot.name for each in fragments for slot in each.slots if slot.is_buffer}
         buffers = {name: each for name, each in model.named_buffers() if name in merged}
@@ -86,8 +87,10 @@ class LocalModel(LocalFragments):
 
     @property
     def loss_scale(self) -> float:
-        """The factor on the loss. While it is above 1, a skipped step may only mean that fp16 needs
-        a lower scale."""
+        """The factor on the loss.
+
+        While it is above 1, a skipped step may only mean that fp16 needs a lower scale.
+        """
         return self._precision.loss_scale
 
     def step(self) -> StepResult:
@@ -101,12 +104,13 @@ class LocalModel(LocalFragments):
     def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
         """Replaces the peak rates of AdamW and Muon. The schedule and the moments are kept."""
         peaks = {"learning_rate": learning_rate, "muon_learning_rate": muon_learning_rate}
-        self._spec = self._optimizer.spec = self._spec.model_copy(update=peaks)
+        self._spec = self._spec.model_copy(update=peaks)
+        self._optimizer.spec = self._spec
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
-        """Sets the factors on the scheduled learning rates and on a step's examples, from the next
-        step on."""
-        self._rate_factor, self._batch_factor = rate_factor, batch_factor
+        """Scales the scheduled learning rates and the batch size, from the next step on."""
+        self._rate_factor = rate_factor
+        self._batch_factor = batch_factor
 
     def deal(self, spans: Sequence[Span]) -> None:
         """Assigns the blocks of data to read next. A loop without data assignment ignores them."""
@@ -120,16 +124,17 @@ class LocalModel(LocalFragments):
         self._optimizer.zero_grad()
 
     def _end_step(self, num_tokens: int) -> int:
-        """Applies the gradient and returns `num_tokens`. If the gradient is not finite, it returns
-        0."""
-        return self._update(num_tokens) if self._clip() else 0
+        """Applies the gradient and returns `num_tokens`, or 0 if the gradient is not finite."""
+        is_finite = self._clip()
+        return self._update(num_tokens) if is_finite else 0
 
     def _clip(self) -> bool:
         """Unscales and clips the gradient, and returns whether it is finite."""
         self._precision.unscale(self._parameters.values())
         norm = self.parallelism.clip(self._parameters.values(), self._spec.clip_norm)
-        self._precision.update(math.isfinite(norm))
-        return math.isfinite(norm)
+        is_finite = math.isfinite(norm)
+        self._precision.update(is_finite)
+        return is_finite
 
     def _update(self, num_tokens: int) -> int:
         """Steps the optimizer, counts the step, and returns `num_tokens`.
@@ -137,7 +142,7 @@ class LocalModel(LocalFragments):
         The update is in place, so the weights and moments are unusable after an error.
         """
         self._optimizer.step(self.learning_rate)
-        self._optimizer.zero_grad()  # leaves their memory to snapshots
+        self._optimizer.zero_grad()  # frees the gradients' memory for snapshots
         self.count_step(num_tokens, self._batch_factor)
         return num_tokens
 
@@ -162,18 +167,22 @@ class LocalModel(LocalFragments):
             pass
 
     def load(self, path: Path) -> None:
-        """Reads what `save` wrote, or raises StoreError. The weights are set by
-        `overwrite_fragment`."""
+        """Reads what `save` wrote, or raises StoreError.
+
+        The weights are set separately, by `overwrite_fragment`.
+        """
         try:
             tensors = load_file(path)
-            num_steps, cursor = (int(tensors.pop(key)) for key in ("num_steps", "cursor"))
+            num_steps = int(tensors.pop("num_steps"))
+            cursor = int(tensors.pop("cursor"))
             self._optimizer.restore(tensors)
         except (OSError, SafetensorError, KeyError, ValueError) as error:
             raise StoreError(
-                f"{path} is no usable checkpoint of this model's learner ({error}); remove it to"
+                f"{path} is not a usable checkpoint for this model ({error}); remove it to"
                 " start with fresh Adam moments"
             ) from error
-        self.num_steps, self.cursor = num_steps, cursor
+        self.num_steps = num_steps
+        self.cursor = cursor
 
 
 def learning_rate_at(spec: InnerSpec, step: int, batch_factor: int = 1) -> float:
@@ -188,7 +197,8 @@ def learning_rate_at(spec: InnerSpec, step: int, batch_factor: int = 1) -> float
         return spec.learning_rate * warmup
     batches = step / spec.batch_steps
     progress = (batches - spec.warmup_steps) / (spec.decay_steps - spec.warmup_steps)
-    cosine = 0.5 * (1 + math.cos(math.pi * min(1.0, max(0.0, progress))))
+    progress = min(1.0, max(0.0, progress))
+    cosine = 0.5 * (1 + math.cos(math.pi * progress))
     return spec.learning_rate * warmup * (COSINE_FLOOR + (1 - COSINE_FLOOR) * cosine)
 
 
@@ -200,9 +210,10 @@ def _check_plan(fragments: Sequence[Fragment], parameters: dict[str, torch.Tenso
         names = sorted(
             name for name in planned.keys() | actual.keys() if planned.get(name) != actual.get(name)
         )
+        first = names[0]
         raise UserError(
             f"the fragments were planned for another model: {len(names)} tensors differ, the first"
-            f" is {names[0]} ({planned.get(names[0])} planned, {actual.get(names[0])} in the model)"
+            f" is {first} ({planned.get(first)} planned, {actual.get(first)} in the model)"
         )
 
 

@@ -16,8 +16,7 @@ from p2pdiloco.learn.packing import Batch, Row, collate, forward
 
 
 class Objective:
-    """Collates a task's examples and computes their loss, which by default is next-token
-    cross-entropy."""
+    """Collates a task's examples and computes their loss, by default next-token cross-entropy."""
 
     num_sequences = 1
     """The sequences that are joined in each of its examples."""
@@ -70,7 +69,8 @@ def mean_losses(
     def groups(values: Tensor) -> Sequence[Tensor]:
         return values.split_with_sizes(counts) if len(counts) > 1 else [values]  # saves a copy
 
-    head, targets = head_of(model), groups(batch.targets_n)
+    head = head_of(model)
+    targets = groups(batch.targets_n)
     if head is None:
         logits_bsv, balancing = forward(model, batch)
         logits_nv = _wanted(logits_bsv, batch).float()
@@ -79,14 +79,16 @@ def mean_losses(
     hidden: list[Tensor] = []
 
     def select(_layer: torch.nn.Module, inputs: tuple[Tensor]) -> Tensor:
-        hidden.append(hidden_nh := _wanted(inputs[0], batch))
+        hidden_nh = _wanted(inputs[0], batch)
+        hidden.append(hidden_nh)
         return hidden_nh[None, :1] if is_chunked else hidden_nh[None]
 
     with head.layer.register_forward_pre_hook(select):
         logits, balancing = forward(model, batch)
     if is_chunked:
         return list(map(head.mean_loss, groups(hidden[0]), targets)), balancing
-    return list(map(cross_entropy, groups(logits.flatten(0, 1).float()), targets)), balancing
+    logits_nv = logits.flatten(0, 1).float()
+    return list(map(cross_entropy, groups(logits_nv), targets)), balancing
 
 
 def _wanted(values: Tensor, batch: Batch) -> Tensor:

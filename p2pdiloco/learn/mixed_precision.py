@@ -34,38 +34,43 @@ class MixedPrecision:
     """
 
     def __init__(self, precision: Precision, device: torch.device) -> None:
-        self._kind = device.type
+        self._device_type = device.type
         self.dtype = float_type(product_type(precision, traits_of(device)))
-        # With a 4-bit base, one learner's GPUs may differ in type. Their gradients are summed.
-        self._scales = self.dtype == torch.float16 or (precision, self._kind) == ("4bit", "cuda")
-        self.loss_scale = FIRST_LOSS_SCALE if self._scales else 1.0
-        self._num_finite = self._num_overflows = 0
+        # With a 4-bit base, one learner's GPUs may differ in type. Their gradients are summed, so
+        # all of them must scale the loss alike.
+        may_mix_types = precision == "4bit" and self._device_type == "cuda"
+        self._scales_loss = self.dtype == torch.float16 or may_mix_types
+        self.loss_scale = FIRST_LOSS_SCALE if self._scales_loss else 1.0
+        self._num_finite = 0
+        self._num_overflows = 0
         self._losses: list[Tensor] = []
         """The losses of this step's passes in fp16. Only a step that has failed reads them."""
 
     def autocast(self) -> AbstractContextManager[object]:
         """Returns the context in which a forward pass must run."""
-        is_single = self.dtype == torch.float32
-        return nullcontext() if is_single else torch.autocast(self._kind, self.dtype)
+        is_float32 = self.dtype == torch.float32
+        return nullcontext() if is_float32 else torch.autocast(self._device_type, self.dtype)
 
     def backward(self, loss: Tensor) -> None:
         """Adds the gradient of the loss, times the scale."""
         if self.dtype == torch.float16:
             self._losses.append(loss.detach())
-        torch.autograd.backward(loss * self.loss_scale if self._scales else loss)
+        torch.autograd.backward(loss * self.loss_scale if self._scales_loss else loss)
 
     def unscale(self, parameters: Iterable[Tensor]) -> None:
         """Divides the gradients by the scale, once all passes of a step are done."""
-        if self._scales:
+        if self._scales_loss:
             gradients = [local_shard(each.grad) for each in parameters if each.grad is not None]
             torch._foreach_mul_(gradients, 1 / self.loss_scale)
 
     def update(self, is_finite: bool) -> None:
         """Halves the scale after a gradient that is not finite, and raises it slowly otherwise.
-        Raises NotFiniteError if the model overflows fp16 at any scale."""
+
+        Raises NotFiniteError if the model overflows fp16 at any scale.
+        """
         if self.dtype == torch.float16:
             self._count_overflow(is_finite)
-        if self._scales:
+        if self._scales_loss:
             self._num_finite = self._num_finite + 1 if is_finite else 0
             if not is_finite:
                 self.loss_scale = max(1.0, self.loss_scale / 2)
@@ -73,6 +78,7 @@ class MixedPrecision:
                 self.loss_scale *= 2
 
     def _count_overflow(self, is_finite: bool) -> None:
+        """Counts the overflows in a row that no scale can cure, and raises after too many."""
         losses = self._losses
         self._losses = []
         if is_finite:
@@ -110,14 +116,17 @@ def bf16_is_faster(
 @cache
 def _is_cpu_faster_in_bf16(clock: Callable[[], float]) -> bool:
     """Times a product in both types. The result is cached, as emulated bf16 takes a second."""
-    probe, inputs = torch.nn.Linear(1024, 1024), torch.ones(1024, 1024)
+    probe = torch.nn.Linear(1024, 1024)
+    inputs = torch.ones(1024, 1024)
 
-    def seconds(enabled: bool) -> float:
-        with torch.autocast("cpu", torch.bfloat16, enabled=enabled):
+    def seconds(in_bf16: bool) -> float:
+        with torch.autocast("cpu", torch.bfloat16, enabled=in_bf16):
             probe(inputs).sum().item()
             start = clock()
             for _ in range(4):
                 probe(inputs).sum().item()
             return clock() - start
 
-    return 1.2 * seconds(True) < seconds(False)
+    bf16_s = seconds(in_bf16=True)
+    float32_s = seconds(in_bf16=False)
+    return 1.2 * bf16_s < float32_s

@@ -42,8 +42,10 @@ def make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimi
 
 
 class Muon(torch.optim.Optimizer):
-    """Muon, applied to batches of matrices of equal shape. A step reads nothing back from the
-    device."""
+    """Muon, applied to batches of matrices of equal shape.
+
+    A step reads nothing back from the device.
+    """
 
     _batch_size_max: int | None = None
     """The most matrices in a batch. It is None until memory has run out."""
@@ -57,20 +59,30 @@ class Muon(torch.optim.Optimizer):
     def step(self) -> None:  # type: ignore[override]
         """Updates the matrices that have a gradient."""
         for group in self.param_groups:
-            lr, decay, momentum = group["lr"], group["weight_decay"], group["momentum"]
+            lr = group["lr"]
+            decay = group["weight_decay"]
+            momentum = group["momentum"]
             for batch in _batches(group["params"]):
-                self._advance(batch, momentum)
+                self._update_averages(batch, momentum)
                 if batch[0].ndim == 3:
                     _step_experts(batch[0], self._directions(batch, momentum)[0], lr, decay)
-                    continue
-                while batch:
-                    updates = self._first_updates(batch, momentum)
-                    done, batch = batch[: len(updates)], batch[len(updates) :]
-                    torch._foreach_mul_(done, 1 - lr * decay)
-                    torch._foreach_sub_(done, updates, alpha=lr * _shape_factor(done[0]))
-                    del updates  # The next updates need this memory.
+                else:
+                    self._step_matrices(batch, lr, decay, momentum)
 
-    def _advance(self, matrices: list[Tensor], momentum: float) -> None:
+    def _step_matrices(
+        self, matrices: list[Tensor], lr: float, decay: float, momentum: float
+    ) -> None:
+        """Steps matrices of equal shape, as many at a time as there is memory for."""
+        remaining = matrices
+        while remaining:
+            updates = self._first_updates(remaining, momentum)
+            stepped = remaining[: len(updates)]
+            remaining = remaining[len(updates) :]
+            torch._foreach_mul_(stepped, 1 - lr * decay)
+            torch._foreach_sub_(stepped, updates, alpha=lr * _shape_factor(stepped[0]))
+            del updates  # The next updates need this memory.
+
+    def _update_averages(self, matrices: list[Tensor], momentum: float) -> None:
         """Adds the gradients to their moving averages."""
         for matrix in matrices:
             if STATE_KEY not in self.state[matrix]:
@@ -160,7 +172,8 @@ def orthogonalize(x_nrc: Tensor) -> Tensor:
 
 def _updates(directions_nrc: Tensor) -> Tensor:
     """Orthogonalizes the directions in the faster type, and returns them in their original type."""
-    device, size = directions_nrc.device, directions_nrc.shape[1:].numel()
+    device = directions_nrc.device
+    size = directions_nrc.shape[1:].numel()
     is_small = device.type == "cpu" and size < _BF16_VALUES_MIN
     dtype = torch.bfloat16 if not is_small and has_native_bf16(device) else torch.float32
     return orthogonalize(directions_nrc.to(dtype)).to(directions_nrc.dtype)
@@ -175,7 +188,8 @@ def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: f
     """
     assert stack_nrc.grad is not None
     rates_n11 = lr * stack_nrc.grad.flatten(1).any(dim=1)[:, None, None]
-    size, factor = _batch_size(stack_nrc), _shape_factor(stack_nrc)
+    size = _batch_size(stack_nrc)
+    factor = _shape_factor(stack_nrc)
     for first in range(0, len(stack_nrc), size):
         some = slice(first, first + size)
         decayed = stack_nrc[some].mul_(1 - rates_n11[some] * decay)
@@ -192,8 +206,8 @@ def _shape_factor(matrix: Tensor) -> float:
 
 
 def _batch_size(matrix: Tensor) -> int:
-    most = _BATCH_VALUES_MAX if matrix.device.type == "cpu" else _GPU_BATCH_VALUES_MAX
-    return max(1, most // matrix.shape[-2:].numel())
+    values_max = _BATCH_VALUES_MAX if matrix.device.type == "cpu" else _GPU_BATCH_VALUES_MAX
+    return max(1, values_max // matrix.shape[-2:].numel())
 
 
 def _batches(matrices: Sequence[Tensor]) -> Iterator[list[Tensor]]:
@@ -205,7 +219,7 @@ def _batches(matrices: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     for matrix in matrices:
         if matrix.grad is not None:
             by_shape[matrix.shape].append(matrix)
-    for shape, equal in by_shape.items():
-        size = _batch_size(equal[0]) if len(shape) == 2 else 1
-        for first in range(0, len(equal), size):
-            yield equal[first : first + size]
+    for shape, same_shape in by_shape.items():
+        size = _batch_size(same_shape[0]) if len(shape) == 2 else 1
+        for first in range(0, len(same_shape), size):
+            yield same_shape[first : first + size]

@@ -68,12 +68,15 @@ def pack(examples: Sequence[Example]) -> list[Row]:
     and memory that no fit has planned for.
     """
     rows: list[list[Example]] = []
-    rooms: list[tuple[int, int]] = []
+    rooms: list[tuple[int, int]] = []  # each row's free tokens and its index, the fullest first
     width = max(map(_length, examples))
     for example in sorted(examples, key=_length, reverse=True):
-        at = bisect_left(rooms, (_length(example), 0))
-        room, index = rooms.pop(at) if at < len(rooms) else (width, len(rows))
-        if index == len(rows):
+        best_fit = bisect_left(rooms, (_length(example), 0))
+        if best_fit < len(rooms):
+            room, index = rooms.pop(best_fit)
+        else:
+            room = width
+            index = len(rows)
             rows.append([])
         rows[index].append(example)
         insort(rooms, (room - _length(example), index))
@@ -87,14 +90,17 @@ def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
     """
     if isinstance(rows[0], Tree):
         return _collate_trees(model, rows)
-    width = _padded_width(model, max(sum(map(_length, row)) for row in rows))
+    longest = max(sum(map(_length, row)) for row in rows)
+    width = _padded_width(model, longest)
     inputs, following, is_wanted, is_real, positions = np.zeros((5, len(rows), width), np.int64)
     for index, row in enumerate(rows):
         start = 0
         for example in row:
             span = np.s_[index, start : start + _length(example)]
-            inputs[span], following[span] = example.tokens[:-1], example.tokens[1:]
-            is_wanted[span], is_real[span] = example.is_target[1:], 1
+            inputs[span] = example.tokens[:-1]
+            following[span] = example.tokens[1:]
+            is_wanted[span] = example.is_target[1:]
+            is_real[span] = 1
             positions[index, start:] = np.arange(width - start)
             start += _length(example)
     wanted = np.flatnonzero(is_wanted)
@@ -103,9 +109,9 @@ def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
     return Batch(
         inputs_bs,
         targets_n,
-        None if is_wanted.all() else wanted_n,
-        positions_bs if max(map(len, rows)) > 1 else None,
-        real_bs if not is_real.all() and expert_modules(model) else None,
+        wanted_n=None if is_wanted.all() else wanted_n,
+        positions_bs=positions_bs if max(map(len, rows)) > 1 else None,
+        real_bs=real_bs if not is_real.all() and expert_modules(model) else None,
     )
 
 
@@ -114,14 +120,18 @@ def _collate_trees(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
     width = _padded_width(model, max(len(tree.tokens) for tree in trees))
     inputs, positions, counts, ends = np.zeros((4, len(rows), width), np.int64)
     ends[:] = 1 + np.arange(width)  # padding attends to itself
-    targets, wanted = [], []
+    targets = []
+    wanted = []
     for index, (row, tree) in enumerate(zip(rows, trees, strict=True)):
         span = np.s_[index, : len(tree.tokens)]
-        inputs[span], positions[span] = tree.tokens, tree.positions
-        counts[span], ends[span] = tree.counts, tree.ends
+        inputs[span] = tree.tokens
+        positions[span] = tree.positions
+        counts[span] = tree.counts
+        ends[span] = tree.ends
         for example, path in zip(row, tree.paths, strict=True):
-            targets.append(example.tokens[1:][example.is_target[1:]])
-            wanted.append(index * width + path[example.is_target[1:]])
+            predicts_target = example.is_target[1:]
+            targets.append(example.tokens[1:][predicts_target])
+            wanted.append(index * width + path[predicts_target])
     parts = [inputs, np.concatenate(targets), np.concatenate(wanted), positions, counts, ends]
     inputs_bs, targets_n, wanted_n, positions_bs, counts_bs, ends_bs = _uploaded(model, parts)
     real_bs = counts_bs if expert_modules(model) else None
@@ -129,19 +139,23 @@ def _collate_trees(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
 
 
 def _padded_width(model: torch.nn.Module, width: int) -> int:
-    """Rounds a width up to `WIDTH_MULTIPLE` if the device caches shapes, within the model's
-    positions."""
+    """Rounds a width up to a multiple of `WIDTH_MULTIPLE`, if the device caches shapes.
+
+    The padding never goes beyond the model's last position.
+    """
     device = next(model.parameters()).device
     if traits_of(device).caches_shapes and isinstance(model, PreTrainedModel):
-        known = getattr(model.config.get_text_config(), "max_position_embeddings", width)
-        return max(width, min(known, width + -width % WIDTH_MULTIPLE))
+        num_positions = getattr(model.config.get_text_config(), "max_position_embeddings", width)
+        rounded_up = width + -width % WIDTH_MULTIPLE
+        return max(width, min(num_positions, rounded_up))
     return width
 
 
 def _uploaded(model: torch.nn.Module, arrays: Sequence[Integers]) -> list[Tensor]:
     """Moves several arrays to the model's device in one copy."""
     joined = torch.from_numpy(np.concatenate([each.ravel() for each in arrays]))
-    parts = joined.to(next(model.parameters()).device).split_with_sizes([a.size for a in arrays])
+    device = next(model.parameters()).device
+    parts = joined.to(device).split_with_sizes([array.size for array in arrays])
     return [part.view(array.shape) for part, array in zip(parts, arrays, strict=True)]
 
 
@@ -182,7 +196,8 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     """
     if is_recurrent(model):  # Probing it would take the memory of whole chunks.
         return SEES_OTHERS
-    half, size = PROBE_TOKENS // 2, num_embeddings(model)
+    half = PROBE_TOKENS // 2
+    size = num_embeddings(model)
     nudges: list[Tensor] = []
 
     def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
@@ -201,12 +216,13 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
                 together, _ = forward(model, packed)
             (influence_bsh,) = torch.autograd.grad(together[:, half:].amax(-1).sum(), nudges[0])
     except (MemoryError, RuntimeError, TypeError, ValueError, IndexError) as error:
-        return f"a trial with packed rows failed ({one_line(error)})"
+        return f"a test pass with packed rows failed ({one_line(error)})"
     if not influence_bsh.count_nonzero():
-        return "a trial with packed rows showed nothing"
+        return "a test pass with packed rows gave no gradient"
     if influence_bsh[:, :half].count_nonzero():
         return SEES_OTHERS
-    if (together.reshape_as(apart) - apart).abs().max() > _ROUNDING_SHARE * apart.abs().max():
+    difference = (together.reshape_as(apart) - apart).abs().max()
+    if difference > _ROUNDING_SHARE * apart.abs().max():
         return "this architecture numbers the positions in its own way"
     return None
 

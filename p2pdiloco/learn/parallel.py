@@ -54,7 +54,8 @@ class _Group(Parallelism):
     is_alone = False
 
     def __init__(self) -> None:
-        self._rank, self._size = dist.get_rank(), dist.get_world_size()
+        self._rank = dist.get_rank()
+        self._size = dist.get_world_size()
 
     def all_have(self, value: int) -> bool:
         extremes = torch.tensor([value, -value])
@@ -76,7 +77,8 @@ class Replicas(_Group):
 
     def combine(self, parameters: Collection[Tensor], loss: float) -> float:
         """Sums the ranks' gradients. A parameter that no rank has used stays without one."""
-        total, *num_users = _sums([loss, *(each.grad is not None for each in parameters)])
+        has_gradient = [each.grad is not None for each in parameters]
+        total, *num_users = _sum_over_ranks([loss, *has_gradient])
         pending = []
         for parameter, is_used in zip(parameters, num_users, strict=True):
             if is_used:
@@ -102,23 +104,29 @@ class Shards(_Group):
         factor of 0. The usual factor turns FSDP's mean over the ranks into a sum.
         """
         own = [part for part, _ in super().micro_batches(examples, size)]
-        for index in range(math.ceil(len(examples) / (self._size * size))):
-            yield (own[index], self._size) if index < len(own) else (examples[-1:], 0.0)
+        num_passes = math.ceil(len(examples) / (self._size * size))
+        for index in range(num_passes):
+            if index < len(own):
+                yield own[index], self._size
+            else:
+                yield examples[-1:], 0.0
 
     def combine(self, parameters: Collection[Tensor], loss: float) -> float:
-        return _sums([loss])[0] / self._size
+        return _sum_over_ranks([loss])[0] / self._size
 
     def clip(self, parameters: Collection[Tensor], norm_max: float) -> float:
         shards = [local_shard(each.grad) for each in parameters if each.grad is not None]
-        own = torch.nn.utils.get_total_norm([shard for shard in shards if shard.numel()]).item()
-        norm = math.sqrt(_sums([own * own])[0])
+        nonempty = [shard for shard in shards if shard.numel()]
+        own_norm = torch.nn.utils.get_total_norm(nonempty).item()
+        (squared_norm,) = _sum_over_ranks([own_norm * own_norm])
+        norm = math.sqrt(squared_norm)
         if norm > norm_max:
             for shard in shards:
                 shard.mul_(norm_max / (norm + _NORM_EPSILON))
         return norm
 
 
-def _sums(values: Sequence[float]) -> list[float]:
+def _sum_over_ranks(values: Sequence[float]) -> list[float]:
     """Returns the sum of each value over the ranks."""
     sums = torch.tensor(values, dtype=torch.float64)
     dist.all_reduce(sums)

@@ -27,8 +27,9 @@ PREDICTIONS_BYTES = POSITIONS * BUCKETS * 2
 
 def pack_predictions(distributions: npt.NDArray[np.float32]) -> bytes:
     """Packs evenly spaced positions of f32 [N, V], where N >= POSITIONS."""
-    num, vocabulary = distributions.shape
-    probabilities = distributions[np.linspace(0, num - 1, POSITIONS).astype(int)]
+    num_positions, vocabulary = distributions.shape
+    positions = np.linspace(0, num_positions - 1, POSITIONS).astype(int)
+    probabilities = distributions[positions]
     folded = np.zeros((POSITIONS, BUCKETS), np.float32)
     for first in range(0, vocabulary, BUCKETS):
         part = probabilities[:, first : first + BUCKETS]

@@ -20,7 +20,8 @@ from p2pdiloco.data.records import Example
 
 Integers = npt.NDArray[np.int64]
 
-_FULL, _SLIDING = "full_attention", "sliding_attention"
+_FULL = "full_attention"
+_SLIDING = "sliding_attention"
 _WINDOW_KEYS = ("sliding_window", "attention_chunk_size", "window_size")
 
 NODES_MAX = 8192
@@ -68,7 +69,8 @@ def merge(sequences: Sequence[Integers]) -> Nodes:
         num_shared = common_length(tokens[path], sequence)
         added = size + np.arange(len(sequence) - num_shared)
         size += len(added)
-        path = paths[index] = np.concatenate([path[:num_shared], added])
+        path = np.concatenate([path[:num_shared], added])
+        paths[index] = path
         tokens[path] = sequence
         positions[path] = np.arange(len(path))
         ends[path] = size
@@ -101,11 +103,11 @@ def _as_mask(model: PreTrainedModel, sees_bss: Tensor) -> Tensor:
     An additive mask saves a conversion in each layer. However, fused attention needs it in the type
     of the queries, which is certain only under autocast.
     """
-    kind = sees_bss.device.type
-    is_autocast = torch.is_autocast_enabled(kind)
+    device_type = sees_bss.device.type
+    is_autocast = torch.is_autocast_enabled(device_type)
     if not is_autocast and model.config.get_text_config()._attn_implementation == "sdpa":
         return sees_bss[:, None]
-    dtype = torch.get_autocast_dtype(kind) if is_autocast else model.dtype
+    dtype = torch.get_autocast_dtype(device_type) if is_autocast else model.dtype
     mask_bss = torch.full_like(sees_bss, torch.finfo(dtype).min, dtype=dtype)
     return mask_bss.masked_fill_(sees_bss, 0.0)[:, None]
 
@@ -122,7 +124,8 @@ def nodes_max(model: PreTrainedModel) -> int:
     rope = getattr(config, "rope_parameters", None) or {}
     if rope.get("rope_type") == "longrope":  # a longer example would change all others' rotation
         limits.append(rope.get("original_max_position_embeddings"))
-    return min([NODES_MAX, *(limit for limit in limits if isinstance(limit, int) and limit > 0)])
+    valid_limits = [limit for limit in limits if isinstance(limit, int) and limit > 0]
+    return min([NODES_MAX, *valid_limits])
 
 
 def _has_sliding_layers(model: PreTrainedModel) -> bool:

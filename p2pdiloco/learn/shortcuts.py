@@ -30,14 +30,17 @@ from p2pdiloco.models.fragment_tensors import is_sharded
 from p2pdiloco.models.probes import is_recurrent, num_embeddings
 from p2pdiloco.patching import patched
 
-_PREFIX_TOKENS, _BRANCH_TOKENS = 3, 3
+_PREFIX_TOKENS = 3
+_BRANCH_TOKENS = 3
 _COMPARED_MATRICES = 16
 """How many of an adapter's first matrices a probe compares. Their gradients depend on all later
 layers."""
-_SINGLE_ROUNDING, _HALF_ROUNDING = 1e-3, 0.25
-"""The largest relative distance that rounding causes between two gradients, in float32 and in 16
-bits."""
-_TRIAL_ERRORS = (
+_SINGLE_ROUNDING = 1e-3
+"""The largest relative distance that rounding in float32 causes between two gradients."""
+_HALF_ROUNDING = 0.25
+"""The largest relative distance that rounding in 16 bits causes between two gradients."""
+_GRADIENTS_DIFFER = "a test pass gave different gradients"
+_PROBE_ERRORS = (
     MemoryError,
     RuntimeError,
     TypeError,
@@ -79,11 +82,11 @@ class Kernels:
         """The reason why the model's own layers are used instead, if they are."""
         is_adapted = bool(_adapter_matrices(model))
         if is_checkpointed and is_recurrent(model):
-            self.objection = "the trial of a recurrent model takes more memory than its passes"
+            self.objection = "testing them on a recurrent model takes more memory than training"
         elif is_adapted or cpu_attention.is_supported(model):
             try:
                 self.objection = self._probe(is_adapted)
-            except _TRIAL_ERRORS as error:
+            except _PROBE_ERRORS as error:
                 self.objection = _failure(error)
 
     @property
@@ -117,12 +120,19 @@ class Kernels:
             yield
 
     def _probe(self, is_adapted: bool) -> str | None:
-        """Finds the replacements for the model's layers. Returns an objection if they change its
-        results."""
-        model, plain = self._model, list[_Trial]()
+        """Finds the replacements for the model's layers.
+
+        Returns an objection if they change the model's results.
+        """
+        model = self._model
         _, example = _branches(model)
         matrices = _adapter_matrices(model)[:_COMPARED_MATRICES]
-        groups = find_groups(model, lambda: plain.append(_Trial.of(model, [example], matrices)))
+        plain: list[_ProbePass] = []
+
+        def run_plain_pass() -> None:
+            plain.append(_ProbePass.of(model, [example], matrices))
+
+        groups = find_groups(model, run_plain_pass)
         if is_adapted:
             self._groups = groups
             self._rotations = rotations(model)
@@ -130,8 +140,8 @@ class Kernels:
             for group in groups:
                 self._forwards |= group.forwards()
         with self.applied():
-            fused = _Trial.of(model, [example], matrices)
-        return None if fused.equals(plain[0], model) else "a trial gave other gradients"
+            fused = _ProbePass.of(model, [example], matrices)
+        return None if fused.equals(plain[0], model) else _GRADIENTS_DIFFER
 
 
 @contextmanager
@@ -156,7 +166,7 @@ def objection_to_trees(model: PreTrainedModel) -> str | None:
     if model not in _TREE_OBJECTIONS:
         try:
             _TREE_OBJECTIONS[model] = _probe_trees(model)
-        except _TRIAL_ERRORS as error:
+        except _PROBE_ERRORS as error:
             if is_out_of_memory(error):  # the next call may have room
                 return _failure(error)
             _TREE_OBJECTIONS[model] = _failure(error)
@@ -171,21 +181,21 @@ def _probe_trees(model: PreTrainedModel) -> str | None:
     if is_recurrent(model):  # Probing it would take the memory of whole chunks.
         return SEES_OTHERS
     other, example = _branches(model)
-    plain = _Trial.of(model, [example], ())
+    plain = _ProbePass.of(model, [example], ())
     tree = Tree([other, example])
     with cpu_attention.CpuAttention().applied():
-        merged = _Trial.of(model, tree, ())
+        merged = _ProbePass.of(model, tree, ())
         if _ignores_positions(model, tree, merged.logits):
             return "this architecture numbers the positions in its own way"
-    (of_nodes,) = merged.gradients
+    (grad_nodes,) = merged.gradients
     sizes = [_PREFIX_TOKENS, _BRANCH_TOKENS, _BRANCH_TOKENS]
-    of_prefix, of_other, of_own = of_nodes[: sum(sizes)].split_with_sizes(sizes)
-    if of_other.count_nonzero():
+    grad_prefix, grad_other, grad_own = grad_nodes[: sum(sizes)].split_with_sizes(sizes)
+    if grad_other.count_nonzero():
         return SEES_OTHERS
-    of_path = torch.cat([of_prefix, of_own])
-    expected = _Trial(plain.logits, [plain.gradients[0][: len(of_path)]])
-    is_exact = _Trial(merged.logits, [of_path]).equals(expected, model)
-    return None if is_exact else "a trial gave other gradients"
+    grad_path = torch.cat([grad_prefix, grad_own])
+    expected = _ProbePass(plain.logits, [plain.gradients[0][: len(grad_path)]])
+    is_exact = _ProbePass(merged.logits, [grad_path]).equals(expected, model)
+    return None if is_exact else _GRADIENTS_DIFFER
 
 
 @torch.no_grad()
@@ -203,20 +213,25 @@ def _ignores_positions(model: PreTrainedModel, tree: Tree, logits_nv: Tensor) ->
 
 
 def _failure(error: Exception) -> str:
-    return f"a trial failed ({one_line(error)})"
+    return f"a test pass failed ({one_line(error)})"
 
 
 def _adapter_matrices(model: PreTrainedModel) -> list[Tensor]:
-    """Returns an adapter's trained matrices, except sharded ones, which FSDP2 gathers in its own
-    hooks."""
+    """Returns an adapter's trained matrices.
+
+    Sharded matrices are left out, because FSDP2 gathers them in its own hooks.
+    """
     adapter = [each for name, each in model.named_parameters() if ".lora_" in name]
     return [each for each in adapter if each.requires_grad and not is_sharded(each)]
 
 
 def _branches(model: PreTrainedModel) -> tuple[Example, Example]:
-    """Returns two examples with a common prefix. The second comes last in their tree, and only its
-    own tokens predict targets."""
-    size, length = num_embeddings(model), _PREFIX_TOKENS + _BRANCH_TOKENS + 1
+    """Returns two examples with a common prefix.
+
+    The second comes last in their tree, and only its own tokens predict targets.
+    """
+    size = num_embeddings(model)
+    length = _PREFIX_TOKENS + _BRANCH_TOKENS + 1
     tokens = np.linspace(size // 8, size // 2, length).astype(np.int64)
     changed = np.concatenate([tokens[:_PREFIX_TOKENS], tokens[_PREFIX_TOKENS:] + 1])
     first, second = sorted([tokens, changed], key=np.ndarray.tobytes)
@@ -225,7 +240,7 @@ def _branches(model: PreTrainedModel) -> tuple[Example, Example]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Trial:
+class _ProbePass:
     """The logits and gradients of one probe pass."""
 
     logits: Tensor
@@ -235,9 +250,8 @@ class _Trial:
     """
 
     @staticmethod
-    def of(model: PreTrainedModel, row: Row, matrices: Sequence[Tensor]) -> "_Trial":
-        """Runs the model forward and backward on one row, and leaves the parameters' gradients
-        alone."""
+    def of(model: PreTrainedModel, row: Row, matrices: Sequence[Tensor]) -> "_ProbePass":
+        """Runs the model forward and backward on one row, without changing any `grad`."""
         nudges: list[Tensor] = []
 
         def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
@@ -255,17 +269,20 @@ class _Trial:
             logits_nv = forward(model, batch)[0][0].index_select(0, batch.wanted_n).float()
             loss = torch.nn.functional.cross_entropy(logits_nv, batch.targets_n)
             with torch.autocast(model.device.type, enabled=False):
-                of_inputs, *of_matrices = torch.autograd.grad(
+                grad_inputs, *grad_matrices = torch.autograd.grad(
                     loss, [nudges[0], *matrices], materialize_grads=True
                 )
-        joined = [torch.cat([each.flatten() for each in of_matrices])] if matrices else []
-        return _Trial(logits_nv.detach(), [of_inputs[0].float(), *joined])
+        joined = [torch.cat([each.flatten() for each in grad_matrices])] if matrices else []
+        return _ProbePass(logits_nv.detach(), [grad_inputs[0].float(), *joined])
 
-    def equals(self, expected: "_Trial", model: PreTrainedModel) -> bool:
+    def equals(self, expected: "_ProbePass", model: PreTrainedModel) -> bool:
         """Returns whether the two passes agree within the rounding of the model's precision."""
-        is_single = model.dtype == torch.float32 and not traits_of(model.device).has_tf32
-        is_single = is_single and not torch.is_autocast_enabled(model.device.type)
-        rounding = _SINGLE_ROUNDING if is_single else _HALF_ROUNDING
+        is_float32 = (
+            model.dtype == torch.float32
+            and not traits_of(model.device).has_tf32
+            and not torch.is_autocast_enabled(model.device.type)
+        )
+        rounding = _SINGLE_ROUNDING if is_float32 else _HALF_ROUNDING
         pairs = zip(
             (self.logits, *self.gradients), (expected.logits, *expected.gradients), strict=True
         )

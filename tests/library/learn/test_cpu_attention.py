@@ -8,7 +8,7 @@ from torch.nn.functional import scaled_dot_product_attention
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from p2pdiloco.learn import cpu_attention
-from p2pdiloco.learn.cpu_attention import BLOCK_QUERIES, CpuAttention, _cut
+from p2pdiloco.learn.cpu_attention import BLOCK_QUERIES, CpuAttention, _cut_into_blocks
 
 LENGTH = 150
 INDEX = torch.arange(LENGTH)
@@ -50,7 +50,7 @@ def test_output_and_gradients_are_those_of_torch(
 def test_the_pairs_of_a_packed_row_grow_with_its_length_and_not_with_the_square() -> None:
     index = torch.arange(2000)
     mask = (index[:, None] >= index) & (index[:, None] // 20 == index // 20)
-    pairs = sum(block.mask_b1qk.numel() for block in _cut(mask[None, None]))
+    pairs = sum(block.mask_b1qk.numel() for block in _cut_into_blocks(mask[None, None]))
     assert pairs <= len(index) * (BLOCK_QUERIES + 20)
 
 

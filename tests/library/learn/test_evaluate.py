@@ -98,5 +98,5 @@ class NoTokenizer(ByteTokenizer):
 
 
 def test_a_prompt_without_tokens_is_answered_with_a_sentence() -> None:
-    with pytest.raises(UserError, match="makes nothing of the prompt ' '"):
+    with pytest.raises(UserError, match="finds no tokens in the prompt ' '"):
         sample_text(Uniform(), NoTokenizer(), " ", 6, SEQUENCE)

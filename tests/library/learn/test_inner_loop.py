@@ -170,7 +170,7 @@ def test_a_bad_checkpoint_is_refused_and_changes_nothing(
             path.write_bytes(good.replace(b"exp_avg/model.norm", b"exp_avg/model.nerm"))
     expected = make_loop(text)
     fresh = make_loop(text)
-    with pytest.raises(StoreError, match="no usable checkpoint"):
+    with pytest.raises(StoreError, match="not a usable checkpoint"):
         fresh.load(path)
     assert fresh.step() == expected.step()
 
@@ -301,7 +301,7 @@ def test_muon_takes_the_hidden_matrices_and_resumes_exactly(text: Text, tmp_path
     for p, values in enumerate(read_all(loop)):
         resumed.overwrite_fragment(p, values)
     assert [loop.step() for _ in range(3)] == [resumed.step() for _ in range(3)]
-    with pytest.raises(StoreError, match="no usable checkpoint"):
+    with pytest.raises(StoreError, match="not a usable checkpoint"):
         make_loop(text).load(path)
 
 

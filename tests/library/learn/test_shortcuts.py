@@ -161,7 +161,9 @@ def test_a_wrong_kernel_is_noticed_and_left_out(monkeypatch: pytest.MonkeyPatch)
     wrong = staticmethod(lambda _context, gradient: (gradient, None, None))
     monkeypatch.setattr(fused_rotation._Rotation, "backward", wrong)
     _, remarks = step(adapted(tiny_model()), Fit("float32", 4), SHORT)
-    assert remarks == {"layers are not fused, so steps are slower: a trial gave other gradients"}
+    assert remarks == {
+        "layers are not fused, so steps are slower: a test pass gave different gradients"
+    }
 
 
 def test_a_model_that_ignores_the_mask_or_the_positions_of_a_tree_gets_none() -> None:
@@ -172,7 +174,7 @@ def test_a_model_that_ignores_the_mask_or_the_positions_of_a_tree_gets_none() ->
             with_kwargs=True,
         )
         assert objection_to_trees(model)
-    assert "trial failed" in str(objection_to_trees(tiny_model("bloom")))
+    assert "test pass failed" in str(objection_to_trees(tiny_model("bloom")))
 
 
 def test_nothing_of_the_kernels_is_left_after_a_step_or_an_error() -> None:

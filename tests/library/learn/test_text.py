@@ -148,7 +148,7 @@ def test_a_held_out_block_without_tokens_is_left_out() -> None:
 
 
 def test_a_text_that_the_tokenizer_makes_nothing_of_is_refused() -> None:
-    with pytest.raises(UserError, match="makes nothing of what is held out"):
+    with pytest.raises(UserError, match="finds no tokens to predict in the held-out text"):
         split_text(b" " * HELD_OUT_EVERY * BLOCK_BYTES, LetterTokenizer())
 
 
