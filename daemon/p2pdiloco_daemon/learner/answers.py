@@ -13,8 +13,10 @@ from p2pdiloco_daemon.system.memory import free_memory_bytes
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-NUM_PROMPTS, PROMPT_CHARS_MAX = 3, 500
-"""The number of prompts and the length shown of each, so that all answers fit one screen."""
+NUM_PROMPTS = 3
+"""The number of prompts that are answered. It is small, so that all answers fit one screen."""
+PROMPT_CHARS_MAX = 500
+"""The most characters that are shown of a prompt."""
 PROMPTS_LOOKED_AT = 32
 """The number of held-out prompts that are searched for `NUM_PROMPTS` distinct ones."""
 ANSWERS_S = 45.0
@@ -31,7 +33,8 @@ def answers_of(task: Task, model: "PreTrainedModel") -> Answers:
     prompts = [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
     if not prompts:  # an image classifier, for example, cannot generate text
         return []
-    has_room = 2 * 4 * model.num_parameters() <= free_memory_bytes(str(model.device))
+    float32_bytes = 4 * model.num_parameters()
+    has_room = 2 * float32_bytes <= free_memory_bytes(str(model.device))
     with parametrize.cached() if has_room else nullcontext():
         answers = zip(prompts, task.answers(model, prompts, ANSWERS_S), strict=True)
     return [(_end_of(prompt.text.strip()), *answer) for prompt, answer in answers]

@@ -17,7 +17,15 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.advice import ScriptAdvice
 from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, OnEvent
 from p2pdiloco_daemon.learner.listener import LearnerSlot, ScriptListener
-from p2pdiloco_daemon.learner.messages import Advise, Command, Limit, LoopEnded, Message, Stop
+from p2pdiloco_daemon.learner.messages import (
+    Advise,
+    Command,
+    Limit,
+    Linger,
+    LoopEnded,
+    Message,
+    Stop,
+)
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
 from p2pdiloco_daemon.system.processes.child import Connection
@@ -49,7 +57,8 @@ def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
         return
     if options.data:
         raise UserError("a script reads its own data; leave out --data")
-    if reason := why_not_attachable(spec):
+    reason = why_not_attachable(spec)
+    if reason:
         raise UserError(f"no script can attach to the run {spec.name}: {reason}")
 
 
@@ -140,13 +149,13 @@ class AttachedLearner(Learner):
         self._script = script
         try:
             async with asyncio.TaskGroup() as tasks:
-                beside = [
+                side_tasks = [
                     tasks.create_task(self._run_alongside(script), name="installs for the script"),
                     tasks.create_task(self._end(script), name="the end for the script"),
                     tasks.create_task(self._advise(script), name="advice for the script"),
                 ]
                 reason = await self._listen_to(script)
-                for task in beside:
+                for task in side_tasks:
                     task.cancel()
         finally:
             self._script = None
@@ -175,13 +184,19 @@ class AttachedLearner(Learner):
 
     async def _advise(self, script: Connection[Command]) -> None:
         """Sends the script new warnings, what the node waits for, and how long to stay."""
-        advice, awaited, linger = ScriptAdvice(self._node), "", None
+        advice = ScriptAdvice(self._node)
+        last_linger: Linger | None = None
+        last_awaited = ""
         while True:
             await asyncio.sleep(POLL_S)
-            if linger != (linger := advice.linger()) and linger:
+            linger = advice.linger()
+            if linger and linger != last_linger:
                 script.send(linger)
-            if awaited != (awaited := self._node.awaited) and awaited:
+            last_linger = linger
+            awaited = self._node.awaited
+            if awaited and awaited != last_awaited:
                 script.send(Advise(awaited))
+            last_awaited = awaited
             for text in advice.news():
                 # The script prints the text itself, so logging a warning would show it twice.
                 logger.info("%s", text)

@@ -53,7 +53,8 @@ class LearnerSocket:
 
     def post(self, message: Message) -> None:
         """Queues a message, which is sent now or at a later step boundary. The order is kept."""
-        match message, self._waiting[-1] if self._waiting else None:
+        last_waiting = self._waiting[-1] if self._waiting else None
+        match message, last_waiting:
             case Routed(), _ if self._unsent:
                 pass  # the daemon is not reading, and newer counts will follow
             case Alive(), Alive():
@@ -76,13 +77,15 @@ class LearnerSocket:
         """Sends as much of the backlog as the socket takes. Raises EOFError if it is closed."""
         self._report_at = self._clock() + REPORT_PERIOD_S
         while self._unsent or self._waiting:
-            self._unsent = self._unsent or pack(self._waiting.popleft())
+            if not self._unsent:
+                self._unsent = pack(self._waiting.popleft())
             try:
-                self._unsent = self._unsent[self._socket.send(self._unsent) :]
+                num_sent = self._socket.send(self._unsent)
             except (BlockingIOError, TimeoutError):
                 return
             except ConnectionError as error:
                 raise EOFError from error
+            self._unsent = self._unsent[num_sent:]
 
 
 def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:

@@ -73,7 +73,7 @@ class Delivery:
 
 
 @dataclass(frozen=True, slots=True)
-class _Scoring:
+class _EvaluationRequest:
     """A request that the learner evaluate `anchors` in place of its own model."""
 
     anchors: Sequence[Vector]
@@ -89,10 +89,12 @@ class Transfers:
     """
 
     def __init__(self, memory: SharedTensors, executor: Executor) -> None:
-        self._memory, self._executor, self._changed = memory, executor, asyncio.Event()
+        self._memory = memory
+        self._executor = executor
+        self._changed = asyncio.Event()
         self.returns_memory = True
         self.pending: dict[int, Delivery] = {}
-        self.to_score: deque[_Scoring] = deque()
+        self.to_score: deque[_EvaluationRequest] = deque()
         """The requested evaluations. The first stays in the queue until the learner answers."""
         self._to_discard: set[int] = set()
         """The fragments whose `incoming` vector has been read, so its memory can be released."""
@@ -111,14 +113,15 @@ class Transfers:
     ) -> IncomingScored | None:
         """Has the learner evaluate `anchors`, and returns its reply, or None if it has ended."""
         answer: asyncio.Future[IncomingScored | None] = asyncio.get_running_loop().create_future()
-        self.to_score.append(_Scoring(anchors, command, answer))
+        self.to_score.append(_EvaluationRequest(anchors, command, answer))
         self._changed.set()
         return await answer
 
     def answer(self, scored: IncomingScored | None) -> None:
         """Completes the oldest requested evaluation with this reply."""
-        if not (answer := self.to_score.popleft().answer).cancelled():
-            answer.set_result(scored)
+        request = self.to_score.popleft()
+        if not request.answer.cancelled():
+            request.answer.set_result(scored)
 
     def clear(self) -> None:
         """Drops all queued transfers, and answers the requested evaluations with None."""
@@ -150,14 +153,15 @@ class Transfers:
         while await self._changed.wait():
             self._changed.clear()
             while self._to_discard:  # done first, so that no new values are discarded
-                read = self._memory.incoming[self._to_discard.pop()]
-                await loop.run_in_executor(self._executor, self._memory.discard, read)
+                fragment = self._to_discard.pop()
+                vector = self._memory.incoming[fragment]
+                await loop.run_in_executor(self._executor, self._memory.discard, vector)
             if self.to_score and not child.installing:
                 # An evaluation occupies every `incoming` vector, so installs must wait.
                 child.installing.update(range(len(self._memory.incoming)))
-                scoring = self.to_score[0]
-                await self.write_model(scoring.anchors)
-                child.send(scoring.command)
+                request = self.to_score[0]
+                await self.write_model(request.anchors)
+                child.send(request.command)
                 continue
             for p in sorted(self.pending.keys() - child.installing):
                 child.installing.add(p)

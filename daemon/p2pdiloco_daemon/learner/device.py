@@ -29,18 +29,21 @@ def choose_device(wanted: str) -> str:
 
     `auto` selects a GPU that works, or the CPU if there is none.
     """
-    available, unusable = available_devices(), unusable_gpus()
+    available = available_devices()
+    unusable = unusable_gpus()
     if wanted == "auto":
         gpus = [name for name in available if name != "cpu" and _indexed(name) not in unusable]
         chosen = _roomiest(gpus) if gpus else "cpu"
-        if reasons := unusable.values() if gpus else idle_gpus():
+        reasons = tuple(unusable.values()) if gpus else idle_gpus()
+        if reasons:
             why = "; ".join(reasons)
             logger.warning("training on %s, because %s; %s", chosen, why, OTHER_BUILD)
         return chosen
     if wanted not in available:
         has = f"this machine has: {', '.join(available)}"
         raise UserError("; ".join([f"--device {wanted} cannot be used", has, *idle_gpus()]))
-    if why_not := unusable.get(_indexed(wanted)):
+    why_not = unusable.get(_indexed(wanted))
+    if why_not:
         raise UserError(
             f"--device {wanted} cannot be used: {why_not}; {OTHER_BUILD}, or take --device cpu"
         )
@@ -53,11 +56,15 @@ def _roomiest(gpus: Sequence[str]) -> str:
     An integrated GPU is chosen only if there is no other, because it reports host RAM as its own.
     """
     cards = [name for name in gpus if ":" in name]
-    cards = [name for name in cards if not _is_integrated(name)] or cards
-    if len(cards) > 1:
-        free = asyncio.run(_free_bytes(cards))
-        cards = [cards[free.index(max(free))]]
-    return cards[0].removesuffix(":0") if cards else gpus[-1]
+    if not cards:
+        return gpus[-1]
+    discrete = [name for name in cards if not _is_integrated(name)]
+    candidates = discrete or cards
+    chosen = candidates[0]
+    if len(candidates) > 1:
+        free = asyncio.run(_free_bytes(candidates))
+        chosen = candidates[free.index(max(free))]
+    return chosen.removesuffix(":0")
 
 
 def _is_integrated(card: str) -> bool:
@@ -115,18 +122,23 @@ def unusable_gpus() -> dict[str, str]:
 
 
 def _why_unusable(index: int) -> str | None:
+    """Returns why torch cannot compute on the GPU with this index, or None if it can."""
     try:
-        card, built_for = torch.cuda.get_device_properties(index), torch.cuda.get_arch_list()
+        card = torch.cuda.get_device_properties(index)
+        built_for = torch.cuda.get_arch_list()
     except RuntimeError as error:
         return f"does not start ({one_line(error)})"
     if torch.version.hip:
         kind = card.gcnArchName.partition(":")[0]
-        if kind in built_for or not (failure := _failure_of(f"cuda:{index}")):
+        if kind in built_for:
+            return None
+        failure = _failure_of(f"cuda:{index}")
+        if not failure:
             return None
         return (
             f"({card.name}) is a {kind}, for which torch {torch.__version__} has no kernels "
-            f"({failure}); HSA_OVERRIDE_GFX_VERSION lends it a related GPU's, such as 10.3.0 "
-            "for an RX 6700"
+            f"({failure}); to use those of a related GPU, set HSA_OVERRIDE_GFX_VERSION, for "
+            "example to 10.3.0 for an RX 6700"
         )
     if not built_for or _has_code(built_for, 10 * card.major + card.minor):
         return None
@@ -155,12 +167,16 @@ def _has_code(built_for: Sequence[str], capability: int) -> bool:
     Machine code (`sm_80`) runs on later GPUs of the same major version, and PTX (`compute_80`) on
     all later GPUs (CUDA Programming Guide, "Binary Compatibility" and "PTX Compatibility").
     """
-    codes = (re.fullmatch(r"(sm|compute)_(\d+)[a-z]?", name) for name in built_for)
-    return any(
-        int(code[2]) <= capability and (code[1] != "sm" or int(code[2]) // 10 == capability // 10)
-        for code in codes
-        if code
-    )
+    for name in built_for:
+        code = re.fullmatch(r"(sm|compute)_(\d+)[a-z]?", name)
+        if code is None:
+            continue
+        is_ptx = code[1] == "compute"
+        target = int(code[2])
+        is_same_major = target // 10 == capability // 10
+        if target <= capability and (is_ptx or is_same_major):
+            return True
+    return False
 
 
 def _indexed(device: str) -> str:
@@ -172,7 +188,8 @@ def choose_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
     try:
         devices = _named_devices(wanted.lower(), num_gpus)
         _require_one_learner(devices, num_gpus)
-        if reasons := [why for name, why in unusable_gpus().items() if name in devices]:
+        reasons = [why for name, why in unusable_gpus().items() if name in devices]
+        if reasons:
             raise ValueError(f"{'; '.join(reasons)}; {OTHER_BUILD}, or name other devices")
     except ValueError as error:
         raise UserError(f"--devices {wanted.strip()!r:.80}: {error}") from None
@@ -197,10 +214,12 @@ def _named_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
         raise ValueError(f"expected 1 to {RANKS_MAX} devices, such as cuda:0,cuda:1")
     if words == ["all"]:
         return _first_gpus(max(1, num_gpus), num_gpus)
-    if "," not in wanted and re.fullmatch("[0-9]{1,4}", count := " ".join(words)):
-        if int(count) == 0 or (int(count) == 1 and num_gpus > 1):
-            raise ValueError(f"this may be a count or an index; for that GPU write cuda:{count}")
-        return _first_gpus(int(count), num_gpus)
+    text = " ".join(words)
+    if "," not in wanted and re.fullmatch("[0-9]{1,4}", text):
+        count = int(text)
+        if count == 0 or (count == 1 and num_gpus > 1):
+            raise ValueError(f"this may be a count or an index; for that GPU write cuda:{text}")
+        return _first_gpus(count, num_gpus)
     return tuple(map(_device_name, words))
 
 
@@ -211,12 +230,16 @@ def _first_gpus(count: int, num_gpus: int) -> tuple[str, ...]:
 
 
 def _device_name(word: str) -> str:
-    if index := re.fullmatch("cuda|(?:cuda:)?([0-9]{1,4})", word):
-        return f"cuda:{int(index[1] or 0)}"
+    gpu = re.fullmatch("cuda|(?:cuda:)?([0-9]{1,4})", word)
+    if gpu:
+        index = int(gpu[1] or 0)
+        return f"cuda:{index}"
     if word.partition(":")[0] == "mps":
         raise ValueError("torch.distributed does not support mps; use --device mps")
     if word != "cpu":
-        raise ValueError(f"{word!r:.40} is no device; expected cuda:0,cuda:1, a count, all or cpu")
+        raise ValueError(
+            f"{word!r:.40} is not a device; expected cuda:0,cuda:1, a count, all or cpu"
+        )
     return word
 
 
@@ -237,7 +260,8 @@ def _require_one_learner(devices: tuple[str, ...], num_gpus: int) -> None:
 def _gpus_here(num_gpus: int) -> str:
     if not num_gpus:
         return "this machine has no CUDA GPU; for two ranks on the CPU write cpu,cpu"
-    return f"this machine has only {', '.join(f'cuda:{index}' for index in range(num_gpus))}"
+    names = ", ".join(f"cuda:{index}" for index in range(num_gpus))
+    return f"this machine has only {names}"
 
 
 def count_gpus() -> int:
@@ -251,10 +275,13 @@ def available_devices() -> list[str]:
     with warnings.catch_warnings():
         # `idle_gpus` reports a driver that is too old.
         warnings.simplefilter("ignore")
-        if torch.accelerator.is_available() and (own := torch.accelerator.current_accelerator()):
-            kinds.append(own.type)
+        if torch.accelerator.is_available():
+            accelerator = torch.accelerator.current_accelerator()
+            if accelerator:
+                kinds.append(accelerator.type)
         for kind in dict.fromkeys(kinds):
-            if (module := torch.get_device_module(kind)).is_available():
+            module = torch.get_device_module(kind)
+            if module.is_available():
                 count = 0 if kind == "mps" else module.device_count()
                 devices += [kind, *(f"{kind}:{index}" for index in range(count))]
     return devices

@@ -48,28 +48,34 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
     The ranks of a group must call this together, each with its own device. All get the same fit.
     """
     avoid_fp16(start.avoids_fp16)
-    device = replace(measure_device(spec, start.device, start.threads), prefix_tokens=prefix_tokens)
-    if is_limited := device.traits.shares_host_memory and start.budget_bytes < device.free_bytes:
+    device = measure_device(spec, start.device, start.threads)
+    device = replace(device, prefix_tokens=prefix_tokens)
+    is_limited = device.traits.shares_host_memory and start.budget_bytes < device.free_bytes
+    if is_limited:
         device = replace(device, free_bytes=start.budget_bytes)
     wanted = Preferences.model_validate_json(start.preferences)
     if start.more_devices:
         device = _weakest(device, start)
-        fit, where = _plan_rank(spec, device, wanted, start), "each device"
+        fit = _plan_rank(spec, device, wanted, start)
+        where = "each device"
     else:
         if not device.traits.fuses_attention:
             fused = try_fused_attention(start.device, config_sizes(spec).head_size or 64)
             device = replace(device, traits=replace(device.traits, fuses_attention=fused))
-        fit, where = _plan(spec, device, wanted, start), start.device
-    planned = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
-    limit_memory(start.device, min(max(device.free_bytes, int(planned)), total_host_bytes()))
+        fit = _plan(spec, device, wanted, start)
+        where = start.device
+    planned_bytes = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
+    allowed_bytes = max(device.free_bytes, int(planned_bytes))
+    limit_memory(start.device, min(allowed_bytes, total_host_bytes()))
     overflow = "the model overflows fp16, so that is not used; " if start.avoids_fp16 else ""
     if start.num_oom_kills:
         return fit, f"{overflow}an earlier learner ran out of memory"
     free = f"{device.free_bytes / 1e9:.1f} GB"
     why = f"the memory limit leaves {free} for it" if is_limited else f"{free} were free on {where}"
     if fit.precision == "4bit" and not wanted.precision and stored_precision(spec) != "4bit":
-        half = learner_bytes(spec, Fit(device.traits.half, 1, True), device.traits) / USABLE_SHARE
-        why += f", so the base is quantized; 16 bits would need {half / 1e9:.1f} GB"
+        half_fit = Fit(device.traits.half, micro_batch_size=1, gradient_checkpointing=True)
+        half_bytes = learner_bytes(spec, half_fit, device.traits) / USABLE_SHARE
+        why += f", so the base is quantized; 16 bits would need {half_bytes / 1e9:.1f} GB"
     return fit, overflow + why
 
 
@@ -77,7 +83,8 @@ def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
     """Returns a device's free memory, fastest precision and traits, for planning a fit."""
     assert spec.genesis
     size = spec.genesis.num_parameters
-    size += spec.footprint.num_frozen_parameters if spec.footprint else 0
+    if spec.footprint:
+        size += spec.footprint.num_frozen_parameters
     return Device(
         free_bytes=free_memory_bytes(name),
         # CPU time is used, so that the load from other programs does not sway the choice.
@@ -93,11 +100,15 @@ def _weakest(own: Device, start: Start) -> Device:
     Ranks on the CPU share the host's memory, so each counts only its part.
     """
     num_sharing = dist.get_world_size() if own.traits.shares_host_memory else 1
-    ranked = [_PRECISIONS.index(own.fastest), -TABLE.index(row_of(start.device))]
-    least = torch.tensor([own.free_bytes // num_sharing, *ranked])
+    own_precision = _PRECISIONS.index(own.fastest)
+    own_row = TABLE.index(row_of(start.device))
+    # The row is negated, so that the minimum selects the last of the ranks' rows in `TABLE`.
+    least = torch.tensor([own.free_bytes // num_sharing, own_precision, -own_row])
     dist.all_reduce(least, dist.ReduceOp.MIN)
-    free_bytes, precision, row = least.tolist()
-    traits = TABLE[-row].without_fp16() if start.avoids_fp16 else TABLE[-row]
+    free_bytes, precision, negated_row = least.tolist()
+    traits = TABLE[-negated_row]
+    if start.avoids_fp16:
+        traits = traits.without_fp16()
     return replace(own, free_bytes=free_bytes, fastest=_PRECISIONS[precision], traits=traits)
 
 
@@ -107,11 +118,12 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
     In a sharded model, the memory that is saved because other ranks hold shards counts as free.
     """
     size = dist.get_world_size()
-    share = spec.inner.model_copy(update={"batch_size": math.ceil(spec.inner.batch_size / size)})
+    rank_batch_size = math.ceil(spec.inner.batch_size / size)
+    inner = spec.inner.model_copy(update={"batch_size": rank_batch_size})
     if start.is_sharded:
         saved = bytes_saved_by_sharding(spec, smallest_fit(spec, wanted), size)
         device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
-    fit = _plan(spec.model_copy(update={"inner": share}), device, wanted, start)
+    fit = _plan(spec.model_copy(update={"inner": inner}), device, wanted, start)
     # Sharded ranks must all make the same number of passes, so they get no token budget.
     return replace(fit, budget=None) if start.is_sharded else fit
 

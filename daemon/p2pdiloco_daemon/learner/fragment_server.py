@@ -103,9 +103,8 @@ class FragmentServer:
             return
         for p, version in enumerate(self._versions):
             if version is not None and self._local.tokens[p] and p not in self._unreleased:
-                self._send_snapshot(
-                    TakeSnapshot(messages.UNREQUESTED, p, version, self._serials[p])
-                )
+                request = TakeSnapshot(messages.UNREQUESTED, p, version, self._serials[p])
+                self._send_snapshot(request)
 
     def swap_with_incoming(self) -> None:
         """Swaps the local values with the `incoming` vectors, one fragment at a time.
@@ -114,7 +113,8 @@ class FragmentServer:
         """
         local = self._local
         for p, incoming in enumerate(self._memory.incoming):
-            local.read_fragment(p, own := np.empty_like(incoming))
+            own = np.empty_like(incoming)
+            local.read_fragment(p, own)
             local.rebase_fragment(p, incoming, 0.0, local.steps[p], local.tokens[p])
             incoming[:] = own
 
@@ -138,7 +138,8 @@ class FragmentServer:
             case messages.Blend():
                 self._blend(command)
             case TakeSnapshot():
-                if superseded := self._requests.get(command.fragment):
+                superseded = self._requests.get(command.fragment)
+                if superseded:
                     self._refuse(superseded, "a newer request for the same fragment came")
                 self._requests[command.fragment] = command
             case messages.ReleaseSnapshot():
@@ -157,13 +158,15 @@ class FragmentServer:
     def _install_arrivals(self) -> None:
         """Installs the fragments that have arrived, and reports each with `Installed`."""
         for p, arrival in sorted(self._arrivals.items()):
-            steps, tokens = self._local.steps[p], self._local.tokens[p]
+            steps = self._local.steps[p]
+            tokens = self._local.tokens[p]
             kept = arrival.kept(steps, tokens)
             if arrival.keep:
                 self._local.rebase_fragment(p, self._memory.incoming[p], arrival.keep, *kept)
             else:
                 self._local.overwrite_fragment(p, self._memory.incoming[p])
-            self._versions[p], self._serials[p] = arrival.version, arrival.serial
+            self._versions[p] = arrival.version
+            self._serials[p] = arrival.serial
             self._held.discard(p)
             self._control.post(messages.Installed(p, arrival.version, steps, tokens, *kept))
             self.on_installed(arrival.version)
@@ -183,13 +186,15 @@ class FragmentServer:
             if not self._local.steps[p] or p in self._unreleased:
                 continue
             del self._endings[p]
-            steps, tokens = self._local.steps[p], self._local.tokens[p]
+            steps = self._local.steps[p]
+            tokens = self._local.tokens[p]
             local = self._memory.outgoing[p]
             self._local.read_fragment(p, local)
             start = Continuation(self._memory.incoming[p], ending.share).start(local)
             self._local.overwrite_fragment(p, start)
             self._unreleased.add(p)
-            self._versions[p], self._serials[p] = ending.version, ending.serial
+            self._versions[p] = ending.version
+            self._serials[p] = ending.serial
             self._control.post(messages.RoundEnded(p, ending.version, steps, tokens))
 
     def _answer_snapshots(self) -> None:

@@ -41,7 +41,7 @@ class _Signal(IntEnum):
     STEP = 0
     CONFIGURE = 1
     SAVE = 2
-    SCORE = 3
+    EVALUATE = 3
     PREDICT = 4
 
 
@@ -75,8 +75,8 @@ def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: 
     trainer = task.trainer(model, node_key, device, fit)
     if not isinstance(trainer, MicroBatchLoop):
         raise UserError(
-            f"the task of this run trains on one device, since its {type(trainer).__name__} is no "
-            "MicroBatchLoop; leave out --devices"
+            f"the task of this run trains on one device, since its {type(trainer).__name__} is not "
+            "a MicroBatchLoop; leave out --devices"
         )
     trainer.parallelism = Shards() if is_sharded else Replicas()
     return trainer
@@ -123,9 +123,9 @@ class Group(LocalFragments):
 
     def score(self, sample_share: float = 1.0) -> Score | None:
         if self._is_sharded:
-            self._ranks.send(_Signal.SCORE)
+            self._ranks.send(_Signal.EVALUATE)
             self._ranks.shared_bytes(repr(sample_share).encode())
-        return self._evaluated(partial(self._evaluator.score, sample_share))
+        return self._run_evaluation(partial(self._evaluator.score, sample_share))
 
     def answers(self) -> Answers | None:
         """Returns rank 0's answers, or None if the model is sharded.
@@ -136,12 +136,13 @@ class Group(LocalFragments):
 
     def predictions(self) -> bytes:
         self._send_if_sharded(_Signal.PREDICT)
-        return self._evaluated(self._evaluator.predictions)
+        return self._run_evaluation(self._evaluator.predictions)
 
     def serve(self) -> NoReturn:
         """Runs on the other ranks: repeats each operation of rank 0, and sleeps in between."""
         while True:
-            match _Signal(self._tensors.follow()[0]):
+            signal, _, _ = self._tensors.follow()
+            match _Signal(signal):
                 case _Signal.STEP:
                     self._trainer.step()
                 case _Signal.CONFIGURE:
@@ -149,18 +150,18 @@ class Group(LocalFragments):
                     configure(self._trainer, *MessageReader([LearnerSettings]).feed(data))
                 case _Signal.SAVE:
                     self._trainer.help_to_save()
-                case _Signal.SCORE:
+                case _Signal.EVALUATE:
                     sample_share = float(self._ranks.shared_bytes(b""))
-                    self._evaluated(partial(self._evaluator.score, sample_share))
+                    self._run_evaluation(partial(self._evaluator.score, sample_share))
                 case _Signal.PREDICT:
-                    self._evaluated(self._evaluator.predictions)
+                    self._run_evaluation(self._evaluator.predictions)
 
     def _send_if_sharded(self, signal: _Signal) -> None:
         """Signals the other ranks if the model is sharded. With replicas, rank 0 acts alone."""
         if self._is_sharded:
             self._ranks.send(signal)
 
-    def _evaluated(self, evaluate: Callable[[], T]) -> T:
+    def _run_evaluation(self, evaluate: Callable[[], T]) -> T:
         """Runs an evaluation, and then restores the sharding of a sharded model."""
         result = evaluate()
         if self._is_sharded:

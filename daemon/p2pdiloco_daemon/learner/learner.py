@@ -62,9 +62,12 @@ __all__ = ["Learner", "LearnerEvent", "LearnerOptions", "Ready", "running_learne
 STOP_ASKED_S = 3.5
 """The time that a stopping learner gets for its current step and checkpoint, before SIGTERM."""
 
-FAILING_HANGS, FAILING_DEATHS = 2, 6
-"""A learner counts as failing after this many hangs or deaths since its last evaluation, and a
-bootstrap peer then stops waiting for it. A few deaths are normal while it searches for a fit."""
+FAILING_HANGS = 2
+"""A learner counts as failing after this many hangs since its last evaluation, and a bootstrap peer
+then stops waiting for it."""
+FAILING_DEATHS = 6
+"""A learner also counts as failing after this many deaths since its last evaluation. A few deaths
+are normal while it searches for a fit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,8 +179,8 @@ class Learner(Supervisor[Command, Message]):
     def __init__(
         self, options: LearnerOptions, on_event: OnEvent, executor: Executor, memory_fd: int
     ) -> None:
-        is_uneven = options.preferences.compiles or options.spec.traits.rolls_out
-        deadline_s = LONG_DEADLINE_S if is_uneven else DEADLINE_S
+        has_uneven_steps = options.preferences.compiles or options.spec.traits.rolls_out
+        deadline_s = LONG_DEADLINE_S if has_uneven_steps else DEADLINE_S
         super().__init__(options.threads, memory_fd, options.forkserver, deadline_s)
         self._options = options
         self._on_event = on_event
@@ -190,10 +193,11 @@ class Learner(Supervisor[Command, Message]):
         self._serials = [0] * len(self.sizes)
         self._last_request = 0
         self._paused = False
-        self._num_hangs = self._num_deaths = 0
+        self._num_hangs = 0
+        self._num_deaths = 0
         has_own_data = options.spec.data.source == "own"
         self.evaluations = LocalEvaluations(options.eval_every_steps, has_own_data)
-        self._score_precision = "float32"
+        self._evaluation_precision = "float32"
         self._avoids_fp16 = False
         self._num_oom_kills = 0
         self._system_oom_kills = 0
@@ -215,9 +219,8 @@ class Learner(Supervisor[Command, Message]):
         queued, which then gets no answer. Before `Ready`, this does nothing and returns False,
         because every fragment is installed after `Ready` anyway.
         """
-        return self._enqueue(
-            Install(fragment, version, self._serials[fragment] + 1), Weights(values)
-        )
+        serial = self._serials[fragment] + 1
+        return self._enqueue(Install(fragment, version, serial), Weights(values))
 
     def rebase(
         self, fragment: int, version: int, start: Weights, keep: float, offered: Snapshot | None
@@ -227,7 +230,8 @@ class Learner(Supervisor[Command, Message]):
         The new values are start + keep * (local - offered). Without an `offered` snapshot, the
         weights of the last install take its place. Returns False if the learner is not running.
         """
-        serial, waiting = self._serials[fragment] + 1, self._transfers.pending.get(fragment)
+        serial = self._serials[fragment] + 1
+        waiting = self._transfers.pending.get(fragment)
         # A new process has no work to keep.
         if not keep or fragment not in self._starts:
             return self._enqueue(Install(fragment, version, serial), start)
@@ -235,10 +239,17 @@ class Learner(Supervisor[Command, Message]):
         if waiting and isinstance(waiting.command, Install):
             command = replace(waiting.command, version=version, serial=serial)
             return self._enqueue(command, start, waiting.kept_since)
-        counters = (offered.steps, offered.tokens) if offered else (0, 0)
-        since = Weights(offered.values) if offered else self._starts[fragment]
-        command = Install(fragment, version, serial, keep, *counters, self._options.spec.autoscales)
-        return self._enqueue(command, start, since)
+        kept_since = Weights(offered.values) if offered else self._starts[fragment]
+        command = Install(
+            fragment,
+            version,
+            serial,
+            keep,
+            offered_steps=offered.steps if offered else 0,
+            offered_tokens=offered.tokens if offered else 0,
+            counts_all=self._options.spec.autoscales,
+        )
+        return self._enqueue(command, start, kept_since)
 
     def follow(self, step: int) -> None:
         """Moves the learning-rate schedule to this step of the run."""
@@ -269,9 +280,8 @@ class Learner(Supervisor[Command, Message]):
         At its next boundary after a step, the learner continues from base + share * local.
         `RoundLeft` answers, unless the learner dies.
         """
-        return self._enqueue(
-            EndRound(fragment, version, self._serials[fragment] + 1, share), Weights(base)
-        )
+        serial = self._serials[fragment] + 1
+        return self._enqueue(EndRound(fragment, version, serial, share), Weights(base))
 
     def blend(self, fragment: int, version: int, change: Vector) -> bool:
         """Has the learner add `change` to the values that it has trained from `version`.
@@ -290,7 +300,8 @@ class Learner(Supervisor[Command, Message]):
         """Queues a command with its weights. Returns False if the learner is not running."""
         values = weights.values
         assert values.shape == (self.sizes[command.fragment],) and values.dtype == np.float32
-        p, child = command.fragment, self._ready_child()
+        p = command.fragment
+        child = self._ready_child()
         if child is None:
             return False
         if not isinstance(command, Blend):
@@ -315,7 +326,8 @@ class Learner(Supervisor[Command, Message]):
         self._set_eager(False)
         self._last_request += 1
         request_id = self._last_request
-        if child := self._ready_child():
+        child = self._ready_child()
+        if child:
             serial = self._serials[fragment]
             child.send(messages.TakeSnapshot(request_id, fragment, base_version, serial, hold))
         else:
@@ -334,7 +346,10 @@ class Learner(Supervisor[Command, Message]):
         return last if last and last.base_version == base_version else None
 
     def _set_eager(self, eager: bool) -> None:
-        if eager != self._is_eager and (child := self._ready_child()):
+        if eager == self._is_eager:
+            return
+        child = self._ready_child()
+        if child:
             self._is_eager = eager
             self._last_snapshots.clear()
             child.send(messages.SetEager(eager))
@@ -347,7 +362,8 @@ class Learner(Supervisor[Command, Message]):
         """Evaluates these anchors. Returns None if the run has no held-out data."""
         if not self._options.spec.traits.has_held_out:
             return None
-        return (await self.examine(anchors, wants_answers=False)).measured
+        reply = await self.examine(anchors, wants_answers=False)
+        return reply.measured
 
     async def examine(
         self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float = FULL_SAMPLE
@@ -362,12 +378,14 @@ class Learner(Supervisor[Command, Message]):
             raise P2PDilocoError("the learner is not running")
         command = ScoreIncoming(wants_answers, sample_share)
         # The watchdog bounds this wait.
-        scored = await self._transfers.lend(anchors, command)
-        if not (scored and scored.was_scored):
-            self._raise_if_stopped()
-            lack = "gave no answers" if wants_answers else "gave no score"
-            raise P2PDilocoError(f"the learner {lack if scored else 'died'}")
-        return scored
+        reply = await self._transfers.lend(anchors, command)
+        if reply and reply.was_scored:
+            return reply
+        self._raise_if_stopped()
+        if reply is None:
+            raise P2PDilocoError("the learner died")
+        missing = "answers" if wants_answers else "score"
+        raise P2PDilocoError(f"the learner gave no {missing}")
 
     def _raise_if_stopped(self) -> None:
         if self._stopping.is_set():
@@ -405,7 +423,7 @@ class Learner(Supervisor[Command, Message]):
         if child.process.returncode == OVERFLOW_CODE:
             if self._options.preferences.precision == "fp16":
                 return Death(
-                    "the model overflows fp16; use --precision auto, which then does without it"
+                    "the model overflows fp16; use --precision auto, which then avoids fp16"
                 )
             self._avoids_fp16 = True
             return Death(
@@ -468,12 +486,7 @@ class Learner(Supervisor[Command, Message]):
                 return
             case IncomingScored():
                 if self._transfers.to_score:  # an attached script may send this unasked
-                    self._charge(self._transfers.to_score[0].command, message)
-                    self._transfers.answer(replace(message, precision=self._score_precision))
-                    for p in range(len(self.sizes)):
-                        self._transfers.was_read(child, p)
-                    self._note(message)
-                    self._on_event(message)
+                    self._finish_evaluation(child, message)
                 return
             case Ready():
                 child.is_ready = True
@@ -484,16 +497,26 @@ class Learner(Supervisor[Command, Message]):
         self._evaluate_if_due(message)
         self._on_event(message)
 
+    def _finish_evaluation(self, child: Connection[Command], reply: IncomingScored) -> None:
+        """Answers the oldest requested evaluation, and frees the `incoming` vectors."""
+        self._charge(self._transfers.to_score[0].command, reply)
+        self._transfers.answer(replace(reply, precision=self._evaluation_precision))
+        for p in range(len(self.sizes)):
+            self._transfers.was_read(child, p)
+        self._note(reply)
+        self._on_event(reply)
+
     def _evaluate_if_due(self, message: Message) -> None:
-        if self.evaluations.take(message, asyncio.get_running_loop().time()):
+        is_due = self.evaluations.take(message, asyncio.get_running_loop().time())
+        if is_due:
             self.evaluate()
 
-    def _charge(self, command: ScoreIncoming, scored: IncomingScored) -> None:
+    def _charge(self, command: ScoreIncoming, reply: IncomingScored) -> None:
         """Charges the time of a requested evaluation to the budget for evaluations."""
-        has_score = scored.was_scored and not command.wants_answers
+        has_loss = reply.was_scored and not command.wants_answers
         if self.evaluations.has_stepped:  # time before the first step is not charged
-            sample_share = command.sample_share if has_score else None
-            self.evaluations.account.charge(scored.seconds, sample_share)
+            sample_share = command.sample_share if has_loss else None
+            self.evaluations.account.charge(reply.seconds, sample_share)
 
     def _note(self, message: Message) -> None:
         """Updates the learner's health, and the precision in which it evaluates.
@@ -507,11 +530,15 @@ class Learner(Supervisor[Command, Message]):
                     activity = Activity.WARMING_UP_GPU
                 self._watchdog.progress(activity)
             case messages.Evaluated() if message.step:
-                self._num_hangs = self._num_deaths = 0
+                self._forget_failures()
             case IncomingScored() if message.was_scored:
-                self._num_hangs = self._num_deaths = 0
+                self._forget_failures()
             case messages.Fitted() if self._options.spec.adapter:
-                self._score_precision = message.precision
+                self._evaluation_precision = message.precision
+
+    def _forget_failures(self) -> None:
+        self._num_hangs = 0
+        self._num_deaths = 0
 
     async def _fetch_snapshot(
         self, child: Connection[Command], taken: SnapshotTaken
@@ -533,7 +560,8 @@ class Learner(Supervisor[Command, Message]):
 
     def _send(self, command: Command) -> None:
         """Sends a command if the process is ready, and drops it otherwise."""
-        if child := self._ready_child():
+        child = self._ready_child()
+        if child:
             child.send(command)
 
     def _ready_child(self) -> Connection[Command] | None:

@@ -27,9 +27,13 @@ from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
-READY, STARTING, FAILING, BUSY = b"1", b"0", b"2", b"3"
-"""The states that answer `Request.WATCH`. A `BUSY` learner is running, but its time budget does not
-cover an evaluation on the full sample."""
+# The states of the learner that answer `Request.WATCH`.
+STARTING = b"0"
+READY = b"1"
+FAILING = b"2"
+BUSY = b"3"
+"""The learner is running, but its time budget does not cover an evaluation on the full sample."""
+
 BEAT_S = 0.5
 UNUSED_S = 600.0
 """A finished node waits this long for the bootstrap peer's next request before it gives up."""
@@ -65,21 +69,22 @@ class Lender:
     def __init__(self) -> None:
         self.learner: Learner | None = None
         self.callers: set[asyncio.Task[None]] = set()
-        self._num_scoring = 0
+        self._num_evaluating = 0
 
     async def until_released(self) -> None:
         """Waits until the bootstrap peer disconnects, or has requested nothing for `UNUSED_S`."""
         unused_s = 0.0
         while self.callers and unused_s < UNUSED_S:
             await asyncio.wait(self.callers, timeout=BEAT_S)
-            unused_s = 0.0 if self._num_scoring else unused_s + BEAT_S
+            unused_s = 0.0 if self._num_evaluating else unused_s + BEAT_S
 
     async def run(self, listener: socket.socket) -> None:
         """Accepts callers for ever, and serves each in its own task."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 connection, _ = await asyncio.get_running_loop().sock_accept(listener)
-                self.callers.add(caller := tasks.create_task(self._serve(connection)))
+                caller = tasks.create_task(self._serve(connection))
+                self.callers.add(caller)
                 caller.add_done_callback(self.callers.discard)
 
     async def _serve(self, connection: socket.socket) -> None:
@@ -90,7 +95,8 @@ class Lender:
             request, fds, *_ = await asyncio.to_thread(socket.recv_fds, connection, size, 1)
             connection.setblocking(False)
             for fd in fds:
-                await send(connection, await self._reply(request, fd))
+                reply = await self._reply(request, fd)
+                await send(connection, reply)
             if request == Request.COSTS:
                 await send(connection, pack(self._costs()))
             if request == Request.WATCH:
@@ -124,26 +130,28 @@ class Lender:
 
     async def _reply(self, request: bytes, fd: int) -> bytes:
         """Evaluates the weights in the file `fd`, closes it, and returns the packed reply."""
-        self._num_scoring += 1
+        self._num_evaluating += 1
         try:
             if self.learner is None:
                 raise P2PDilocoError("the learner is not running")
             anchors = mapped_anchors(fd, self.learner.sizes)
             wants_answers = Request(request[:1]) is Request.ANSWERS
-            return pack(await self.learner.examine(anchors, wants_answers, _sample_share(request)))
+            result = await self.learner.examine(anchors, wants_answers, _sample_share(request))
+            return pack(result)
         except StoppedError:
             return pack(Stopping())
         except (P2PDilocoError, ValueError, struct.error) as error:
             return pack(Refused(str(error)))
         finally:
-            self._num_scoring -= 1
+            self._num_evaluating -= 1
             os.close(fd)
 
 
 @asynccontextmanager
 async def lending(directory: Path) -> AsyncIterator[Lender]:
     """Listens for a bootstrap peer in the node's directory during the block."""
-    async with listening(directory / SCORES_SOCKET, (lender := Lender()).run):
+    lender = Lender()
+    async with listening(directory / SCORES_SOCKET, lender.run):
         yield lender
 
 

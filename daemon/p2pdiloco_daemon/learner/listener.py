@@ -44,7 +44,9 @@ class ScriptListener:
         self._welcome = pack(Welcome(version("p2pdiloco"), page_url))
 
     async def run(self, listening: socket.socket) -> None:
-        loop, serving = asyncio.get_running_loop(), None
+        """Accepts scripts for ever, and refuses any that connects while another is attached."""
+        loop = asyncio.get_running_loop()
+        serving: asyncio.Task[None] | None = None
         async with asyncio.TaskGroup() as tasks:
             while True:
                 connection, _ = await loop.sock_accept(listening)
@@ -67,13 +69,16 @@ class ScriptListener:
 
     async def _wait_for_model(self, connection: socket.socket) -> LearnerSlot:
         """Waits until the node has a model. Raises OSError if the script leaves first."""
-        told = None
+        last_reason: str | None = None
         while not (self.slot and self.slot.has_model()):
             # A waiting script sends nothing, so a readable socket means that it has left.
-            if select.select([connection], [], [], 0)[0]:
+            readable, _, _ = select.select([connection], [], [], 0)
+            if readable:
                 raise ConnectionAbortedError
-            if (reason := self._doing()) != told:
-                connection.sendall(pack(Waiting(told := reason)))
+            reason = self._doing()
+            if reason != last_reason:
+                last_reason = reason
+                connection.sendall(pack(Waiting(reason)))
             await asyncio.sleep(POLL_S)
         return self.slot
 

@@ -60,9 +60,11 @@ class LearnerProcess:
         self._evaluator = evaluator
         self._checkpoint = checkpoint
         self._clock = clock
-        self._is_idle = self._has_stepped = False
+        self._is_idle = False
+        self._has_stepped = False
         self._activity = Activity.LOADING
-        self._after_step, self._configure = after_step, configure
+        self._after_step = after_step
+        self._configure = configure
         self._evaluations: list[messages.Evaluate | messages.ScoreIncoming] = []
         """The evaluations that the daemon has asked for."""
         checkpoint_bytes = MOMENTS * sum(vector.nbytes for vector in memory.incoming)
@@ -84,7 +86,8 @@ class LearnerProcess:
                     if stepped:
                         self._server.send_eager_snapshots()
                 self._evaluate_if_asked()
-                if stepped := self._may_step():
+                stepped = self._may_step()
+                if stepped:
                     self._step()
         except EOFError:
             pass
@@ -161,17 +164,19 @@ class LearnerProcess:
 
         An evaluation of the local model waits until all of its fragments are installed.
         """
-        for command in [] if self._server.is_stopping else list(self._evaluations):
+        if self._server.is_stopping:
+            return
+        for command in list(self._evaluations):
             if isinstance(command, messages.Evaluate) and not self._server.has_model:
                 continue
             self._evaluations.remove(command)
             self._announce(Activity.SCORING)
             started = self._clock()
-            result = (
-                self._evaluate_local()
-                if isinstance(command, messages.Evaluate)
-                else self._evaluate_incoming(command)
-            )
+            result: messages.Evaluated | messages.IncomingScored | None
+            if isinstance(command, messages.Evaluate):
+                result = self._evaluate_local()
+            else:
+                result = self._evaluate_incoming(command)
             if result is not None:
                 self._control.post(replace(result, seconds=self._clock() - started))
 
@@ -199,14 +204,18 @@ class LearnerProcess:
         if score is None:
             return messages.IncomingScored(math.nan, was_scored=False)
         return messages.IncomingScored(
-            score.nats_per_token, True, score.accuracy, num_examples=score.num_examples
+            score.nats_per_token,
+            was_scored=True,
+            accuracy=score.accuracy,
+            num_examples=score.num_examples,
         )
 
     def _step(self) -> None:
         if not self._has_stepped:  # the first period begins with the first step
             self._next_checkpoint = self._clock() + self._checkpoint_period_s
         self._announce(Activity.TRAINING if self._has_stepped else Activity.FIRST_STEP)
-        self._is_idle, self._has_stepped = False, True
+        self._is_idle = False
+        self._has_stepped = True
         with self._steps.running():
             result = self._trainer.step()
         self._server.tokens_trained += result.tokens

@@ -435,7 +435,9 @@ class Routed:
         """Packs the token counts by layer and expert. Layers beyond `EXPERTS_MAX` are left out."""
         totals = accumulate(map(len, counts.values()))
         kept = {
-            n: counts[n] for n, total in zip(counts, totals, strict=True) if total <= EXPERTS_MAX
+            name: counts[name]
+            for name, total in zip(counts, totals, strict=True)
+            if total <= EXPERTS_MAX
         }
         return cls(step, steps, len(counts), bytes(msgpack.packb(kept)))
 
@@ -550,7 +552,7 @@ def episodes_in(share: bytes) -> list[bytes]:
     match msgpack.unpackb(share):
         case [*episodes] if all(type(episode) is bytes for episode in episodes):
             return episodes
-    raise ChannelError(f"a share of {len(share)} bytes is no list of episodes")
+    raise ChannelError(f"a share of {len(share)} bytes is not a list of episodes")
 
 
 def _is_layer(name: object, row: object) -> bool:

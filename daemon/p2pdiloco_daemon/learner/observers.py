@@ -79,14 +79,16 @@ class ChangeReporter:
 
     def __post_init__(self) -> None:
         self._experts = ExpertCounter(self._trainer.model)
-        self._counted_from, self._window = self._trainer.num_steps, 1
+        self._counted_from = self._trainer.num_steps
+        self._window = 1
         self._remarks: set[str] = set()
 
     def report(self) -> None:
         """Sends whatever has changed since the last call. It is called after every step."""
         self._report_routing()
         self._report_remarks()
-        fit, shard = self._trainer.fit, self._task.shard
+        fit = self._trainer.fit
+        shard = self._task.shard
         if fit and fit != self._fit:
             self._why_fit = self._reason_for(fit)
         compilation = self._describe_compilation()
@@ -103,7 +105,9 @@ class ChangeReporter:
             )
         if shard is not None and shard != self._shard:
             self._control.post(messages.ShardOpened(shard))
-        self._fit, self._shard, self._compilation = fit, shard, compilation
+        self._fit = fit
+        self._shard = shard
+        self._compilation = compilation
 
     def _describe_compilation(self) -> str:
         if self._compiled is None:
@@ -113,11 +117,12 @@ class ChangeReporter:
 
     def _reason_for(self, fit: Fit) -> str:
         """Returns why the trainer has changed to this fit, in words."""
-        if (last := self._fit) is None:
+        last = self._fit
+        if last is None:
             return self._why_fit
         has_shrunk = (
             fit.micro_batch_size < last.micro_batch_size
-            or fit.gradient_checkpointing > last.gradient_checkpointing
+            or (fit.gradient_checkpointing and not last.gradient_checkpointing)
             or (last.budget and not fit.budget)
         )
         return "a step ran out of memory" if has_shrunk else "there is memory for it again"
@@ -131,8 +136,11 @@ class ChangeReporter:
     def _report_routing(self) -> None:
         """Sends the experts' token counts once a window is full, and lengthens the next window."""
         step = self._trainer.num_steps
-        if (steps := step - self._counted_from) < self._window:
+        steps = step - self._counted_from
+        if steps < self._window:
             return
-        if counts := self._experts.take():
+        counts = self._experts.take()
+        if counts:
             self._control.post(messages.Routed.of(step, steps, counts))
-        self._counted_from, self._window = step, min(ROUTING_STEPS, 2 * self._window)
+        self._counted_from = step
+        self._window = min(ROUTING_STEPS, 2 * self._window)

@@ -129,7 +129,8 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         raise NotFiniteError("the model overflows fp16")
     trainer = task.trainer(model, start.node_key, start.device, fit)
     overhead_s = _warm_up(control, task, trainer)
-    local = replace(_prepare(start, spec, task, trainer, why_fit), overhead_s=overhead_s)
+    local = _prepare(start, spec, task, trainer, why_fit)
+    local = replace(local, overhead_s=overhead_s)
     evaluator = TaskEvaluator(control, task, model)
     _lead(start, control, memory_fd, local, trainer, evaluator, partial(configure, trainer))
 
@@ -166,7 +167,8 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         fit, why_fit = choose_fit(spec, own, task.prefix_tokens())
         trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
         local = _prepare(own, spec, task, trainer, why_fit)
-        return local, Group(trainer, TaskEvaluator(control, task, trainer.model, rank))
+        evaluator = TaskEvaluator(control, task, trainer.model, rank)
+        return local, Group(trainer, evaluator)
 
     @_as_memory_error()
     def serve(rank: int) -> None:
@@ -176,7 +178,15 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
 
     with running_ranks(devices, serve), _as_memory_error(), suppress(EOFError):
         local, group = join(0)
-        _lead(start, control, memory_fd, local, group, group, group.configure)
+        _lead(
+            start,
+            control,
+            memory_fd,
+            local,
+            trainer=group,
+            evaluator=group,
+            on_settings=group.configure,
+        )
 
 
 def _open(start: Start) -> tuple[RunSpec, Task]:
@@ -200,7 +210,8 @@ def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_f
     compiled = None
     if Preferences.model_validate_json(start.preferences).compiles:
         compiled = CompiledLayers(trainer.model, start.device)
-    return _Rank(spec, task, trainer, why_fit, _restore(trainer, start), compiled)
+    checkpoint_problem = _restore(trainer, start)
+    return _Rank(spec, task, trainer, why_fit, checkpoint_problem, compiled)
 
 
 def _restore(trainer: LocalModel, start: Start) -> str | None:
@@ -254,8 +265,10 @@ def _lead(
 def _describe_devices(start: Start) -> str:
     if not start.more_devices:
         return start.device
-    count, kind = 1 + len(start.more_devices.split(",")), torch.device(start.device).type
-    return f"{count} x {kind} ({'FSDP2' if start.is_sharded else 'DDP'})"
+    count = 1 + len(start.more_devices.split(","))
+    kind = torch.device(start.device).type
+    parallelism = "FSDP2" if start.is_sharded else "DDP"
+    return f"{count} x {kind} ({parallelism})"
 
 
 if __name__ == "__main__":

@@ -52,7 +52,7 @@ class _Rank:
     pid: int
     stderr_fd: int
     stderr_tail: bytes = b""
-    num_stopped_looks: int = 0
+    num_stopped_polls: int = 0
 
     def read(self) -> str:
         """Returns what the rank has written to stderr since the last call, or "" if it ended."""
@@ -67,10 +67,14 @@ class _Rank:
     def position(self) -> str:
         """Returns the Python line that the rank is executing, from `faulthandler`."""
         os.kill(self.pid, signal.SIGUSR1)
-        told = ""
-        while select.select([self.stderr_fd], [], [], CAUSE_S)[0] and (more := self.read()):
-            told += more
-            if found := re.search(r'first\):\s+(File ".*)\n', told):
+        dump = ""
+        while select.select([self.stderr_fd], [], [], CAUSE_S)[0]:
+            more = self.read()
+            if not more:
+                break
+            dump += more
+            found = re.search(r'first\):\s+(File ".*)\n', dump)
+            if found:
                 return f"{self.name} is at {found[1]}"
         return f"{self.name} does not respond"
 
@@ -83,13 +87,14 @@ def running_ranks(devices: Sequence[str], run: Callable[[int], None]) -> Iterato
     the block ends the process.
     """
     names = [f"rank {rank} ({device})" for rank, device in enumerate(devices)]
-    watch = _Watch([_fork(names[rank], partial(run, rank)) for rank in range(1, len(names))])
+    others = [_fork(names[rank], partial(run, rank)) for rank in range(1, len(names))]
+    watch = _Watch(others)
     watch.start()
     try:
         yield
     except Exception as error:
         watch.join(CAUSE_S)
-        watch.fail(f"{names[0]} failed: {_words(error)}", _exit_code(error))
+        watch.fail(f"{names[0]} failed: {_describe_error(error)}", _exit_code(error))
     finally:
         watch.finish()
 
@@ -110,9 +115,11 @@ class _Watch(threading.Thread):
             with self._ending:
                 for rank in self._ranks:
                     if not readable:
-                        self._look_at(rank)
-                    elif rank.stderr_fd in readable and not rank.read():
-                        self._report_end(rank)
+                        self._check_stopped(rank)
+                    elif rank.stderr_fd in readable:
+                        has_ended = not rank.read()
+                        if has_ended:
+                            self._report_end(rank)
 
     def fail(self, reason: str, code: int) -> NoReturn:
         """Ends the learner because rank 0 has failed."""
@@ -124,21 +131,21 @@ class _Watch(threading.Thread):
         self._ending.acquire()
         self._kill_all()
 
-    def _look_at(self, rank: _Rank) -> None:
+    def _check_stopped(self, rank: _Rank) -> None:
         """Ends the learner if this rank's process has been stopped for too long."""
         status = psutil.Process(rank.pid).status()
         is_stopped = status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
-        rank.num_stopped_looks = rank.num_stopped_looks + 1 if is_stopped else 0
-        if rank.num_stopped_looks >= STOPPED_POLLS_MAX:
+        rank.num_stopped_polls = rank.num_stopped_polls + 1 if is_stopped else 0
+        if rank.num_stopped_polls >= STOPPED_POLLS_MAX:
             seconds = STOPPED_POLLS_MAX * POLL_S
-            self._exit(
-                f"{rank.name} has been stopped for {seconds:.0f} s: {rank.last_stderr_line()}", 1
-            )
+            reason = f"{rank.name} has been stopped for {seconds:.0f} s: {rank.last_stderr_line()}"
+            self._exit(reason, code=1)
 
     def _report_end(self, rank: _Rank) -> NoReturn:
         """Ends the learner because this rank has exited."""
         self._ranks.remove(rank)
-        code = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])
+        _, status = os.waitpid(rank.pid, 0)
+        code = os.waitstatus_to_exitcode(status)
         how = f"was killed ({signal.strsignal(-code)})" if code < 0 else "failed"
         self._exit(f"{rank.name} {how}: {rank.last_stderr_line()}", code)
 
@@ -169,7 +176,8 @@ def _fork(name: str, run: Callable[[], None]) -> _Rank:
     """Forks a rank that calls `run`, with its stderr piped to this process."""
     parent = os.getpid()
     read_end, write_end = os.pipe()
-    if (pid := os.fork()) == 0:
+    pid = os.fork()
+    if pid == 0:
         # Stack dumps go straight to the daemon, because rank 0 may hang too.
         enable_stack_dumps(os.dup(2))
         os.dup2(write_end, 2)
@@ -179,19 +187,21 @@ def _fork(name: str, run: Callable[[], None]) -> _Rank:
 
 
 def _run_rank(name: str, parent: int, run: Callable[[], None]) -> None:
+    """Runs in the forked process: ties its life to the parent's, and calls `run`."""
     if bind_to(parent):
         faulthandler.register(signal.SIGUSR1, 2, all_threads=False)
         setproctitle(f"p2pdiloco learner {name}")
         try:
             run()
         except Exception as error:
-            os.write(2, f"\n{_words(error)}\n".encode(errors="replace"))
+            os.write(2, f"\n{_describe_error(error)}\n".encode(errors="replace"))
             sys.exit(_exit_code(error))
 
 
-def _words(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Describes an error in one line. An unexpected error also gets its type and place."""
-    if failure := import_failure(error):
+    failure = import_failure(error)
+    if failure:
         return str(failure)
     if isinstance(error, P2PDilocoError | MemoryError):
         return one_line(error)

@@ -38,7 +38,8 @@ class Ranks:
     """
 
     def __init__(self, patience: timedelta = PATIENCE) -> None:
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self.rank = dist.get_rank()
+        self.size = dist.get_world_size()
         self._group = dist.new_group(backend="gloo", timeout=_NO_LIMIT if self.rank else patience)
         self._header = torch.zeros(3, dtype=torch.float64, device="cpu")
 
@@ -61,7 +62,7 @@ class Ranks:
         """Returns the bytes of rank 0 on every rank."""
         length = torch.tensor(len(data), device="cpu")
         self.broadcast(length)
-        buffer = bytearray(int(length) if self.rank else data)
+        buffer = bytearray(data) if self.rank == 0 else bytearray(int(length))
         if buffer:
             self.broadcast(torch.frombuffer(buffer, dtype=torch.uint8))
         return bytes(buffer)

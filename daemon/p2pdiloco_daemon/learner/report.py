@@ -48,7 +48,8 @@ class ShareReport(view.Learning):
         def total(name: str) -> int:
             return sum(getattr(share, f"num_{name}") for share in shares)
 
-        self.step = step = shares[0].step
+        step = shares[0].step
+        self.step = step
         while self.recent and self.recent[-1].step > step:  # a rollback has undone those steps
             self.recent.pop()
         self.recent += shares
@@ -61,7 +62,8 @@ class ShareReport(view.Learning):
 
         sized = [(share, share.num_episodes - share.num_failed) for share in shares]
         scored = [(scores_of(share), size) for share, size in sized]
-        num_scored, num_groups = total("episodes") - total("failed"), total("groups")
+        num_scored = total("episodes") - total("failed")
+        num_groups = total("groups")
         self.reward = _mean((share.reward, size) for share, size in sized)
         self.scores = {
             name: _mean((scores[index], size) for scores, size in scored if index in scores)
@@ -86,7 +88,8 @@ class ShareReport(view.Learning):
         }
         known = {tag: value for tag, value in figures.items() if value is not None}
         for tag, value in known.items():
-            (self.rewards if tag == REWARD else self._curves[tag]).add(step, value)
+            curve = self.rewards if tag == REWARD else self._curves[tag]
+            curve.add(step, value)
         return known
 
 
@@ -130,21 +133,28 @@ class LearnerReport(view.Learner):
         """Updates the report with one event of the learner."""
         match event:
             case messages.Ready():
-                self.state, self.step = view.LearnerState.WAITING, event.step
-                self.device, self.num_parameters = event.device, event.num_parameters
+                self.state = view.LearnerState.WAITING
+                self.step = event.step
+                self.device = event.device
+                self.num_parameters = event.num_parameters
             case messages.StepsDone():
                 self._take_steps(event, now)
             case messages.Alive():
                 self.stepped_at = now
             case messages.Idle():
-                self.state, self.death = view.LearnerState.IDLE, None
+                self.state = view.LearnerState.IDLE
+                self.death = None
             case learners.ShareQueued() if self.state is view.LearnerState.IDLE:
-                self.state, self.stepped_at = view.LearnerState.TRAINING, now
+                self.state = view.LearnerState.TRAINING
+                self.stepped_at = now
             case learners.Detached():
-                self.state, self.why_detached = view.LearnerState.DETACHED, event.reason
-                self.is_script, self.saving = True, False
+                self.state = view.LearnerState.DETACHED
+                self.why_detached = event.reason
+                self.is_script = True
+                self.saving = False
             case learners.Died():
-                self.state, self.last_error = view.LearnerState.RESTARTING, event.reason
+                self.state = view.LearnerState.RESTARTING
+                self.last_error = event.reason
                 self.death = event.death or Death(event.reason)
                 self.restarts += 1
                 self.saving = False
@@ -157,7 +167,8 @@ class LearnerReport(view.Learner):
         if isinstance(event, messages.Saving):
             if self.saving and not self._has_save_failed:
                 self.save_error = None
-            self.saving, self._has_save_failed = event.under_way, False
+            self.saving = event.under_way
+            self._has_save_failed = False
             return
         self.last_error = event.reason
         if self.saving:  # otherwise an old checkpoint could not be read
@@ -165,8 +176,11 @@ class LearnerReport(view.Learner):
             self._has_save_failed = True
 
     def _take_steps(self, event: messages.StepsDone, now: float) -> None:
-        self.state, self.step, self.stepped_at = view.LearnerState.TRAINING, event.step, now
-        self.learning_rate, self.death = event.learning_rate, None
+        self.state = view.LearnerState.TRAINING
+        self.step = event.step
+        self.stepped_at = now
+        self.learning_rate = event.learning_rate
+        self.death = None
         self.steps_taken += event.steps
         self.compute_s += event.step_s
         self.compute_queued_s += event.step_queued_s
@@ -234,13 +248,19 @@ def _smoothed(before: float | None, sample: float) -> float:
 
 
 def _fit(event: messages.Fitted) -> view.Fit:
+    """Returns the learner's fit as the status shows it."""
     facts = asdict(event)
-    size, when = f"{event.micro_batch_size}", "on"
-    if num_tokens := facts.pop("budget_tokens"):
-        size, when = f"{num_tokens:,} tokens", "for longer examples"
-    words = (
-        f"{event.precision}, micro-batches of {size}, "
-        f"gradient checkpointing {when if event.gradient_checkpointing else 'off'}"
-    )
-    compilation = facts.pop("compilation")
-    return view.Fit(**facts, words=f"{words}, {compilation}" if compilation else words)
+    del facts["budget_tokens"], facts["compilation"]  # the status has these only in words
+    return view.Fit(**facts, words=_describe_fit(event))
+
+
+def _describe_fit(event: messages.Fitted) -> str:
+    size = f"{event.budget_tokens:,} tokens" if event.budget_tokens else f"{event.micro_batch_size}"
+    if not event.gradient_checkpointing:
+        checkpointing = "off"
+    elif event.budget_tokens:
+        checkpointing = "for longer examples"
+    else:
+        checkpointing = "on"
+    words = f"{event.precision}, micro-batches of {size}, gradient checkpointing {checkpointing}"
+    return f"{words}, {event.compilation}" if event.compilation else words

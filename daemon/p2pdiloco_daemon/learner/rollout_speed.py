@@ -22,10 +22,12 @@ class RolloutSpeed:
     def after(self, tokens: int, now: float) -> float:
         """Adds these tokens, and returns the tokens per second, or 0 if it is too early to tell."""
         self._tokens += tokens
-        if int(now) == int(self._samples[-1][0]) and len(self._samples) > 1:
+        last_sampled_at, _ = self._samples[-1]
+        if int(now) == int(last_sampled_at) and len(self._samples) > 1:
             self._samples.pop()
         self._samples.append((now, self._tokens))
         while self._samples[1][0] <= now - WINDOW_S:
             self._samples.popleft()
         since, tokens_then = self._samples[0]
-        return (self._tokens - tokens_then) / (now - since) if now - since >= KNOWN_AFTER_S else 0.0
+        elapsed_s = now - since
+        return (self._tokens - tokens_then) / elapsed_s if elapsed_s >= KNOWN_AFTER_S else 0.0

@@ -15,21 +15,25 @@ class Stopwatch:
     def __init__(self, clock: Clock, queued: Clock) -> None:
         self._clock = clock
         self._queued = queued
-        self._sums = 0.0, 0.0
+        self._spent_s = 0.0
+        self._queued_s = 0.0
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Adds the duration of the block to the sums."""
-        started, queued = self._clock(), self._queued()
+        started = self._clock()
+        queued_before = self._queued()
         try:
             yield
         finally:
-            spent_s, queued_s = self._sums
-            self._sums = spent_s + self._clock() - started, queued_s + self._queued() - queued
+            self._spent_s = self._spent_s + self._clock() - started
+            self._queued_s = self._queued_s + self._queued() - queued_before
 
     def take(self) -> tuple[float, float]:
         """Returns both sums in seconds and resets them."""
-        sums, self._sums = self._sums, (0.0, 0.0)
+        sums = self._spent_s, self._queued_s
+        self._spent_s = 0.0
+        self._queued_s = 0.0
         return sums
 
 
@@ -42,4 +46,10 @@ def queued_clock() -> Clock:
         fd = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return lambda: 0.0
-    return lambda: int(os.pread(fd, 64, 0).split()[1]) / 1e9
+
+    def queued_s() -> float:
+        fields = os.pread(fd, 64, 0).split()
+        queued_ns = int(fields[1])
+        return queued_ns / 1e9
+
+    return queued_s

@@ -67,8 +67,8 @@ def test_devices_are_a_list_a_count_or_all(wanted: str, num_gpus: int, devices: 
         ("3", 2, "has only"),
         ("1", 2, "a count or an index"),
         ("0", 2, "write cuda:0"),
-        ("gpu0,gpu1", 2, "'gpu0' is no device"),
-        ("-1", 2, "'-1' is no device"),
+        ("gpu0,gpu1", 2, "'gpu0' is not a device"),
+        ("-1", 2, "'-1' is not a device"),
         (" ,", 2, "expected 1 to 64 devices"),
     ],
 )
@@ -235,4 +235,5 @@ def test_a_radeon_without_kernels_is_passed_over_with_the_remedy(
     for kind, chosen in (("gfx1030:xnack-", "cuda"), ("gfx1031", "cpu")):
         torch.cuda.get_device_properties(0).gcnArchName = kind
         assert choose_device("auto") == chosen
-    assert "invalid device function); HSA_OVERRIDE_GFX_VERSION" in caplog.text
+    advice = "invalid device function); to use those of a related GPU, set HSA_OVERRIDE_GFX_VERSION"
+    assert advice in caplog.text

@@ -66,7 +66,7 @@ def test_a_share_comes_out_of_its_pieces(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.parametrize("share", [{}, [1], ["text"], 7])
 def test_anything_else_is_no_share(share: object) -> None:
-    with pytest.raises(ChannelError, match="no list of episodes"):
+    with pytest.raises(ChannelError, match="not a list of episodes"):
         episodes_in(msgpack.packb(share))
 
 
