@@ -2,6 +2,6 @@
 
 `signing.py` turns a draft into a run. It has `launch.py` start a child process, in which `trial.py`
 calls `build.py` to write the run's files, and then takes a test step. `assessment.py` turns the
-results into the report that `report.py` defines. In this package's names, "trial" means the
-preflight check.
+results into the report that `report.py` defines. Where a file or a public name here says "trial",
+it means the preflight check, and not the trial of unwitnessed work.
 """

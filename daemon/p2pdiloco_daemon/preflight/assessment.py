@@ -58,7 +58,8 @@ def assess(
     needs = _needs(spec, step.precision if step else "float32")
     step_tokens = step_tokens_of(spec, built)
     step_times = _step_times(spec, built, model_facts, step)
-    first_kind, (step_s, overhead_s) = next(iter(step_times.items()))
+    first_kind = next(iter(step_times))
+    step_s, overhead_s = step_times[first_kind]
     pace = pace_of(spec, step_s, overhead_s, step_tokens, MEMBERS)
     warnings = _warnings(spec, built, inputs, tried)
     outlook = []
@@ -125,18 +126,19 @@ def _step_times(
 
     The first kind is this machine, if it took a test step. The last is an assumed gaming GPU.
     """
-    passed = step_tokens_of(spec, built)
+    input_tokens = step_tokens_of(spec, built)
     if built.images:
-        passed *= built.images.height * built.images.width / prospects.PIXELS_PER_TOKEN
+        input_tokens *= built.images.height * built.images.width / prospects.PIXELS_PER_TOKEN
     elif built.data:
-        passed *= built.data.num_tokens / built.data.num_targets
-    size = model.num_trained_parameters + model.num_frozen_parameters
+        input_tokens *= built.data.num_tokens / built.data.num_targets
+    num_parameters = model.num_trained_parameters + model.num_frozen_parameters
     overhead_s = prospects.card_overhead_s(spec)
-    cards = {"gaming cards": (prospects.card_step_s(size, passed, overhead_s), overhead_s)}
+    gpu_step_s = prospects.card_step_s(num_parameters, input_tokens, overhead_s)
+    gaming_gpus = {"gaming cards": (gpu_step_s, overhead_s)}
     if step is None:
-        return cards
+        return gaming_gpus
     kind = "CPU threads" if step.device == "cpu" else "GPUs"
-    return {f"{kind} like this one": (step.step_s, step.overhead_s)} | cards
+    return {f"{kind} like this one": (step.step_s, step.overhead_s)} | gaming_gpus
 
 
 def _model_facts(
@@ -161,14 +163,15 @@ def _needs(spec: RunSpec, precision: Precision) -> report.NodeNeeds:
     back to 4 bits.
     """
     fastest = "bf16" if precision == "4bit" else precision
-    roomy = plan_fit(spec, Device(sys.maxsize, fastest, cpu_threads=1), Preferences())
+    unlimited_device = Device(sys.maxsize, fastest, cpu_threads=1)
+    usual_fit = plan_fit(spec, unlimited_device, Preferences())
     file_bytes = sum(file.num_bytes for file in listed(spec))
-    later_bytes = sum(shard.num_bytes for shard in training_shards(spec)[1:])
+    later_shard_bytes = sum(shard.num_bytes for shard in training_shards(spec)[1:])
     state_bytes = sum(packed_state_bytes(p.size, spec.stores_momentum) for p in fragments_of(spec))
     return report.NodeNeeds(
-        memory_bytes=node_bytes(spec, roomy),
+        memory_bytes=node_bytes(spec, usual_fit),
         memory_bytes_min=node_bytes(spec, smallest_fit(spec, Preferences())),
         disk_bytes=disk_bytes(spec) + file_bytes,
-        download_bytes=state_bytes + file_bytes - later_bytes,
+        download_bytes=state_bytes + file_bytes - later_shard_bytes,
         writes=report.writes_of(spec),
     )

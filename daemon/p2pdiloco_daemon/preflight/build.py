@@ -65,6 +65,8 @@ _HAS_PICTURES = (
     "choose a vision-language model, such as HuggingFaceTB/SmolVLM-256M-Instruct"
 )
 _REPEATED_TOKEN = re.compile(r"(<[^<>]+>|\[[A-Z_]+])\1{3,}")
+_TOKENS_SHOWN = 8
+"""The most tokens that a warning lists."""
 
 
 def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
@@ -98,7 +100,8 @@ def _advice_on_pictures(inputs: Inputs) -> str | None:
 
 def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     """Builds the run of a language model: its first weights, data, tokenizer and manifest."""
-    draft, files = inputs.draft, RunFiles.in_directory(directory)
+    draft = inputs.draft
+    files = RunFiles.in_directory(directory)
     inputs.workload.write_files(files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
     comes_4bit = is_4bit(architecture)
@@ -107,49 +110,54 @@ def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
         room = require_room(_num_parameters(inputs, architecture), draft, inputs.device)
     # The data is listed first, so that bad paths are refused before any weights are downloaded.
     data_set = inputs.data if _has_shards(inputs) else None
-    model = _model(inputs)
-    kind = type(model).__name__
+    model = _original_model(inputs)
+    class_name = type(model).__name__
     original = Original(probes.probe_logits(model), room) if room else None
-    _require_room_for_tokens(inputs, model)
+    _require_embeddings_for_tokenizer(inputs, model)
     if not draft.traits.takes_pictures:
-        inputs.warnings += _unused_towers(model)
-    inputs.warnings += _surprises(model, draft.adapter, comes_4bit)
+        inputs.warnings += _unused_tower_warnings(model)
+    inputs.warnings += _checkpoint_warnings(model, draft.adapter, comes_4bit)
     if draft.adapter:
         add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
         inputs.load_start(model)
     config = presets.config_table(model) if draft.model.checkpoint else None
-    genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
+    genesis = write_states(draft, model, {}, directory)
+    genesis = genesis.model_copy(update={"config": config})
     if not draft.needs_manifest:
-        return Built(completed(draft, genesis, None), kind, model.config, original, None)
+        return Built(completed(draft, genesis, None), class_name, model.config, original, None)
     task, data, example_tokens_max = _write_data(inputs, data_set, files, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
     keeps_logits = inputs.workload.has_examples
     footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=keeps_logits)
     footprint = footprint.model_copy(update={"base_is_4bit": comes_4bit and bool(draft.adapter)})
-    is_new = features_of(draft.protocol_version_with(genesis)).measures_passes
-    footprint = _measured(footprint, inputs, model, task, is_new)
+    measures_passes = features_of(draft.protocol_version_with(genesis)).measures_passes
+    footprint = _refined_footprint(footprint, inputs, model, task, measures_passes)
     if draft.traits.takes_pictures:
         footprint = tower_of(model).added_to(footprint, model)
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     manifest = inputs.workload.complete_manifest(manifest, model)
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
-    return Built(spec, kind, model.config, original, data)
+    return Built(spec, class_name, model.config, original, data)
 
 
-def _measured(
-    footprint: Footprint, inputs: Inputs, model: PreTrainedModel, task: TaskName, is_new: bool
+def _refined_footprint(
+    footprint: Footprint,
+    inputs: Inputs,
+    model: PreTrainedModel,
+    task: TaskName,
+    measures_passes: bool,
 ) -> Footprint:
     """Adds the size of the experts and the measured memory of passes to the footprint.
 
-    Older nodes would refuse those keys, so only a run that `is_new` gets them. RL gets no passes
-    either, because its passes are over trees. A run without passes gets corrected bytes per token
-    instead, if its model is of a kind for which a short probe misleads.
+    Older nodes would refuse those keys, so only a run with the feature `measures_passes` gets them.
+    RL gets no passes either, because its passes are over trees. A run without passes gets corrected
+    bytes per token instead, if its model is of a kind for which a short probe misleads.
     """
-    if is_new and not footprint.base_is_4bit:
+    if measures_passes and not footprint.base_is_4bit:
         experts = num_packable_values(model)
         footprint = footprint.model_copy(update={"num_expert_parameters": experts})
-    has_passes = is_new and inputs.workload.has_examples
+    has_passes = measures_passes and inputs.workload.has_examples
     is_unfused = model.config.get_text_config()._attn_implementation == "eager"
     if not (has_passes or is_unfused or probes.is_recurrent(model)):
         return footprint
@@ -178,14 +186,15 @@ def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:
         return int(meta_model(config).num_parameters())
 
 
-def _unused_towers(model: PreTrainedModel) -> Iterator[str]:
+def _unused_tower_warnings(model: PreTrainedModel) -> Iterator[str]:
     """Yields a warning if the checkpoint has parts, such as a vision tower, that text ignores."""
-    if towers := dropped_towers(model):
+    towers = dropped_towers(model)
+    if towers:
         names = ", ".join(name.rpartition(".")[2] for name in towers)
-        yield f"only the text model is trained; what text does not use stays as it is: {names}"
+        yield f"only the text model is trained; these parts of the model stay unchanged: {names}"
 
 
-def _surprises(
+def _checkpoint_warnings(
     model: PreTrainedModel, adapter: AdapterSpec | None, comes_4bit: bool
 ) -> Iterator[str]:
     """Yields warnings about changes to this checkpoint that the spec does not state."""
@@ -201,12 +210,12 @@ def _surprises(
     is_tied = model.get_output_embeddings().weight is model.get_input_embeddings().weight
     if is_tied and adapts_an_end(model, adapter):
         yield (
-            "adapter.targets names one of the tied embedding and head, so the merged model has "
-            "the two apart and is larger than the checkpoint"
+            "adapter.targets names one of the tied embedding and head, so the merged model stores "
+            "them separately and is larger than the checkpoint"
         )
 
 
-def _model(inputs: Inputs) -> PreTrainedModel:
+def _original_model(inputs: Inputs) -> PreTrainedModel:
     """Returns the model in float32 on the CPU, so the signed run does not depend on this machine.
 
     For an adapter, only the base's skeleton is loaded, because nothing that is signed needs the
@@ -220,18 +229,20 @@ def _model(inputs: Inputs) -> PreTrainedModel:
         split_off_tower(whole, processor)
         return whole
     if source:
-        load = load_skeleton if inputs.draft.adapter else load_checkpoint
-        return load(source, warn=inputs.warnings.append)
+        loader = load_skeleton if inputs.draft.adapter else load_checkpoint
+        return loader(source, warn=inputs.warnings.append)
     model = presets.build_model(inputs.model, inputs.draft.seed, inputs.draft.data.sequence_length)
     probes.require_known_keys(model, inputs.model.config or ())
     return model
 
 
-def _require_room_for_tokens(inputs: Inputs, model: PreTrainedModel) -> None:
+def _require_embeddings_for_tokenizer(inputs: Inputs, model: PreTrainedModel) -> None:
     """Raises UserError if the tokenizer has more tokens than the model has embeddings."""
-    num_tokens, num_rows = len(inputs.tokenizer), probes.num_embeddings(model)
+    num_tokens = len(inputs.tokenizer)
+    num_rows = probes.num_embeddings(model)
     # Some checkpoints have added tokens without an embedding, which the data must then avoid.
-    if (inputs.tokenizer.vocab_size if inputs.model.checkpoint else num_tokens) <= num_rows:
+    num_rows_needed = inputs.tokenizer.vocab_size if inputs.model.checkpoint else num_tokens
+    if num_rows_needed <= num_rows:
         return
     name = inputs.tokenizer.name_or_path or "bytes"
     problem = (
@@ -244,7 +255,8 @@ def _require_room_for_tokens(inputs: Inputs, model: PreTrainedModel) -> None:
 
 def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
     """Returns the example, or raises UserError if one of its tokens has no embedding."""
-    if (token := int(example.tokens.max(initial=0))) >= num_rows:
+    token = int(example.tokens.max(initial=0))
+    if token >= num_rows:
         raise UserError(
             f"the data has the token {inputs.tokenizer.decode([token])!r}, for which the model has "
             "no embedding; save the checkpoint again after resize_token_embeddings"
@@ -267,28 +279,44 @@ def _write_data(
     Returns the task, the facts about the data (None without data), and the tokens of the longest
     example.
     """
-    draft, tokenizer = inputs.draft, inputs.tokenizer
-    length, is_own = draft.data.sequence_length, draft.data.source == "own"
+    draft = inputs.draft
+    tokenizer = inputs.tokenizer
+    length = draft.data.sequence_length
     if not inputs.workload.has_examples:
         return draft.task_name, None, length
     tokens_max = length * draft.traits.num_sequences
     if data_set is None:
         task = _task_without_data(inputs)
         if task_traits(task).imitates_answers and not trains_head(model):
-            inputs.warnings += _out_of_reach(inputs, model, end_of_turn_ids(tokenizer))
+            inputs.warnings += _untrained_token_warnings(inputs, model, end_of_turn_ids(tokenizer))
         return task, None, tokens_max
     files.data.mkdir(parents=True, exist_ok=True)
     validation = data_set.validation
     with progress_bar("tokenizing") as progress:
         kind, examples = data_set.examples(progress)
         held_out = validation.examples(kind, tokenizer) if validation else None
-        if len(tokenizer) > (num_rows := probes.num_embeddings(model)):
+        num_rows = probes.num_embeddings(model)
+        if len(tokenizer) > num_rows:
             examples = (_embeddable(example, inputs, num_rows) for example in examples)
-            held_out = held_out and (_embeddable(example, inputs, num_rows) for example in held_out)
-        first, judge = next(examples), Judge(kind, tokenizer)
-        examples, limit = judge.observed(chain([first], examples)), draft.data.max_tokens
+            if held_out:
+                held_out = (_embeddable(example, inputs, num_rows) for example in held_out)
+        first = next(examples)
+        judge = Judge(kind, tokenizer)
+        examples = judge.observed(chain([first], examples))
+        limit = draft.data.max_tokens
         write_shards: Callable[..., ShardSummary] = load(draft.task_definition.shard_writer)
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
+    _warn_about_data(inputs, model, judge)
+    facts = _data_facts(inputs, data_set, written, first)
+    # The owner has only a sample of members' own data, so a member may have longer examples.
+    if draft.data.source != "own":
+        tokens_max = written.example_tokens_max
+    return draft.task or kind, facts, tokens_max
+
+
+def _warn_about_data(inputs: Inputs, model: PreTrainedModel, judge: Judge) -> None:
+    """Adds the warnings about the data to `inputs`. The judge must have seen the examples."""
+    draft = inputs.draft
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     if not draft.traits.takes_pictures:
         inputs.warnings += unlearnt_labels(draft.data, inputs.base)
@@ -296,9 +324,17 @@ def _write_data(
         inputs.report, draft.data, positions if draft.model.checkpoint else None
     )
     if not trains_head(model):
-        inputs.warnings += _out_of_reach(inputs, model, judge.key_tokens())
-    first, *rejected = first.sequences(draft.traits.num_sequences)
-    facts = DataFacts(
+        inputs.warnings += _untrained_token_warnings(inputs, model, judge.key_tokens())
+
+
+def _data_facts(
+    inputs: Inputs, data_set: Preparation, written: ShardSummary, first_example: Example
+) -> DataFacts:
+    """Returns what the report says about the data that has been written."""
+    tokenizer = inputs.tokenizer
+    validation = data_set.validation
+    first, *rejected = first_example.sequences(inputs.draft.traits.num_sequences)
+    return DataFacts(
         # The report needs only the answers that are classes, which are listed separately.
         files=replace(inputs.report, answers=Answers()),
         classes=classes_among(inputs.report.answers),
@@ -315,7 +351,6 @@ def _write_data(
         num_validation=written.num_validation,
         num_copies=written.num_copies,
     )
-    return draft.task or kind, facts, tokens_max if is_own else written.example_tokens_max
 
 
 def _shown(tokens: Tokens, inputs: Inputs) -> str:
@@ -326,18 +361,28 @@ def _shown(tokens: Tokens, inputs: Inputs) -> str:
     return _REPEATED_TOKEN.sub(lambda run: f"{run[1]}*{run[0].count(run[1])}", text)
 
 
-def _out_of_reach(inputs: Inputs, model: PreTrainedModel, tokens: list[int]) -> Iterator[str]:
+def _untrained_token_warnings(
+    inputs: Inputs, model: PreTrainedModel, tokens: list[int]
+) -> Iterator[str]:
     """Yields a warning about target tokens that an adapter cannot learn with a frozen head."""
-    tokenizer, folder = inputs.tokenizer, checkpoint_folder(str(inputs.model.checkpoint))
-    if untrained := untrained_tokens(model, folder, tokens, tokenizer.added_tokens_decoder):
-        ends = end_of_turn_ids(tokenizer)
-        quoted = {t: repr(tokenizer.decode([t])) for t in untrained}
-        names = [f"the end token {quoted[t]}" if t in ends else quoted[t] for t in untrained]
-        yield (
-            f"the model has never learnt {', '.join(names[:8])}{', ...' if names[8:] else ''}, and "
-            "with a frozen head it can hardly learn to write that; set adapter.targets = "
-            f"{json.dumps(targets_with_head(model))}, or take an instruct model"
-        )
+    tokenizer = inputs.tokenizer
+    folder = checkpoint_folder(str(inputs.model.checkpoint))
+    untrained = untrained_tokens(model, folder, tokens, tokenizer.added_tokens_decoder)
+    if not untrained:
+        return
+    ends = end_of_turn_ids(tokenizer)
+    names = []
+    for token in untrained:
+        quoted = repr(tokenizer.decode([token]))
+        names.append(f"the end token {quoted}" if token in ends else quoted)
+    listing = ", ".join(names[:_TOKENS_SHOWN])
+    if len(names) > _TOKENS_SHOWN:
+        listing += ", ..."
+    yield (
+        f"the model has never learnt {listing}, and "
+        "with a frozen head it can hardly learn to write that; set adapter.targets = "
+        f"{json.dumps(targets_with_head(model))}, or take an instruct model"
+    )
 
 
 def _task_without_data(inputs: Inputs) -> TaskName:
@@ -345,7 +390,8 @@ def _task_without_data(inputs: Inputs) -> TaskName:
     has_template = bool(inputs.tokenizer.chat_template)
     if inputs.draft.traits.imitates_answers and not has_template:
         raise UserError("the tokenizer has no chat template; name one in data.chat_template")
-    task = inputs.draft.task or ("chat" if has_template else "text")
+    guess = "chat" if has_template else "text"
+    task = inputs.draft.task or guess
     if inputs.draft.task is None:
         inputs.warnings.append(f"without a sample of the data, the task is taken to be {task}")
     return task

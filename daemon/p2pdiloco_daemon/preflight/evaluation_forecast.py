@@ -15,9 +15,12 @@ _FILE = "genesis/evaluation-forecast.json"
 
 
 class EvaluationForecast(BaseModel, frozen=True):
+    """The predicted durations of the run and of one evaluation."""
+
     run_s: float
-    """With as many members like this machine as the run waits for."""
+    """The duration of the run, if the members that it waits for are as fast as this machine."""
     full_sample_s: float
+    """The time that this machine takes to evaluate the model on the whole held-out sample."""
 
 
 def keep_forecast(spec: RunSpec, directory: Path, token_s: float, sample_tokens: int) -> None:
@@ -37,8 +40,10 @@ def read_forecast(directory: Path) -> EvaluationForecast | None:
     """
     path = directory / _FILE
     content = read_small(path) if path.exists() else None
+    if content is None:
+        return None
     try:
-        return None if content is None else EvaluationForecast.model_validate_json(content)
+        return EvaluationForecast.model_validate_json(content)
     except ValidationError:
         warn_skipped(path, "is damaged")
         return None

@@ -22,11 +22,13 @@ def write_first_states(
     directory: Path,
 ) -> GenesisSpec:
     """Writes version 0 of each fragment. `embeddings` and `buffers` name tensors of `state`."""
-    shapes, digests = {name: tuple(tensor.shape) for name, tensor in state.items()}, []
+    shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
+    digests = []
     for fragment in plan_fragments(shapes, draft.sync.num_fragments, embeddings, buffers):
         tensors = [state[slot.name].detach().numpy() for slot in fragment.slots]
         anchor = np.concatenate(tensors, axis=None)
-        digests.append(write_genesis(directory, fragment.index, anchor, draft.stores_momentum))
+        digest = write_genesis(directory, fragment.index, anchor, draft.stores_momentum)
+        digests.append(digest)
     return GenesisSpec(
         num_parameters=sum(tensor.numel() for tensor in state.values()),
         tensors=tuple(
@@ -39,7 +41,9 @@ def write_first_states(
 
 def describe_files(paths: Sequence[Path], files: RunFiles) -> tuple[RunFile, ...]:
     """Flushes the files to disk, and returns their entries for the manifest."""
-    entries, sizes, done_bytes = [], [path.stat().st_size for path in paths], 0
+    sizes = [path.stat().st_size for path in paths]
+    entries = []
+    done_bytes = 0
     with progress_bar("reading the run's files") as progress:
 
         def count(num_bytes: int) -> None:

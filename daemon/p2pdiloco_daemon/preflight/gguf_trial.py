@@ -32,9 +32,11 @@ def try_gguf(task: Task) -> GgufFacts:
 
     If llama.cpp's converter is needed, it is tried on the settings and tokenizer, without weights.
     """
-    why, problem = None, None
+    why: str | None = None
+    problem: str | None = None
     try:
-        require_tools(why := why_converter(task))
+        why = why_converter(task)
+        require_tools(why)
         if why:
             _try_converter(task)
     except UserError as error:
@@ -52,7 +54,7 @@ def why_converter(task: Task) -> str | None:
     Raises UserError if the run cannot be exported as GGUF at all.
     """
     if not task.spec.traits.has_sequences:
-        raise UserError("--gguf is for language models, and this run's classifies images")
+        raise UserError("--gguf is for language models, but this run trains an image classifier")
     if task.spec.traits.takes_pictures:
         raise UserError(
             "--gguf is not for a run with pictures, because the file would lack the model's "
@@ -79,11 +81,14 @@ def use_older_names(origin: Origin, source: Path) -> None:
     the tokenizer class that the original checkpoint names.
     """
     with editing(source / "config.json") as table:
-        if table.get("model_type") == "granitemoehybrid" and (layers := table.get("layer_types")):
+        layers = table.get("layer_types")
+        if table.get("model_type") == "granitemoehybrid" and layers:
             table["layer_types"] = [_GRANITE_LAYERS.get(each, each) for each in layers]
-    if name := json.loads(origin.text_of("tokenizer_config.json") or "{}").get("tokenizer_class"):
+    original_settings = json.loads(origin.text_of("tokenizer_config.json") or "{}")
+    tokenizer_class = original_settings.get("tokenizer_class")
+    if tokenizer_class:
         with editing(source / "tokenizer_config.json") as table:
-            table["tokenizer_class"] = name
+            table["tokenizer_class"] = tokenizer_class
 
 
 def _config_of(task: Task) -> PretrainedConfig:
@@ -93,7 +98,8 @@ def _config_of(task: Task) -> PretrainedConfig:
 def _try_converter(task: Task) -> None:
     """Runs llama.cpp's converter on the model's settings and tokenizer in a temporary folder."""
     with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
-        source, origin = Path(scratch), Origin(task.spec, task.files)
+        source = Path(scratch)
+        origin = Origin(task.spec, task.files)
         origin.write_files(source, but=("*.index.json",))
         if not (source / "config.json").exists():  # a new model
             config = _config_of(task)

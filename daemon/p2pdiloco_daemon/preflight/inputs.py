@@ -81,10 +81,11 @@ class Inputs:
             return self.workload.template_system_message(given, tokenizer)
         if given is not None:
             return None
-        start = self.draft.adapter and self.draft.adapter.start
+        start = self.draft.adapter.start if self.draft.adapter else None
         folders = [locate(name, self.base) for name in (start, self.model.checkpoint) if name]
         recorded = (recorded_system_message(folder) for folder in folders if folder)
-        system = next(filter(None, recorded), defaults_in(tokenizer).system)
+        template_default = defaults_in(tokenizer).system
+        system = next(filter(None, recorded), template_default)
         if system and tokenizer.chat_template:
             self.warnings.append(
                 f"the model was trained with the system message {system!r:.200}, so chats without "
@@ -94,7 +95,8 @@ class Inputs:
 
     def _load_tokenizer(self) -> PreTrainedTokenizerBase:
         """Loads the tokenizer that the spec names, or else the checkpoint's, or else "bytes"."""
-        named, checkpoint = self.draft.data.tokenizer, self.model.checkpoint
+        named = self.draft.data.tokenizer
+        checkpoint = self.model.checkpoint
         template = self._template()
         if named != "bytes":
             tokenizer = load_tokenizer(self._folder_or_hub_name(named), template)
@@ -120,7 +122,8 @@ class Inputs:
 
     def load_start(self, model: PreTrainedModel) -> None:
         """Gives the model's adapter the weights of `adapter.start`, if the draft has that key."""
-        if start := self.draft.adapter and self.draft.adapter.start:
+        start = self.draft.adapter.start if self.draft.adapter else None
+        if start:
             from p2pdiloco.models.earlier_weights import start_from  # importing peft takes a second
 
             folder = adapter_folder(self._folder_or_hub_name(start))
@@ -133,11 +136,11 @@ class Inputs:
         without a tokenizer.
         """
         asks_for_bytes = "tokenizer" in self.draft.data.model_fields_set
-        vocabulary = load_config(checkpoint).get_text_config().vocab_size
+        vocabulary_size = load_config(checkpoint).get_text_config().vocab_size
         try:
             own = load_tokenizer(checkpoint, template)
         except UserError:
-            if not asks_for_bytes and vocabulary != 256:
+            if not asks_for_bytes and vocabulary_size != 256:
                 raise
             self.warnings.append("the checkpoint has no tokenizer; it is fed one token per byte")
             return load_tokenizer("bytes", template)
@@ -148,8 +151,10 @@ class Inputs:
     def _template(self) -> Path | None:
         """Returns the path of the file that `data.chat_template` names, if it names one."""
         name = self.draft.data.chat_template
-        path = locate(name, self.base) if name else None
-        if name and path is None:
+        if not name:
+            return None
+        path = locate(name, self.base)
+        if path is None:
             raise UserError(f"data.chat_template: {name!r:.100} is no file in {self.base}")
         return path
 
@@ -167,7 +172,8 @@ def _require_same_ids(tokenizer: PreTrainedTokenizerBase, checkpoint: str) -> No
         own = load_tokenizer(checkpoint).get_vocab().items()
     except UserError:
         return  # the checkpoint has no usable tokenizer, which is why the spec names one
-    if len(own & tokenizer.get_vocab().items()) < 0.9 * len(own):
+    shared = own & tokenizer.get_vocab().items()
+    if len(shared) < 0.9 * len(own):
         raise UserError(
             "data.tokenizer gives tokens other ids than the checkpoint was trained with; remove "
             "the key to use the checkpoint's own tokenizer"

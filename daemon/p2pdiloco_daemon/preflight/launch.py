@@ -36,28 +36,28 @@ OUT_OF_MEMORY = (
 
 
 class Hardware(BaseModel, frozen=True):
-    """Where and how the owner's node will train, which the trial then does too."""
+    """The device and precision with which the owner's node will train. The test step uses them."""
 
     device: str = "auto"
     precision: Precision | None = None
-    """None leaves the choice to the trial."""
+    """If this is None, the test step uses the precision that a member would choose."""
 
 
 ANY_HARDWARE = Hardware()
 
 
 class TrialRequest(BaseModel):
-    """The input of a trial."""
+    """Asks a child process to build a draft and to test it."""
 
     draft: RunSpec
     directory: Path
-    """Where the run is built; it must be ours."""
+    """The directory in which the run is built. The caller must own it, since files are replaced."""
     base: Path = Path()
     """The directory to which the draft's paths are relative."""
     is_kept: bool = True
     """Whether the run will be served from the directory, and not only checked."""
     num_members: int = MEMBERS
-    """The size of the group that is warned if it is unlikely to beat one member alone."""
+    """The expected number of members. The report warns if they are unlikely to beat one alone."""
     hardware: Hardware = ANY_HARDWARE
 
 
@@ -65,10 +65,12 @@ TRIAL = ChildFunction("p2pdiloco_daemon.preflight.trial", TrialRequest, NoneType
 
 
 class SurveyRequest(BaseModel):
+    """Asks a child process to choose a draft's settings from a sample of its data."""
+
     draft: RunSpec
     base: Path
     fixed: list[str] = []
-    """The keys that the owner has chosen."""
+    """The keys that the owner has set, which the survey must not change."""
 
     @field_validator("draft", mode="before")
     @classmethod
@@ -84,7 +86,7 @@ class Survey(BaseModel):
     sequence_length: int
     class_names: bool = False
     targets: tuple[str, ...]
-    """Empty if the draft's will do."""
+    """The new value of `adapter.targets`. It is empty if the draft's value needs no change."""
     epochs: int
     notes: list[str]
 
@@ -107,12 +109,12 @@ def check_draft(request: TrialRequest, forkserver: Forkserver | None = None) -> 
     """Builds and tests the run in a child process. Raises UserError if it cannot be trained."""
     try:
         with interruptible(), queuing_children():
-            trial = call_in_child(TRIAL, request, forkserver=forkserver, shares_stderr=True)
-            return asyncio.run(trial)
+            check = call_in_child(TRIAL, request, forkserver=forkserver, shares_stderr=True)
+            return asyncio.run(check)
     except ChildFailed as error:
         if error.exit_code == -signal.SIGKILL:
-            raise UserError(f"the trial of the run was killed; probably {OUT_OF_MEMORY}") from error
-        raise UserError(f"the trial of the run failed: {error}; see above") from error
+            raise UserError(f"the preflight check was killed; probably {OUT_OF_MEMORY}") from error
+        raise UserError(f"the preflight check failed: {error}; see above") from error
     finally:
         with suppress(OSError):  # the terminal may be gone
             Console(stderr=True).show_cursor()  # a progress bar that was killed leaves it hidden

@@ -12,20 +12,22 @@ from p2pdiloco_daemon.limits.worker_needs import plan_learner
 from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 
-CARDS_GIB, MACS_GIB = (8, 12, 16, 24), (16, 32)
+CARDS_GIB = (8, 12, 16, 24)
+MACS_GIB = (16, 32)
 CARD_TAKEN_BYTES = 1_000_000_000
 """The VRAM that the desktop and a learner's CUDA context are assumed to take."""
 
 
 class Admission(BaseModel):
-    """How a machine would take part."""
+    """Whether a kind of machine can join the run, and what it needs for that."""
 
     machine: str
     precision: Precision | None
-    """None if it is refused."""
+    """The precision in which the machine would train, or None if it cannot join."""
     card_bytes: int
+    """The least VRAM that the machine needs in `precision`, or in any precision if that is None."""
     host_bytes: int
-    """Both are the least that it needs in that precision, or in any."""
+    """The least RAM that the machine needs, on the same assumption as `card_bytes`."""
     download_bytes: int
 
     @property
@@ -45,18 +47,24 @@ def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
     """Returns how each common GPU and Mac would take part. GPUs are NVIDIA's RTX 30 or later."""
     cards = [(f"card of {n} GB", "cuda", (n << 30) - CARD_TAKEN_BYTES) for n in CARDS_GIB]
     macs = [(f"Mac of {n} GB", "mps", int(MAC_FREE_SHARE * (n << 30))) for n in MACS_GIB]
-    return [_admission(spec, *each, download_bytes) for each in (*cards, *macs)]
+    return [
+        _admission(spec, machine, kind, free, download_bytes)
+        for machine, kind, free in (*cards, *macs)
+    ]
 
 
 def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:
     """Returns the precision and memory with which a machine with `free` bytes would train."""
     assert spec.genesis
-    traits, wanted = hopeful_traits(kind), Preferences()
+    traits = hopeful_traits(kind)
+    wanted = Preferences()
     needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
-    if (needs.gpu_bytes or needs.host_bytes) <= free:
+    device_bytes = needs.gpu_bytes or needs.host_bytes
+    if device_bytes <= free:
         frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
         is_large = spec.genesis.num_parameters + frozen >= BF16_MIN_PARAMETERS
-        free -= needs.other_bytes if traits.shares_host_memory else 0
+        if traits.shares_host_memory:
+            free -= needs.other_bytes
         device = Device(free, traits.precision if is_large else "float32", traits=traits)
         if workload_needs(spec).has_worker:
             fit = plan_learner(spec, device, wanted, TORCH)

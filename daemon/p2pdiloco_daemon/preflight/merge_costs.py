@@ -20,8 +20,8 @@ from p2pdiloco.strategies.settings import payloads_of, sync_times_of
 UPLINKS_MBIT = (5, 20, 100)
 
 MEMBERS = 4
-"""The members that merge times assume. A merge is then one upload to the synchronizer, and three
-from it."""
+"""The number of members that the estimates assume. A merge then takes one upload to the
+synchronizer, and three uploads from it."""
 RELAY_MBIT = 20
 """The uplink of a relay in a home. It is divided among the members and the bootstrap peer."""
 ROUND_TRIPS_S = 0.2
@@ -35,7 +35,8 @@ class MergeCost(BaseModel):
     payload_bytes: int
     merge_s: float
     inner_steps_min: int
-    """The H that keeps up with the measured step, or that adaptive rounds would choose."""
+    """The fewest inner steps that take as long as the merges, at the measured time of a step. With
+    adaptive rounds, it is the number of inner steps that the plan would choose."""
     batch_factor: int = 1
 
 
@@ -61,7 +62,8 @@ def merge_costs(
 
 def relayed_cost(spec: RunSpec, step_s: float, run_s: float, least_steps: int = 1) -> MergeCost:
     """Estimates the cost if all traffic passes through a relay in a home."""
-    return merge_costs(spec, step_s, run_s, [RELAY_MBIT // (MEMBERS + 1)], least_steps)[0]
+    share_mbit = RELAY_MBIT // (MEMBERS + 1)
+    return merge_costs(spec, step_s, run_s, [share_mbit], least_steps)[0]
 
 
 def _cost(spec: RunSpec, step_s: float, mbit: int, density: float | None = None) -> MergeCost:
@@ -97,7 +99,8 @@ def _adaptive_cost(
 
 def _gossip_cost(spec: RunSpec, step_s: float, mbit: int) -> MergeCost:
     """Estimates the cost of adaptive gossip rounds."""
-    uplink, sizes = mbit * 1e6 / 8, mix_sizes(spec)
+    uplink = mbit * 1e6 / 8
+    sizes = mix_sizes(spec)
     steps_s = [step_s / spec.inner.batch_steps]
     measured = Measurements(steps_s=steps_s, uplinks=[uplink], own_uplink=uplink, sync_s=0.0)
     plan = plan_mixes(sync_times_of(spec), sizes, measured, MEMBERS)
@@ -143,7 +146,8 @@ def plan_for(
         scale=scale if _fills_links(spec) else None,
         serving_uplinks=uplinks if spec.features.streams_merges else (),
     )
-    times, payloads = sync_times_of(spec), payloads_of(spec)
+    times = sync_times_of(spec)
+    payloads = payloads_of(spec)
     # The time of the rollouts is unknown here. It would only leave more time for the merges.
     if spec.traits.rolls_out:
         return plan_waits(times, payloads, measured, len(steps_s), times.inner_steps * max(steps_s))

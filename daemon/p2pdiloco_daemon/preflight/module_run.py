@@ -41,12 +41,15 @@ class ModuleReport(BaseModel):
     gossips: bool = False
 
     def lines(self) -> list[str]:
-        sent, compared = self.num_carried_tensors, self.num_compared_tensors
-        memory, disk = decimal(self.memory_bytes), decimal(self.disk_bytes)
+        sent = self.num_carried_tensors
+        compared = self.num_compared_tensors
+        memory = decimal(self.memory_bytes)
+        disk = decimal(self.disk_bytes)
+        gossip_lines = [f"it gossips, with {GOSSIP_LACKS}"] if self.gossips else []
         return [
             f"run {self.name}: each member's script builds and trains a {self.class_name}",
             f"parameters: {self.num_trained_parameters:,}, sent with the codec {self.codec}",
-            *([f"it gossips, with {GOSSIP_LACKS}"] if self.gossips else []),
+            *gossip_lines,
             f"buffers: {self.num_buffer_values:,} values, merged by their mean",
             f"fixed tensors: {sent} sent to the members, {compared} compared by digest",
             f"beside its script, a node needs about {memory} of memory and {disk} of disk",
@@ -58,8 +61,9 @@ def build_module_run(
     draft: RunSpec, base: Path, directory: Path
 ) -> tuple[GenesisSpec, ModuleReport]:
     """Writes the genesis states and run files. Raises UserError if the draft cannot be trained."""
-    _require_meaningful(draft)
-    if (path := locate(str(draft.model.module), base)) is None:
+    _require_script_settings(draft)
+    path = locate(str(draft.model.module), base)
+    if path is None:
         raise UserError(f"model.module: {draft.model.module!r:.100} is no file in {base}")
     layout, values = read_module_file(path)
     try:
@@ -74,9 +78,10 @@ def build_module_run(
     return genesis, _report(spec, layout, values)
 
 
-def _require_meaningful(draft: RunSpec) -> None:
+def _require_script_settings(draft: RunSpec) -> None:
     """Raises UserError if the draft has settings that a script's run cannot honour."""
-    if reason := why_not_attachable(draft):
+    reason = why_not_attachable(draft)
+    if reason:
         raise UserError(f"no script could attach to this run: {reason}")
     if draft.task or dict(draft.data) != dict(DataSpec(source="own")):
         raise UserError(
@@ -89,8 +94,9 @@ def _write_states(
     draft: RunSpec, layout: ModuleLayout, values: dict[str, Tensor], directory: Path
 ) -> GenesisSpec:
     merged = {name: values[name] for name in layout.names("trained", "buffer")}
-    if broken := [name for name in merged if not values[name].isfinite().all()]:
-        raise UserError(f"the first weights are not finite in {broken[0]}")
+    not_finite = [name for name in merged if not values[name].isfinite().all()]
+    if not_finite:
+        raise UserError(f"the first weights are not finite in {not_finite[0]}")
     embeddings = [name for name in merged if layout.tensors[name].is_embedding]
     with disk_access(directory):
         return write_first_states(draft, merged, embeddings, layout.names("buffer"), directory)
@@ -102,7 +108,8 @@ def _write_files(layout: ModuleLayout, values: dict[str, Tensor], files: RunFile
     with disk_access(files.model):
         files.model.mkdir(parents=True)
     write_whole(files.model / LAYOUT_FILE, layout.model_dump_json().encode(), ())
-    if fixed := {name: values[name] for name in layout.names("fixed") if name in values}:
+    fixed = {name: values[name] for name in layout.names("fixed") if name in values}
+    if fixed:
         try:
             save_file(fixed, files.model / FIXED_FILE)
         except (OSError, SafetensorError) as error:

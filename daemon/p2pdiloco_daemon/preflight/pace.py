@@ -14,7 +14,7 @@ class Pace:
     step_s: float
     """The time that a member takes for as many examples as the spec's batch has."""
     run_s: float
-    """The duration of the run; 0 if it has no end."""
+    """The duration of the run, or 0 if it has no end."""
     least_steps: int = 1
     """The number of inner steps that one update of the optimizer covers."""
 

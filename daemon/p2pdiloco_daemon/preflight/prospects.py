@@ -30,24 +30,30 @@ per parameter and pixel."""
 
 
 class Forecast(BaseModel):
-    """Of a swarm of one size."""
+    """The predicted duration and speed-ups of a run, for a swarm with `num_members`."""
 
     num_members: int
     run_s: float
     speed_ups: dict[int, float]
-    """By uplink in Mbit/s: one member's time to the swarm's loss, over the swarm's time."""
+    """The speed-up for each uplink in Mbit/s. It is the time that one member alone takes to reach
+    the swarm's loss, divided by the swarm's time."""
 
 
 class Prospect(BaseModel):
-    """Of a run with an end, for a group of members of one kind. A report's are of `MEMBERS`."""
+    """Predicts whether a group of identical members finishes a run sooner than one of them alone.
+
+    Only a run with an end has prospects. Those in a report assume a group of `MEMBERS`.
+    """
 
     members: str
+    """The kind of the members, such as "GPUs like this one"."""
     run_s: float
     uplink_mbit_min: int | None
-    """The lowest of `UPLINKS_TRIED_MBIT` on which they are likely to gain, if any is."""
+    """The lowest of `UPLINKS_TRIED_MBIT` on which the group is likely to gain, if there is one."""
     shortfall: str | None
-    """Why they are unlikely to gain on the slowest typical uplink."""
+    """Why the group is unlikely to gain on the slowest typical uplink, or None if it would gain."""
     alone_s: float = 0.0
+    """The duration of the run with one member alone."""
     forecasts: list[Forecast] = []
 
     @property
@@ -80,9 +86,11 @@ def estimate_for(
     density = None
     if spec.has_forecast:
         plan = plan_for(spec, steps_s, mbit, run_s, least_steps)
-        period_s, density = plan.period_s, plan.density
+        period_s = plan.period_s
+        density = plan.density
     else:
-        [cost] = merge_costs(spec, min(steps_s), run_s, [round(8e-6 * uplink)], least_steps)
+        uplink_mbit = round(8e-6 * uplink)
+        [cost] = merge_costs(spec, min(steps_s), run_s, [uplink_mbit], least_steps)
         period_s = max(spec.sync.inner_steps, cost.inner_steps_min) * min(steps_s)
         period_s /= spec.inner.batch_steps
     return GainEstimate(
@@ -103,7 +111,9 @@ def _estimate(spec: RunSpec, num_members: int, pace: Pace, mbit: float) -> GainE
 
 
 def _forecast(spec: RunSpec, num_members: int, pace: Pace) -> Forecast:
-    speed_ups = {m: _estimate(spec, num_members, pace, m).speed_up or 0.0 for m in UPLINKS_MBIT}
+    speed_ups = {
+        mbit: _estimate(spec, num_members, pace, mbit).speed_up or 0.0 for mbit in UPLINKS_MBIT
+    }
     return Forecast(num_members=num_members, run_s=pace.run_s, speed_ups=speed_ups)
 
 
@@ -121,13 +131,14 @@ def prospect_of(
     """
     pace_for = partial(pace_of, spec, step_s, overhead_s, step_tokens)
     pace = pace_for(num_members)
-    outlooks = {mbit: _estimate(spec, num_members, pace, mbit) for mbit in UPLINKS_TRIED_MBIT}
+    estimates = {mbit: _estimate(spec, num_members, pace, mbit) for mbit in UPLINKS_TRIED_MBIT}
+    sufficient_uplinks = (mbit for mbit, estimate in estimates.items() if not estimate.is_poor)
     sizes = MEMBERS_TRIED if spec.has_forecast else ()
-    typical = outlooks[UPLINKS_MBIT[0]]
+    typical = estimates[UPLINKS_MBIT[0]]
     return Prospect(
         members=members,
         run_s=pace.run_s,
-        uplink_mbit_min=next((mbit for mbit, each in outlooks.items() if not each.is_poor), None),
+        uplink_mbit_min=next(sufficient_uplinks, None),
         shortfall=typical.reason if typical.is_poor else None,
         alone_s=pace_for(1).run_s,
         forecasts=[_forecast(spec, size, pace_for(size)) for size in sizes],

@@ -29,17 +29,22 @@ CLASSES_SHOWN = 12
 
 
 class ModelFacts(BaseModel):
+    """Facts about the run's model."""
+
     source: str
     architecture: str
     num_trained_parameters: int
     num_frozen_parameters: int
     vocabulary_size: int | None
-    """None for an image classifier."""
+    """The number of the tokenizer's tokens, or None for an image classifier."""
     logit_difference: float | None
-    """Between the original model and a node's rebuilt one; None if there was no room for it."""
+    """How much the logits of the original model differ from those of the model that a node
+    rebuilds. It is None if this machine cannot hold the model."""
 
 
 class DataFacts(BaseModel):
+    """Facts about the run's data, as it was written to shards."""
+
     files: DataReport
     num_examples: int
     num_held_out: int
@@ -49,41 +54,47 @@ class DataFacts(BaseModel):
     sample: str
     """The first example, as the model sees it."""
     sample_targets: str
+    """The part of the first example on which the loss is computed."""
     sample_prompt: str = ""
-    """The part of it that comes before the first target."""
+    """The part of the first example that comes before its first target."""
     sample_rejected: str = ""
-    """Of a preference pair, the answer to which `sample_targets` is preferred."""
+    """The rejected answer, if the first example is a preference pair."""
     validation_files: DataReport | None = None
-    """Those of `data.eval_paths`. The held-out examples are then a sample of their examples."""
+    """The report on the files of `data.eval_paths`, from which the held-out examples then come."""
     num_validation: int = 0
     num_copies: int = 0
     """The examples that are left out because they repeat a held-out one."""
     classes: dict[str, int] = {}
-    """For a classifier of text: the examples of each class, held-out ones included."""
+    """The number of examples of each class, held-out ones included, if the run classifies text."""
 
 
 class ImageFacts(BaseModel):
-    """Facts about a vision run. In its `DataFacts`, an image is an example and a token."""
+    """Facts about a vision run. Its `DataFacts` count each image as one example and one token."""
 
     classes: dict[str, int]
-    """The training images of each class, in the order of the model's outputs."""
+    """The number of training images of each class, in the order of the model's outputs."""
     height: int
     width: int
     augment: str
     keeps_head: bool
-    """Whether a checkpoint has these classes already."""
+    """Whether the checkpoint's head is kept, because it has these classes already."""
 
 
 class StepFacts(BaseModel):
-    """A real step: a batch on a GPU, or one example or a few images on one CPU thread."""
+    """The result of the test step.
+
+    On a GPU, that step trains on a whole batch. On a CPU, it uses one thread, and trains on one
+    example or a few images.
+    """
 
     loss: float
     step_s: float
-    """Scaled to a whole batch."""
+    """The time of the step, scaled to a whole batch."""
     device: str
     precision: Precision
     overhead_s: float = 0.0
-    """The part of `step_s` that is the same for any batch, in a run whose batch follows it."""
+    """The part of `step_s` that does not depend on the size of the batch. It is measured only in a
+    run whose members choose their batch by it."""
 
     def line(self) -> str:
         where = "one CPU thread" if self.device == "cpu" else self.device
@@ -92,18 +103,19 @@ class StepFacts(BaseModel):
 
 
 class Writes(BaseModel):
-    """The wear of a node's disk."""
+    """How much a node writes to its disk."""
 
     budget_bytes_per_day: int
     memory_bytes: int
-    """The free memory, beyond a node's needs, with which it keeps to the budget."""
+    """The extra free memory that a node needs in order to stay within the budget."""
     save_period_s: float
     """The time between two saves of the model, if the budget has no room for every merge."""
     scratch_bytes: int
     """What a node without spare memory writes in each period, beside merges and snapshots."""
 
     def lines(self) -> list[str]:
-        budget, memory = decimal(self.budget_bytes_per_day), decimal(self.memory_bytes)
+        budget = decimal(self.budget_bytes_per_day)
+        memory = decimal(self.memory_bytes)
         period = duration(self.save_period_s)
         scratch = f", and up to {decimal(self.scratch_bytes)} of scratch files in each period"
         return [
@@ -114,6 +126,8 @@ class Writes(BaseModel):
 
 
 class NodeNeeds(BaseModel):
+    """The memory, disk space and download that a node without a GPU needs."""
+
     memory_bytes: int
     memory_bytes_min: int
     disk_bytes: int
@@ -128,7 +142,8 @@ class Mixing(BaseModel):
     topology: str
     codec: str
     has_outer_gradients: bool
-    """Whether it mixes those too. Only then do the method's codec and merge rule apply."""
+    """Whether the run mixes outer gradients too. Only then do `Method.codec` and
+    `Method.merge_rule` apply."""
 
 
 class Method(BaseModel):
@@ -160,14 +175,15 @@ class GgufFacts(BaseModel):
     uses_converter: bool
     """Whether llama.cpp's own converter writes the file."""
     problem: str | None
-    """Why it would fail on this machine, with the commands that install what is missing."""
+    """Why the export would fail on this machine, with the commands that install what is missing."""
 
     def line(self) -> str:
-        how = "; llama.cpp's converter takes the model's settings and tokenizer"
-        return (
-            self.problem
-            or f"--gguf, for Ollama, has all it needs{how if self.uses_converter else ''}"
-        )
+        if self.problem:
+            return self.problem
+        words = "--gguf, for Ollama, has all it needs"
+        if self.uses_converter:
+            words += "; llama.cpp's converter takes the model's settings and tokenizer"
+        return words
 
 
 class Report(BaseModel):
@@ -181,19 +197,20 @@ class Report(BaseModel):
     images: ImageFacts | None = None
     code: CodeFacts | None = None
     step: StepFacts | None
-    """None if there was no room for the model. The merges are then those of gaming GPUs."""
+    """The test step, or None if this machine cannot hold the model. Without a test step, the costs
+    of merges are estimated for gaming GPUs."""
     node: NodeNeeds
     machines: list[Admission] = []
     inner_steps: int
     merges: list[MergeCost]
     relayed_merge: MergeCost | None = None
-    """The same where all traffic passes a relay with an uplink of `RELAY_MBIT`."""
+    """The cost of merges if all traffic passes through a relay with an uplink of `RELAY_MBIT`."""
     method: Method
     end: EndFacts
     outlook: list[Prospect] = []
-    """Empty for RL and for a run without an end."""
+    """The prospect of each kind of member. RL and runs without an end have none."""
     gguf: GgufFacts | None = None
-    """None unless it is a language model."""
+    """What an export as GGUF will need, or None unless the run trains a language model."""
     warnings: list[str]
 
     def lines(self) -> list[str]:
@@ -214,11 +231,12 @@ class Report(BaseModel):
             "outlook": _outlook_lines(self.outlook),
             "warning": self.warnings,
         }
-        return [
-            f"{'' if index else title:9}{line}"
-            for title, lines in sections.items()
-            for index, line in enumerate(lines)
-        ]
+        rendered = []
+        for title, lines in sections.items():
+            for index, line in enumerate(lines):
+                label = title if index == 0 else ""
+                rendered.append(f"{label:9}{line}")
+        return rendered
 
     def _verdict_lines(self) -> list[str]:
         head = "the run can be trained" if self.step else "the run can be signed; no step was tried"
@@ -231,17 +249,26 @@ class Report(BaseModel):
         return _image_lines(self.data, self.images) if self.images else _text_lines(self.data)
 
     def _merge_lines(self) -> list[str]:
-        members = f"{MEMBERS} {'members like this one' if self.step else 'gaming GPUs'}"
+        kind = "members like this one" if self.step else "gaming GPUs"
+        members = f"{MEMBERS} {kind}"
         if self.method.adaptive:
-            bound = "exactly" if task_traits(self.task).rolls_out else "at least"
-            head = f"{bound} {self.inner_steps} steps apart; with {members}:"
-            rows = [(f"{each.uplink_mbit} Mbit/s", _adaptive_words(each)) for each in self.merges]
-            lines = [head, *_grouped(rows)]
-            if self.relayed_merge:
-                words = _adaptive_words(self.relayed_merge)
-                words = "the same" if words == rows[-1][1] else words
-                lines.append(f"through a relay at {RELAY_MBIT} Mbit/s: {words}")
-            return lines
+            return self._adaptive_merge_lines(members)
+        return self._fixed_merge_lines(members)
+
+    def _adaptive_merge_lines(self, members: str) -> list[str]:
+        bound = "exactly" if task_traits(self.task).rolls_out else "at least"
+        head = f"{bound} {self.inner_steps} steps apart; with {members}:"
+        rows = [(f"{each.uplink_mbit} Mbit/s", _adaptive_words(each)) for each in self.merges]
+        lines = [head, *_grouped(rows)]
+        if self.relayed_merge:
+            words = _adaptive_words(self.relayed_merge)
+            _, last_words = rows[-1]
+            if words == last_words:
+                words = "the same"
+            lines.append(f"through a relay at {RELAY_MBIT} Mbit/s: {words}")
+        return lines
+
+    def _fixed_merge_lines(self, members: str) -> list[str]:
         bound = "about" if self.method.density else "up to"
         size = f"{bound} {decimal(self.merges[0].payload_bytes)}"
         return [
@@ -251,7 +278,7 @@ class Report(BaseModel):
 
 
 class Checked(BaseModel):
-    """A draft that can be signed."""
+    """The result of a successful preflight check, with which the draft can be signed."""
 
     genesis: GenesisSpec
     report: Report
@@ -320,22 +347,30 @@ def _end_line(end: EndFacts, unit: str) -> str:
     words = f"after {end.tokens:,} merged {unit}"
     if end.epoch_tokens is None:
         return words
-    epochs = f"{float(f'{end.tokens / end.epoch_tokens:.3g}'):,g}"
-    return f"{words}: {epochs} epoch{'' if epochs == '1' else 's'} of {end.epoch_tokens:,}"
+    epochs = _significant(end.tokens / end.epoch_tokens, num_digits=3)
+    noun = "epoch" if epochs == 1 else "epochs"
+    return f"{words}: {epochs:,g} {noun} of {end.epoch_tokens:,}"
+
+
+def _significant(value: float, num_digits: int) -> float:
+    """Rounds the value to this many significant digits."""
+    return float(f"{value:.{num_digits}g}")
 
 
 def _method_lines(method: Method) -> list[str]:
     density = None if method.adaptive else method.density  # an adaptive plan chooses the density
-    share = f" ({float(f'{100 * density:.2g}'):g} % of the values)" if density else ""
+    share = f" ({_significant(100 * density, num_digits=2):g} % of the values)" if density else ""
     head = f"strategy {method.strategy}, optimizer {method.optimizer}"
     merge = f"codec {method.codec}{share}, merge {method.merge_rule}"
-    if mixing := method.mixing:
+    mixing = method.mixing
+    if mixing:
         lines = [
             head,
             f"nodes mix parameters with partners ({mixing.topology}), codec {mixing.codec}",
-            *([f"and wait for outer gradients: {merge}"] if mixing.has_outer_gradients else []),
-            GOSSIP_LACKS,
         ]
+        if mixing.has_outer_gradients:
+            lines.append(f"and wait for outer gradients: {merge}")
+        lines.append(GOSSIP_LACKS)
     else:
         lines = [f"{head}, {merge}"]
     if method.adaptive:
@@ -350,13 +385,16 @@ def _method_lines(method: Method) -> list[str]:
 
 def _grouped(rows: Iterable[tuple[str, str]]) -> list[str]:
     """Renders (label, text) rows, and joins rows of equal text, as in "GPU of 8, 12 GB: bf16"."""
-    labels: dict[str, list[list[str]]] = {}
+    labels_by_text: dict[str, list[str]] = {}
     for label, text in rows:
-        labels.setdefault(text, []).append(label.split())
-    return [
-        f"{' '.join(', '.join(dict.fromkeys(words)) for words in zip(*same, strict=True))}: {text}"
-        for text, same in labels.items()
-    ]
+        labels_by_text.setdefault(text, []).append(label)
+    return [f"{_joined_label(labels)}: {text}" for text, labels in labels_by_text.items()]
+
+
+def _joined_label(labels: list[str]) -> str:
+    """Joins labels word by word, so that "5 Mbit/s" and "20 Mbit/s" become "5, 20 Mbit/s"."""
+    words_by_position = zip(*(label.split() for label in labels), strict=True)
+    return " ".join(", ".join(dict.fromkeys(words)) for words in words_by_position)
 
 
 def _fixed_words(cost: MergeCost) -> str:
@@ -365,13 +403,14 @@ def _fixed_words(cost: MergeCost) -> str:
 
 
 def _adaptive_words(cost: MergeCost) -> str:
-    size, steps = decimal(cost.payload_bytes), cost.inner_steps_min
+    size = decimal(cost.payload_bytes)
     batches = f", taken {cost.batch_factor} at a time" if cost.batch_factor > 1 else ""
-    return f"each contributes about {size} every {steps:,} steps{batches}"
+    return f"each contributes about {size} every {cost.inner_steps_min:,} steps{batches}"
 
 
 def _swarm_verdict(prospect: Prospect) -> str:
-    swarm, least = f"{MEMBERS} {prospect.label}", prospect.uplink_mbit_min
+    swarm = f"{MEMBERS} {prospect.label}"
+    least = prospect.uplink_mbit_min
     if least is None:
         return f"{swarm} are unlikely to beat one alone on any uplink"
     return f"{swarm} need uplinks of roughly {least} Mbit/s to beat one alone"
@@ -393,9 +432,10 @@ def _outlook_lines(prospects: list[Prospect]) -> list[str]:
 
 def _forecast_line(forecast: Forecast) -> str:
     factors = forecast.speed_ups
-    verdict = ", ".join(f"{rounded_down(factors[mbit])} at {mbit}" for mbit in factors)
-    verdict = f"speed-up {verdict} Mbit/s"
-    if too_slow := [mbit for mbit, factor in factors.items() if factor < 1 + GAIN_MIN]:
+    listing = ", ".join(f"{rounded_down(factor)} at {mbit}" for mbit, factor in factors.items())
+    verdict = f"speed-up {listing} Mbit/s"
+    too_slow = [mbit for mbit, factor in factors.items() if factor < 1 + GAIN_MIN]
+    if too_slow:
         where = f" at {max(too_slow)} or less" if len(too_slow) < len(factors) else ""
         verdict += f"; train alone{where}"
     return f"  {forecast.num_members} take {duration(forecast.run_s)}: {verdict}"
@@ -421,13 +461,16 @@ def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:
         outputs = f"{head} for {len(images.classes):,} classes"
     else:
         outputs = f"vocabulary of {model.vocabulary_size:,}"
-    trained, frozen = model.num_trained_parameters, model.num_frozen_parameters
+    if model.logit_difference is None:
+        rebuilt = "not rebuilt as a node would"
+    else:
+        rebuilt = f"rebuilt as a node would: logits differ by {model.logit_difference:.2g}"
+    trained = model.num_trained_parameters
+    frozen = model.num_frozen_parameters
     return [
         f"{model.source} ({model.architecture}), {outputs}",
         f"{trained:,} parameters trained, {frozen:,} frozen; no tensor is missing",
-        "not rebuilt as a node would"
-        if model.logit_difference is None
-        else f"rebuilt as a node would: logits differ by {model.logit_difference:.2g}",
+        rebuilt,
     ]
 
 
@@ -448,9 +491,11 @@ def _image_lines(data: DataFacts, images: ImageFacts) -> list[str]:
 
 def _text_lines(data: DataFacts) -> list[str]:
     examples = f"{data.num_examples:,} examples to train on, {data.num_held_out:,} held out"
+    roles = data.files.role_line()
+    role_lines = [f"columns: {roles}"] if roles else []
     lines = [
         *data.files.lines(),
-        *([f"columns: {roles}"] if (roles := data.files.role_line()) else []),
+        *role_lines,
         f"{examples}; {data.num_tokens:,} tokens, loss on {data.num_targets:,}",
         *_held_out_lines(data),
         f"first example: {_quoted(data.sample)}",
@@ -481,7 +526,8 @@ def _held_out_lines(data: DataFacts) -> list[str]:
 
 
 def _prompt_lines(code: CodeFacts) -> list[str]:
-    num_training, num_held_out = code.contents.num_training_rows, code.contents.num_held_out_rows
+    num_training = code.contents.num_training_rows
+    num_held_out = code.contents.num_held_out_rows
     if not num_training:
         return []
     return [
@@ -493,7 +539,8 @@ def _prompt_lines(code: CodeFacts) -> list[str]:
 
 def _code_lines(code: CodeFacts) -> list[str]:
     span = f"from {code.reward_min:.3g} to {code.reward_max:.3g}"
-    tools = f"; {plural(count, 'tool')}" if (count := len(code.contents.tools)) else ""
+    num_tools = len(code.contents.tools)
+    tools = f"; {plural(num_tools, 'tool')}" if num_tools else ""
     return [
         f"{shown(code.name)}: rewards from {shown(', '.join(code.contents.rewards))}{tools}",
         f"{code.num_answers} made-up answers got rewards {span}, the same in a second process",
@@ -502,7 +549,8 @@ def _code_lines(code: CodeFacts) -> list[str]:
 
 
 def _node_lines(node: NodeNeeds) -> list[str]:
-    memory, least = decimal(node.memory_bytes), decimal(node.memory_bytes_min)
+    memory = decimal(node.memory_bytes)
+    least = decimal(node.memory_bytes_min)
     return [
         f"memory: about {memory}, at least {least}, without a GPU",
         f"disk: about {decimal(node.disk_bytes)}",

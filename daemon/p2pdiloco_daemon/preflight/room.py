@@ -46,20 +46,23 @@ def find_room(
     Only a GPU falls back to 4 bits, because a CPU would take many minutes to quantize. Raises
     NoRoom if nothing fits.
     """
-    lacks = {}
+    shortages = {}
     for device in dict.fromkeys((choose_device(wanted), "cpu")):
         try:
             free = free_memory_bytes(device)
         except RuntimeError:  # a learner may have left no room even for a context
             free = 0
         for precision in precisions:
-            if device == "cpu" and precision == "4bit" != precisions[0]:
+            is_4bit_fallback = precision == "4bit" and precisions[0] != "4bit"
+            if device == "cpu" and is_4bit_fallback:
                 continue
-            if (needed := round(needed_bytes(Room(device, precision)) / USABLE_SHARE)) <= free:
-                return Room(device, precision)
+            room = Room(device, precision)
+            needed = round(needed_bytes(room) / USABLE_SHARE)
+            if needed <= free:
+                return room
             memory = "memory" if device == "cpu" else f"memory on {device}"
-            lacks[device] = f"about {decimal(needed)} of {memory} ({decimal(free)} are free)"
-    raise NoRoom(f"needs {' or '.join(lacks.values())}")
+            shortages[device] = f"about {decimal(needed)} of {memory} ({decimal(free)} are free)"
+    raise NoRoom(f"needs {' or '.join(shortages.values())}")
 
 
 def room_to_score(spec: RunSpec, device: str = "auto") -> Room:
@@ -78,7 +81,8 @@ def load_to_score(task: Task, room: Room) -> PreTrainedModel:
     base that is stored in 4 bits computes in bf16 where that is fast, but never in fp16.
     """
     with avoiding_fp16():
-        return load_model(task, room, may_round=False)[0]
+        model, _ = load_model(task, room, may_round=False)
+    return model
 
 
 def load_model(task: Task, room: Room, may_round: bool = True) -> tuple[PreTrainedModel, Precision]:

@@ -52,7 +52,7 @@ class Built:
     architecture: str
     config: PretrainedConfig
     original: Original | None
-    """None for an adapter on a language model, whose run is built without the base's weights."""
+    """This is None for an adapter on a language model, which is built without the base's values."""
     data: DataFacts | None
     images: ImageFacts | None = None
 
@@ -63,17 +63,18 @@ def require_room(size: int, draft: RunSpec, device: str) -> Room:
     The host must also hold the model in float32, because it is built there. This needs only the
     number of parameters, so it can refuse a model before any weights are downloaded.
     """
-    weights = size * VECTOR_BYTES_PER_PARAMETER
+    weight_bytes = size * VECTOR_BYTES_PER_PARAMETER
     try:
-        needed = weights if draft.adapter else size * trained_bytes_per_parameter(draft)
+        needed = weight_bytes if draft.adapter else size * trained_bytes_per_parameter(draft)
         room = find_room(["float32"], lambda _: needed, device)
-        if weights > (free := free_host_bytes()):
-            raise NoRoom(f"needs {decimal(weights)} of memory ({decimal(free)} are free)")
+        free = free_host_bytes()
+        if weight_bytes > free:
+            raise NoRoom(f"needs {decimal(weight_bytes)} of memory ({decimal(free)} are free)")
     except NoRoom as error:
+        alternative = "a smaller model" if draft.adapter else "a smaller model or an adapter"
         raise UserError(
             f"there is not enough memory to try this model: with {size:,} parameters it {error}; "
-            f"choose a smaller model{'' if draft.adapter else ' or an adapter'}, or start the run "
-            "on a larger machine"
+            f"choose {alternative}, or start the run on a larger machine"
         ) from error
     return room
 
@@ -96,17 +97,21 @@ def finish_files(
 ) -> Manifest:
     """Adds what the run keeps of its checkpoint to the run's files, and returns the manifest."""
     draft = inputs.draft
-    if checkpoint := inputs.model.checkpoint:
+    checkpoint = inputs.model.checkpoint
+    if checkpoint:
         _write_origin(inputs, checkpoint, files, model)
-    if draft.traits.has_sequences and (examples := examples_in(files.data)):
+    examples = examples_in(files.data) if draft.traits.has_sequences else None
+    if examples:
         if draft.data.source != "own":  # the owner's sample is private
             has_questions = bool(inputs.report.columns_with("input", "chat"))
             has_rows = has_questions and not task_traits(task).marks_answers
             lessons = lessons_of(examples, inputs.tokenizer, draft.data.system, has_rows=has_rows)
             lessons.write(files)
-        inputs.warnings += _other_tokens(inputs, examples, files, model)
-    hub = _write_base(str(inputs.model.checkpoint), files, is_kept) if draft.adapter else None
-    if checkpoint and not draft.adapter:
+        inputs.warnings += _tokenizer_warnings(inputs, examples, files, model)
+    hub = None
+    if draft.adapter:
+        hub = _write_base(str(checkpoint), files, is_kept)
+    elif checkpoint:
         _write_hub_weights(checkpoint, files)
     return Manifest(
         task=task,
@@ -130,10 +135,11 @@ def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> R
 
 def _built_in_epoch_tokens(draft: RunSpec) -> int:
     length = draft.data.sequence_length
-    return length * TextStream(open_text(draft.data), length, draft.seed, "").windows_per_epoch
+    stream = TextStream(open_text(draft.data), length, draft.seed, "")
+    return length * stream.windows_per_epoch
 
 
-def _other_tokens(
+def _tokenizer_warnings(
     inputs: Inputs, examples: Sequence[Example], files: RunFiles, model: PreTrainedModel
 ) -> Iterator[str]:
     """Yields warnings if another tokenizer would split the examples differently from the run's.
@@ -141,10 +147,12 @@ def _other_tokens(
     It compares the checkpoint's tokenizer.json, and the tokenizer that AutoTokenizer will load from
     the export. For some types of model, AutoTokenizer overrides what the files say.
     """
-    ours, checkpoint = inputs.tokenizer, inputs.model.checkpoint
+    ours = inputs.tokenizer
+    checkpoint = inputs.model.checkpoint
     texts = texts_of(examples, ours)
     with suppress(UserError):  # the spec may name a tokenizer because the checkpoint's is damaged
-        if checkpoint and (theirs := tokenizer_in_file(checkpoint)):
+        theirs = tokenizer_in_file(checkpoint) if checkpoint else None
+        if theirs:
             yield from difference(ours, theirs, texts, "the checkpoint's tokenizer.json")
     yield from differences(ours, texts, files.tokenizer, model.config)
 
@@ -160,17 +168,18 @@ def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTr
     @cache
     def data_files() -> set[Path]:
         found = find_files(draft.data.paths, inputs.base, DataReport(), draft.data.split)
-        if draft.data.eval_paths and (validation := inputs.data.validation):
+        validation = inputs.data.validation if draft.data.eval_paths else None
+        if validation:
             found += [Path(source.name) for source in validation.sources]
         return {path.resolve() for path in found}
 
+    with_tokenizer = not draft.traits.has_sequences or inputs.tokenizer.name_or_path == checkpoint
     keep_origin(
         checkpoint,
         files,
         None if draft.adapter else model,
         inputs.warnings.append,
-        with_tokenizer=not draft.traits.has_sequences
-        or inputs.tokenizer.name_or_path == checkpoint,
+        with_tokenizer=with_tokenizer,
         is_private=lambda path: path.resolve() in data_files(),
     )
 
@@ -181,10 +190,12 @@ def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | 
     A run that is only checked uses symbolic links. Files in the hub's cache never change, so a hard
     link will do for them. A user's own folder may change, so its files are copied.
     """
-    folder, is_on_hub = checkpoint_folder(checkpoint), not Path(checkpoint).is_dir()
+    folder = checkpoint_folder(checkpoint)
+    is_on_hub = not Path(checkpoint).is_dir()
     files.base.mkdir()
     for name in weight_files(folder):
-        source, target = (folder / name).resolve(), files.base / name
+        source = (folder / name).resolve()
+        target = files.base / name
         with suppress(OSError):  # links may be unsupported, or cross file systems
             if not is_kept:
                 target.symlink_to(source)

@@ -55,7 +55,8 @@ def prepare_run(
     genesis, report = build_draft(request, forkserver)
     on_checked(report)
     spec_bytes = canonical_bytes(draft.with_genesis(genesis))
-    signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
+    signature = owner.sign(bytes_to_sign(spec_bytes))
+    signed = SignedSpec(spec_bytes, owner.public_key, signature)
     write_whole(directory / SIGNED_SPEC_FILE, signed.pack(), ())
     return signed
 

@@ -51,7 +51,8 @@ def what_is_trained(spec: RunSpec) -> str:
     if checkpoint is None:
         return "a new model, from random weights"
     name = PurePath(checkpoint).name if PurePath(checkpoint).is_absolute() else checkpoint
-    return f"{escaped(name)}, {'with a LoRA adapter' if spec.adapter else 'all of its weights'}"
+    method = "with a LoRA adapter" if spec.adapter else "all of its weights"
+    return f"{escaped(name)}, {method}"
 
 
 def _amount_of_data(report: Report) -> str:
@@ -65,7 +66,8 @@ def _amount_of_data(report: Report) -> str:
         return report.sharing
     if report.end.tokens and report.end.epoch_tokens:
         epochs = float(f"{report.end.tokens / report.end.epoch_tokens:.3g}")
-        amount += f", {epochs:,g} epoch{'' if epochs == 1 else 's'}"
+        noun = "epoch" if epochs == 1 else "epochs"
+        amount += f", {epochs:,g} {noun}"
     if not num_held_out:
         return f"{amount}; too few or too alike to hold any out"
     return f"{amount}; {num_held_out:,} more are held out"
@@ -79,7 +81,8 @@ def _what_is_read(report: Report) -> str:
     if len(prompt) > PROMPT_CHARACTERS_MAX:
         prompt = f"...{prompt[-PROMPT_CHARACTERS_MAX:]}"
     files = report.data.files
-    columns = _columns(files.columns_with("input")) if "chat" not in files.roles.values() else ""
+    has_chats = "chat" in files.roles.values()
+    columns = "" if has_chats else _columns(files.columns_with("input"))
     return f'{columns or "prompts"} such as "{prompt}"'
 
 
@@ -108,7 +111,10 @@ def _learnt_part(data: DataFacts) -> str:
 
 def _columns(names: list[str]) -> str:
     """Returns a phrase such as "column text,", to be followed by an example."""
-    return f"column{'s' if names[1:] else ''} {', '.join(names)}," if names else ""
+    if not names:
+        return ""
+    noun = "column" if len(names) == 1 else "columns"
+    return f"{noun} {', '.join(names)},"
 
 
 def _start_of(text: str) -> str:

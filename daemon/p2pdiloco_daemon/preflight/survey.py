@@ -1,5 +1,6 @@
 """Reads a sample of a draft's data, and chooses the sequence length, targets and epochs."""
 
+import math
 from contextlib import suppress
 from itertools import islice, repeat
 
@@ -9,7 +10,7 @@ from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.examples import choose_encoder, nonempty, num_characters
 from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.losses import length_advice
-from p2pdiloco.data.records import Record
+from p2pdiloco.data.records import DataReport, Record
 from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.values import CLASS_NUMBERS
 from p2pdiloco.models.adapters import add_adapter
@@ -29,8 +30,11 @@ SEQUENCE_LENGTH_MAX = 4096
 """The longest sequence that the survey chooses. Every member needs memory for the longest example,
 so going beyond this is the owner's decision."""
 
-CHARACTERS_READ, EXAMPLES_MADE = 1 << 24, 200
-"""The characters that are read and the examples that are tokenized. Each takes about a second."""
+CHARACTERS_READ = 1 << 24
+"""The characters of the data that the survey reads, which takes about a second."""
+
+EXAMPLES_MADE = 200
+"""The examples that the survey tokenizes, which takes about a second."""
 
 
 def survey(request: SurveyRequest) -> Survey:
@@ -39,10 +43,13 @@ def survey(request: SurveyRequest) -> Survey:
     Raises UserError if the model or the data cannot be read.
     """
     quiet_libraries()
-    draft, inputs = request.draft, Inputs(request.draft, request.base)
-    tokenizer, config = inputs.tokenizer, load_config(str(inputs.model.checkpoint))
+    draft = request.draft
+    inputs = Inputs(draft, request.base)
+    tokenizer = inputs.tokenizer
+    config = load_config(str(inputs.model.checkpoint))
     positions = getattr(config.get_text_config(), "max_position_embeddings", None)
-    length, limit = draft.data.sequence_length, min(positions or 1 << 20, SEQUENCE_LENGTH_MAX)
+    length = draft.data.sequence_length
+    limit = min(positions or SEQUENCE_LENGTH_MAX, SEQUENCE_LENGTH_MAX)
     data = draft.data.model_copy(update={"sequence_length": limit})
     notes = []
     if data.prompt_column and not (draft.task or tokenizer.chat_template):
@@ -57,12 +64,12 @@ def survey(request: SurveyRequest) -> Survey:
         data = data.model_copy(update={"class_names": True})
         records = _first_records(data, wanted, inputs)
         notes.append("classes are learnt by their names in the data (data.class_names)")
-    # Skip the longest 1 % of the records, which are not worth memory on every member.
-    sample = records[len(records) // 100 :: -(-len(records) // EXAMPLES_MADE)]
+    sample = _even_sample(records)
     report = inputs.report
     task, encoder, _ = choose_encoder(zip(repeat(0), sample), data, wanted, tokenizer, report)
     judge = Judge(task, tokenizer)
-    examples = list(judge.observed(islice(encoder.examples(encoder.pieces(sample)), EXAMPLES_MADE)))
+    encoded = encoder.examples(encoder.pieces(sample))
+    examples = list(judge.observed(islice(encoded, EXAMPLES_MADE)))
     if report.lengths:  # Rows beyond the limit count even where they make no example.
         longest = max(report.lengths)
     else:
@@ -70,20 +77,21 @@ def survey(request: SurveyRequest) -> Survey:
         longest //= TRAITS[task].num_sequences
     is_fixed = "data.sequence_length" in request.fixed
     if TRAITS[task].marks_answers and longest > length and not is_fixed:
-        length = min(1 << (longest - 1).bit_length(), limit)
-        why = "the model takes no more" if limit == positions else "more takes much memory"
-        outcome = "so that the chats fit" if longest <= limit else f"which cuts some chats; {why}"
-        note = f"data.sequence_length is {length:,} tokens, {outcome}"
-        notes.append("; ".join([note, *length_advice(report, positions)]))
+        next_power_of_two = 1 << (longest - 1).bit_length()
+        length = min(next_power_of_two, limit)
+        notes.append(_length_note(length, longest, limit, positions, report))
     targets: tuple[str, ...] = ()
-    if draft.adapter and (untrained := _untrained(inputs, config, judge.key_tokens())):
+    untrained = _untrained(inputs, config, judge.key_tokens()) if draft.adapter else []
+    if draft.adapter and untrained:
         model = meta_model(config)
         add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
         if not trains_head(model) and "adapter.targets" not in request.fixed:
             targets = targets_with_head(model)
-            targets = (*draft.adapter.targets, targets[-1]) if draft.adapter.targets else targets
+            head = targets[-1]
+            if draft.adapter.targets:
+                targets = (*draft.adapter.targets, head)
             notes.append(
-                f"adapter.targets includes {targets[-1]}, because the data has tokens that the "
+                f"adapter.targets includes {head}, because the data has tokens that the "
                 f"model seems never to have learnt, such as {tokenizer.decode(untrained[:1])!r}"
             )
     epochs = epochs_for(len(records)) if TRAITS[task].imitates_answers else FINE_TUNING_EPOCHS
@@ -99,14 +107,40 @@ def survey(request: SurveyRequest) -> Survey:
 
 def _first_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> list[Record]:
     """Returns the first records of the data, sorted from the longest to the shortest."""
-    records, num_left = [], CHARACTERS_READ
+    records = []
+    num_left = CHARACTERS_READ
     reader = reader_for(task, data, inputs.tokenizer)
     numbered = reader.records(reader.sources(inputs.base, inputs.report), inputs.report)
     for _, record in islice(numbered, reader.rows_surveyed):
         records.append(record)
-        if (num_left := num_left - num_characters(record)) < 0:
+        num_left -= num_characters(record)
+        if num_left < 0:
             break
     return sorted(records, key=num_characters, reverse=True)
+
+
+def _even_sample(records: list[Record]) -> list[Record]:
+    """Returns up to `EXAMPLES_MADE` evenly spaced records, of records that begin with the longest.
+
+    It skips the longest 1 %, which are not worth memory on every member.
+    """
+    num_skipped = len(records) // 100
+    stride = math.ceil(len(records) / EXAMPLES_MADE)
+    return records[num_skipped::stride]
+
+
+def _length_note(
+    length: int, longest: int, limit: int, positions: int | None, report: DataReport
+) -> str:
+    """Explains the chosen sequence length, given the `longest` chat and the survey's `limit`."""
+    if longest <= limit:
+        outcome = "so that the chats fit"
+    elif limit == positions:
+        outcome = "which cuts some chats; the model takes no more"
+    else:
+        outcome = "which cuts some chats; more takes much memory"
+    note = f"data.sequence_length is {length:,} tokens, {outcome}"
+    return "; ".join([note, *length_advice(report, positions)])
 
 
 def _untrained(inputs: Inputs, config: PretrainedConfig, tokens: list[int]) -> list[int]:
@@ -115,15 +149,18 @@ def _untrained(inputs: Inputs, config: PretrainedConfig, tokens: list[int]) -> l
     This downloads no weights. If they are not here yet, it returns the end-of-turn tokens at which
     the model does not stop, because those are untrained in most base models.
     """
-    source, tokenizer = str(inputs.model.checkpoint), inputs.tokenizer
+    source = str(inputs.model.checkpoint)
+    tokenizer = inputs.tokenizer
     with loading(source):
-        model, added = meta_model(config), tokenizer.added_tokens_decoder
+        model = meta_model(config)
+        added = tokenizer.added_tokens_decoder
         with suppress(FileNotFoundError):
             return untrained_tokens(model, checkpoint_folder(source), tokens, added)
-    stops = config.get_text_config().eos_token_id
+    eos = config.get_text_config().eos_token_id
     with suppress(OSError):
-        stops = GenerationConfig.from_pretrained(source).eos_token_id
-    stops = [tokenizer.eos_token_id, *(stops if isinstance(stops, list) else [stops])]
+        eos = GenerationConfig.from_pretrained(source).eos_token_id
+    model_stops = eos if isinstance(eos, list) else [eos]
+    stops = [tokenizer.eos_token_id, *model_stops]
     return [token for token in end_of_turn_ids(tokenizer) if token in tokens and token not in stops]
 
 

@@ -8,7 +8,7 @@ import gc
 import shutil
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import replace
 from importlib.util import find_spec
@@ -86,7 +86,8 @@ _NOT_FINITE_IN_FP16 = (
 
 def try_draft(request: TrialRequest) -> report.Checked:
     """Builds and tests the run in the request's directory. Raises UserError if it cannot train."""
-    segments, files = _segments_folder(request), RunFiles.in_directory(request.directory)
+    segments = _segments_folder(request)
+    files = RunFiles.in_directory(request.directory)
     inputs = Inputs(request.draft, request.base, segments, request.hardware.device)
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
@@ -114,7 +115,8 @@ def _forecast_evaluations(
     """Stores the forecast of evaluation times, if the run carries held-out data."""
     if spec.traits.has_held_out and spec.data.source != "own":
         sample_tokens = open_task(spec, RunFiles.in_directory(directory)).score_tokens()
-        keep_forecast(spec, directory, step.step_s / step_tokens_of(spec, built), sample_tokens)
+        token_s = step.step_s / step_tokens_of(spec, built)
+        keep_forecast(spec, directory, token_s, sample_tokens)
 
 
 def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialRequest) -> Tried | None:
@@ -167,7 +169,8 @@ def _try_in_room(
     """
     task = open_task(spec, RunFiles.in_directory(directory))
     if built.original:  # the original's logits came from the CPU, so these must too
-        model, expected = task.model(), built.original.logits
+        model = task.model()
+        expected = built.original.logits
     else:
         if precision:
             activate(room.device, is_exact=True)
@@ -182,7 +185,7 @@ def _try_in_room(
     logits = task.probe(model) if untrained is None else untrained
     difference = require_same_logits(model, logits, expected)
     task.require_faithful(model)
-    step = _take_step(built, workload, task.files, model, room, precision)
+    step = _take_test_step(built, workload, task.files, model, room, precision)
     if workload.generates:
         held = precision if precision in HALVES else room.precision
         if held != "float32":
@@ -199,9 +202,11 @@ def _room_for_base(spec: RunSpec, device: str, wanted: Precision | None) -> Room
     It tries only the `wanted` precision if there is one. Otherwise it tries the stored precision,
     and then the smaller ones to which a member would fall back.
     """
-    precisions: list[Precision] = ["float32", "bf16", "4bit"]
+    descending: list[Precision] = ["float32", "bf16", "4bit"]
     stored = stored_precision(spec)
-    precisions = precisions[precisions.index(stored) : 3 if find_spec("bitsandbytes") else 2]
+    precisions = descending[descending.index(stored) :]
+    if not find_spec("bitsandbytes"):
+        precisions.remove("4bit")
 
     def needed_bytes(room: Room) -> int:
         fit = Fit(wanted or room.precision, 1, gradient_checkpointing=True)
@@ -225,7 +230,8 @@ def _segments_folder(request: TrialRequest) -> Path | None:
     if request.is_kept:
         return request.directory / "genesis" / "tokenized"
     with suppress(RuntimeError):  # the user has no home
-        if (cache := user_cache_path("p2pdiloco")).is_absolute():
+        cache = user_cache_path("p2pdiloco")
+        if cache.is_absolute():
             return cache / "tokenized" / request.draft.name
     return None
 
@@ -254,8 +260,9 @@ def _as_user_errors(directory: Path) -> Iterator[None]:
         if is_out_of_memory(error):
             raise UserError(OUT_OF_MEMORY) from error
         raise UserError(
-            f"the model fails in a trial, as it would on every node ({type(error).__name__}: "
-            f"{one_line(error)}); check its configuration, such as the numbers of heads"
+            "the model fails in a preflight check, as it would on every node "
+            f"({type(error).__name__}: {one_line(error)}); check its configuration, such as the "
+            "numbers of heads"
         ) from error
 
 
@@ -271,7 +278,7 @@ class _CountingStream:
         return np.tile(self._tokens, (batch_size, 1))
 
 
-def _take_step(
+def _take_test_step(
     built: Built,
     workload: WorkloadChecks,
     files: RunFiles,
@@ -285,13 +292,15 @@ def _take_step(
     first is slow. The fit is planned as a member would, in `precision` if that is given.
     """
     activate(room.device, is_exact=built.spec.rolls_out_exactly)
-    inner, on_cpu = built.spec.inner, room.device == "cpu"
-    size = (
-        min(inner.batch_size, TRIAL_IMAGES if built.images else 1) if on_cpu else inner.batch_size
-    )
-    spec = built.spec.model_copy(update={"inner": inner.model_copy(update={"batch_size": size})})
+    inner = built.spec.inner
+    on_cpu = room.device == "cpu"
+    batch_size = inner.batch_size
+    if on_cpu:
+        batch_size = min(batch_size, TRIAL_IMAGES if built.images else 1)
+    test_inner = inner.model_copy(update={"batch_size": batch_size})
+    spec = built.spec.model_copy(update={"inner": test_inner})
     is_lean = room.precision != "float32" and (on_cpu or precision == "float32")
-    wanted = Preferences(precision=precision, gradient_checkpointing=is_lean or None)
+    wanted = Preferences(precision=precision, gradient_checkpointing=True if is_lean else None)
     device = measure_device(spec, room.device, threads=1)
     if model.device.type != "cpu":  # a member plans its fit before it loads the model
         device = replace(device, free_bytes=device.free_bytes + model.get_memory_footprint())
@@ -305,12 +314,34 @@ def _take_step(
         trainer = task.trainer(model, "check", room.device, fit)
     if spec.traits.has_sequences:
         head_of(model)  # its first call runs a pass, which must not be timed as part of the step
-    clock, losses = time.process_time if on_cpu else time.perf_counter, list[float]()
+    clock = time.process_time if on_cpu else time.perf_counter
     overhead_s = 0.0
     if inner.critical_steps and isinstance(trainer, InnerLoop):
-        overhead_s = trainer.measure_overhead_s(clock, task.prefix_tokens() if built.data else 0)
-    while len(losses) < (1 if on_cpu else 2):
-        started, may_overflow = clock(), trainer.loss_scale > 1
+        prefix_tokens = task.prefix_tokens() if built.data else 0
+        overhead_s = trainer.measure_overhead_s(clock, prefix_tokens)
+    loss, sample_s = _timed_steps(trainer, clock, num_steps=1 if on_cpu else 2)
+    overhead_s = min(overhead_s, sample_s)
+    return report.StepFacts(
+        loss=loss,
+        step_s=overhead_s + (sample_s - overhead_s) * inner.batch_size / batch_size,
+        overhead_s=overhead_s,
+        device=room.device,
+        precision=fit.precision,
+    )
+
+
+def _timed_steps(
+    trainer: LocalModel, clock: Callable[[], float], num_steps: int
+) -> tuple[float, float]:
+    """Takes `num_steps` steps, and returns the loss of the first and the duration of the last.
+
+    A step whose gradient is not finite does not count. It is repeated while the loss scale can
+    still be lowered, and raises NotFiniteError after that.
+    """
+    losses: list[float] = []
+    while len(losses) < num_steps:
+        started = clock()
+        may_overflow = trainer.loss_scale > 1
         result = trainer.step()
         if result.tokens:
             losses.append(result.loss)
@@ -318,15 +349,7 @@ def _take_step(
             raise NotFiniteError(
                 f"the first step's gradient is not finite (loss {result.loss:.3g})"
             )
-    sample_s = clock() - started
-    overhead_s = min(overhead_s, sample_s)
-    return report.StepFacts(
-        loss=losses[0],
-        step_s=overhead_s + (sample_s - overhead_s) * inner.batch_size / size,
-        overhead_s=overhead_s,
-        device=room.device,
-        precision=fit.precision,
-    )
+    return losses[0], clock() - started
 
 
 if __name__ == "__main__":

@@ -27,4 +27,5 @@ def with_unsigned_keys(run: RunSpec, directory: Path) -> RunSpec:
         paths = _PATHS.validate_json(path.read_bytes()) if path.exists() else ()
     except ValidationError as error:
         raise UserError(f"{path} is damaged; remove it, and the key data.eval_paths") from error
-    return run.model_copy(update={"data": run.data.model_copy(update={"eval_paths": paths})})
+    data = run.data.model_copy(update={"eval_paths": paths})
+    return run.model_copy(update={"data": data})

@@ -28,13 +28,14 @@ from p2pdiloco_daemon.system.progress import progress_bar
 
 def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     """Builds the run. A bad configuration is refused before the images are read."""
-    draft, files = inputs.draft, RunFiles.in_directory(directory)
+    draft = inputs.draft
+    files = RunFiles.in_directory(directory)
     config, processing = architecture_of(inputs)
     room = _check_architecture(inputs, config)
     own_classes = vision.classes_of(config) if inputs.model.checkpoint else []
     written = _write_images(inputs, processing, own_classes, files)
     classes = list(written.counts)
-    model = _original(inputs, vision.with_classes(config, classes))
+    model = _original_model(inputs, vision.with_classes(config, classes))
     logits = probes.probe_image_logits(model, processing.size)
     if draft.adapter:
         if draft.adapter.start:
@@ -59,7 +60,8 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
 
 def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
     """Returns the model's configuration, still without classes, and its image processor."""
-    model, data = inputs.model, inputs.draft.data
+    model = inputs.model
+    data = inputs.draft.data
     if model.checkpoint:
         return vision.checkpoint_config(model.checkpoint), ImageProcessing.load(model.checkpoint)
     stated = vision.stated_side(model)
@@ -115,7 +117,8 @@ def _write_images(
     def as_in_checkpoint(found: list[str]) -> list[str]:
         return own_classes if sorted(found) == sorted(own_classes) else found
 
-    data, report = inputs.draft.data, inputs.report
+    data = inputs.draft.data
+    report = inputs.report
     source = open_images(data, inputs.base, report, data.classes)
     classes = Classes(data.classes or source.classes, bool(data.classes), as_in_checkpoint)
     with progress_bar("reading the images") as progress:
@@ -123,11 +126,12 @@ def _write_images(
         return write_image_shards(images, classes, processing.size, files.data, report)
 
 
-def _original(inputs: Inputs, config: PretrainedConfig) -> PreTrainedModel:
+def _original_model(inputs: Inputs, config: PretrainedConfig) -> PreTrainedModel:
     """Returns the classifier with its first weights: the checkpoint's, or random ones."""
-    seed, warn = inputs.draft.seed, inputs.warnings.append
-    if checkpoint := inputs.model.checkpoint:
-        return vision.pretrained_classifier(checkpoint, config, seed, warn=warn)
+    seed = inputs.draft.seed
+    checkpoint = inputs.model.checkpoint
+    if checkpoint:
+        return vision.pretrained_classifier(checkpoint, config, seed, warn=inputs.warnings.append)
     return vision.new_classifier(config, seed)
 
 

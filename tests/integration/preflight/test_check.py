@@ -258,7 +258,10 @@ def test_a_slow_step_is_told_in_minutes() -> None:
     ("config", "cause"),
     [
         ({"model_type": "llama", "num_layers": 4}, "num_layers: unknown.*num_hidden_layers"),
-        ({"model_type": "qwen3", "num_key_value_heads": 32}, "fails in a trial|does not describe"),
+        (
+            {"model_type": "qwen3", "num_key_value_heads": 32},
+            "fails in a preflight check|does not describe",
+        ),
         ({"model_type": "bert"}, "is not causal"),
     ],
 )
