@@ -36,7 +36,7 @@ class BaseFetcher:
         throttle: Throttle,
     ) -> None:
         self._files = sorted(listed(spec, "base/"), key=lambda file: not is_weights(file))
-        hub = spec.manifest and spec.manifest.hub
+        hub = spec.manifest.hub if spec.manifest else None
         self._hub = HubFetcher(hub, store, report, throttle) if hub else None
         self._store = store
         self._peers = peers
@@ -47,14 +47,15 @@ class BaseFetcher:
         for file in self._store.missing(self._files):
             named = folder / name_of(file)
             others = await asyncio.to_thread(matching, folder, f"*{named.suffix}")
-            if await self._store.adopt(file, dict.fromkeys([named, *others])):
-                self._tell(file, f"from {folder}")
+            candidates = dict.fromkeys([named, *others])
+            if await self._store.adopt(file, candidates):
+                self._report_source(file, f"from {folder}")
             elif is_weights(file):
+                fault = "differs from" if named in others else "is missing; it is"
                 raise UserError(
-                    f"--base: {named} {'differs from' if named in others else 'is missing; it is'} "
-                    f"the file that this run adapts ({file.num_bytes:,} bytes, SHA-256 "
-                    f"{file.sha256}); name the folder of that checkpoint, or leave out --base to "
-                    "download it"
+                    f"--base: {named} {fault} the file that this run adapts ({file.num_bytes:,} "
+                    f"bytes, SHA-256 {file.sha256}); name the folder of that checkpoint, or leave "
+                    "out --base to download it"
                 )
 
     async def fetch(self) -> None:
@@ -67,13 +68,14 @@ class BaseFetcher:
             obstacle = await self._hub.fetch(file) if self._hub else _NO_HUB
             if obstacle:
                 if self._hub and self._hub.is_gated:
-                    obstacle += f". {_why_log_in(sum(each.num_bytes for each in missing))}"
-                self._tell(file, f"from peers, because {obstacle}")
+                    missing_bytes = sum(each.num_bytes for each in missing)
+                    obstacle += f". {_why_log_in(missing_bytes)}"
+                self._report_source(file, f"from peers, because {obstacle}")
                 await self._peers.fetch(file)
         if self._files and self._report.files.base_source is None:
             self._report.set_base_source("already in this node's directory")
 
-    def _tell(self, file: RunFile, source: str) -> None:
+    def _report_source(self, file: RunFile, source: str) -> None:
         """Reports the source of the base model, if this file holds weights."""
         if is_weights(file):
             self._report.set_base_source(source)

@@ -96,11 +96,14 @@ def batched_progress(report: Callable[[ByteCount], None]) -> Iterator[Progress]:
     def progress(done: int, total: int | None) -> None:
         nonlocal count, due_at
         # These may be numpy integers.
-        done, total = int(done), int(total or 0) or None
-        count = ByteCount(done, total, count.new + done - count.done if count else 0)
+        done = int(done)
+        total = int(total) if total else None
+        unreported = count.new + done - count.done if count else 0
+        count = ByteCount(done, total, unreported)
         if count.new >= PROGRESS_EVERY_BYTES or time.monotonic() >= due_at:
             report(count)
-            count, due_at = ByteCount(done, total, 0), time.monotonic() + PROGRESS_EVERY_S
+            count = ByteCount(done, total, 0)
+            due_at = time.monotonic() + PROGRESS_EVERY_S
 
     try:
         yield progress

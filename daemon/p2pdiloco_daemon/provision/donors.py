@@ -61,8 +61,10 @@ class Donors:
         asked = [peer for peer in self._sample if (peer, file) not in self._banned_until]
         answers = await self._ask_all(asked, file, ANSWER_S if patient else GRACE_S)
         holders = [peer for peer in asked if answers.get(peer)]
+        if patient or not holders:
+            return holders
         slow = [peer for peer in asked if peer not in answers]
-        return holders + slow if holders and not patient else holders
+        return holders + slow
 
     async def known(self) -> list[str]:
         """Returns the bootstrap peers, then a sample of the members."""
@@ -96,7 +98,8 @@ class Donors:
         members = sorted(set(await self._find_members()) - set(self.first_peers))
         random.shuffle(members)
         self._sample = [*members[:MEMBERS_ASKED_MAX], *self.first_peers]
-        self._sampled_at = now = self._now()
+        now = self._now()
+        self._sampled_at = now
         self._banned_until = {key: end for key, end in self._banned_until.items() if end > now}
 
     async def _ask_all(
@@ -110,7 +113,8 @@ class Donors:
 
         async def ask(peer: str) -> None:
             has_it = await self.has(peer, file_path(file.sha256), file.num_bytes)
-            if has_it and not any(answers.values()) and not deadline.expired():
+            is_first_yes = has_it and not any(answers.values())
+            if is_first_yes and not deadline.expired():
                 deadline.reschedule(self._now() + grace_s)
             answers[peer] = has_it
 
@@ -125,8 +129,8 @@ class Donors:
 
         A busy peer is assumed to have it. An unreachable peer is dropped from the sample.
         """
-        place = memoryview(bytearray(1))
-        chunk = Chunk(path, 0, num_bytes, place, ANSWER_S, lambda _: None)
+        first_byte = memoryview(bytearray(1))
+        chunk = Chunk(path, 0, num_bytes, first_byte, ANSWER_S, lambda _: None)
         try:
             await self._exchange.fetch_chunk(peer, chunk)
         except Busy:

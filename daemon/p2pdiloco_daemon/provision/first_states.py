@@ -52,8 +52,12 @@ class FirstStates:
         donors: Donors,
         report: ProvisionReport,
     ) -> None:
-        self._spec, self._storage, self._store = spec, storage, store
-        self._exchange, self._donors, self._report = exchange, donors, report
+        self._spec = spec
+        self._storage = storage
+        self._store = store
+        self._exchange = exchange
+        self._donors = donors
+        self._report = report
 
     async def build(self, forkserver: Forkserver | None) -> None:
         """Writes version 0 of the fragments, unless the node has already begun to get a state.
@@ -64,15 +68,18 @@ class FirstStates:
         try:
             weights = await asyncio.to_thread(_read_weights, self._store.root / HUB_WEIGHTS_FILE)
             if not await self._storage.disk.run(self._has_begun):
-                obstacle = await self._why_no_replay() or await self._from_hub(weights, forkserver)
+                obstacle = await self._why_no_replay()
+                if not obstacle:
+                    obstacle = await self._from_hub(weights, forkserver)
                 if obstacle:
                     self._report.set_base_source(f"from peers, because {obstacle}")
         except (UserError, StoreError, ChildFailed, ValidationError) as error:
             obstacle = f"the hub's files cannot be used: {one_line(error)}"
             self._report.set_base_source(f"from peers, because {obstacle}")
-        with suppress(StoreError):
-            for file in weights.files if weights else ():
-                await self._store.discard(file)
+        if weights:
+            with suppress(StoreError):
+                for file in weights.files:
+                    await self._store.discard(file)
 
     def _has_begun(self) -> bool:
         """Returns whether version 0 is built already, or any state is stored or arriving."""
@@ -88,7 +95,8 @@ class FirstStates:
         It judges by the largest fragment. The peers' answers are not verified, because a lie can
         only cost a download.
         """
-        replica, peers = self._storage.replica, (await self._donors.known())[:PEERS_ASKED_MAX]
+        replica = self._storage.replica
+        peers = await self._donors.known()
         p = max(replica.fragments, key=lambda fragment: fragment.size).index
         versions: list[int] = []
         is_replayable: list[bool] = []
@@ -96,17 +104,18 @@ class FirstStates:
         async def ask(peer: str) -> None:
             with suppress(*Expected):
                 async with asyncio.timeout(ANSWER_S):
-                    records, snapshots = unpack_page(await self._exchange.records(peer, p, 0))
-                versions.extend([*(r.version for r in records), *(s.version for s in snapshots)])
+                    page = await self._exchange.records(peer, p, 0)
+                    records, snapshots = unpack_page(page)
+                versions.extend(record.version for record in records)
+                versions.extend(snapshot.version for snapshot in snapshots)
                 num_bytes = sum(record.payload_bytes for record in records)
                 if records and records[0].version == 1 and num_bytes < replica.state_bytes(p):
                     path = merge_path(p, 1, records[0].payload_digest)
-                    is_replayable.append(
-                        await self._donors.has(peer, path, records[0].payload_bytes)
-                    )
+                    has_first_merge = await self._donors.has(peer, path, records[0].payload_bytes)
+                    is_replayable.append(has_first_merge)
 
         async with asyncio.TaskGroup() as group:
-            for peer in peers:
+            for peer in peers[:PEERS_ASKED_MAX]:
                 group.create_task(ask(peer), name=f"asking {peer}")
         if not any(versions) or any(is_replayable):
             return None
@@ -117,7 +126,8 @@ class FirstStates:
         hub = HubFetcher(weights.source, self._store, self._report, self._exchange.throttle)
         await self._store.scan(weights.files)
         for file in self._store.missing(weights.files):
-            if obstacle := await hub.fetch(file):
+            obstacle = await hub.fetch(file)
+            if obstacle:
                 return obstacle
         request = FirstStatesRequest(self._spec, self._store.root)
         differing = await call_in_child(

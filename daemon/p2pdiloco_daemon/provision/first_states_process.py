@@ -21,12 +21,16 @@ def write_first_states(request: FirstStatesRequest) -> list[int]:
 
     A new head, or weights that are unpacked from 4 bits, may differ between machines.
     """
-    spec, files, differing = request.spec, RunFiles(request.root), []
+    spec = request.spec
+    files = RunFiles(request.root)
     assert spec.genesis
     tensors = FragmentTensors(_tensors(spec, files), fragments_of(spec))
-    for fragment, digest in zip(tensors.fragments, spec.genesis.state_digests, strict=True):
-        tensors.read(fragment.index, anchor := np.empty(fragment.size, np.float32))
-        if write_genesis(files.base, fragment.index, anchor, spec.stores_momentum) != digest:
+    differing = []
+    for fragment, signed_digest in zip(tensors.fragments, spec.genesis.state_digests, strict=True):
+        anchor = np.empty(fragment.size, np.float32)
+        tensors.read(fragment.index, anchor)
+        digest = write_genesis(files.base, fragment.index, anchor, spec.stores_momentum)
+        if digest != signed_digest:
             genesis_path(files.base, fragment.index).unlink()
             differing.append(fragment.index)
     return differing

@@ -21,6 +21,7 @@ HUB_ANSWER_S = 8.0
 """The time limit from the name lookup to the first byte, whatever the hub client's timeouts are."""
 
 HUB_SILENCE_S = 20.0
+"""The time without any progress after which a download that has begun counts as failed."""
 
 HUB_PATIENCE_S = 330.0
 """How long a hub that has stopped sending is retried. Its rate limits last five minutes."""
@@ -46,7 +47,10 @@ class HubFetcher:
     def __init__(
         self, hub: HubSource, store: FileStore, report: ProvisionReport, throttle: Throttle
     ) -> None:
-        self._hub, self._store, self._report, self._throttle = hub, store, report, throttle
+        self._hub = hub
+        self._store = store
+        self._report = report
+        self._throttle = throttle
         self.is_gated = False
         """Whether the hub has refused this user."""
         self._now = asyncio.get_running_loop().time
@@ -55,42 +59,59 @@ class HubFetcher:
         self._barred_until = -inf
         """The time at which the pause of the hub's last `Retry-After` ends."""
         self._differing: set[RunFile] = set()
+        """The files whose download had a wrong digest. They are not downloaded again."""
 
     async def fetch(self, file: RunFile) -> str | None:
         """Fetches a file. Returns None on success, and otherwise the reason. Raises StoreError."""
-        name, source = self._hub.repository, "from this machine's hub cache"
-        if not await self._store.adopt(file, await asyncio.to_thread(_cached, self._hub, file)):
-            if hub_settings.HF_HUB_OFFLINE:
-                return "HF_HUB_OFFLINE is set"
-            if file not in self._differing and (obstacle := await self._download(file)):
-                self._report.set_problem(None)
+        cached = await asyncio.to_thread(_cached, self._hub, file)
+        if await self._store.adopt(file, cached):
+            source = "from this machine's hub cache"
+        else:
+            obstacle = await self._download_and_verify(file)
+            if obstacle:
                 return obstacle
-            if file in self._differing or not await self._store.finish(file):
-                self._differing.add(file)
-                return f"{name_of(file)} of {name} on the hub differs from the run's"
             source = "from the hub"
         if is_weights(file):
-            self._report.set_base_source(f"{source} ({name})")
+            self._report.set_base_source(f"{source} ({self._hub.repository})")
         return None
+
+    async def _download_and_verify(self, file: RunFile) -> str | None:
+        """Downloads a file into the store. Returns None on success, and otherwise the reason."""
+        if hub_settings.HF_HUB_OFFLINE:
+            return "HF_HUB_OFFLINE is set"
+        if file not in self._differing:
+            obstacle = await self._download(file)
+            if obstacle:
+                self._report.set_problem(None)
+                return obstacle
+            if await self._store.finish(file):
+                return None
+            self._differing.add(file)
+        return f"{name_of(file)} of {self._hub.repository} on the hub differs from the run's"
 
     async def _download(self, file: RunFile) -> str | None:
         """Completes the partial file, with retries. Returns why it gave up, or None on success."""
-        name, (pause_s, longest_s) = self._hub.repository, HUB_RETRY_S
+        name = self._hub.repository
+        first_pause_s, longest_s = HUB_RETRY_S
+        pause_s = first_pause_s
         if self._now() < self._barred_until:
             return f"the hub has asked for a pause of {self._barred_until - self._now():.0f} s"
         while (offset := await self._store.resume_offset(file)) < file.num_bytes:
             refusal = await self._attempt(file, offset)
-            if not refusal or await self._store.resume_offset(file) >= offset + HUB_PROGRESS_BYTES:
-                self._failing_since, pause_s = None, HUB_RETRY_S[0]
             if not refusal:
+                self._failing_since = None
                 break
+            if await self._store.resume_offset(file) >= offset + HUB_PROGRESS_BYTES:
+                self._failing_since = None
+                pause_s = first_pause_s
             obstacle = f"the hub did not give {name} ({refusal.reason})"
             if refusal.status in (401, 403):
                 self.is_gated = True
                 return f"{obstacle}; {advice_for_gated(name)}"
             wait_s = max(pause_s, refusal.retry_after_s)
             self._has_answered |= refusal.status is not None
-            if refusal.is_final or (left_s := self._patience_left_s()) < wait_s:
+            left_s = 0.0 if refusal.is_final else self._patience_left_s()
+            if refusal.is_final or left_s < wait_s:
                 self._barred_until = self._now() + refusal.retry_after_s
                 return obstacle
             self._report.set_problem(
@@ -113,7 +134,8 @@ class HubFetcher:
         try:
             with self._report.working(f"Downloading {name_of(file)}", is_transfer=True) as progress:
                 progress(offset, file.num_bytes)
-                target, on_bytes = self._store.partial(file), partial(self._on_bytes, progress)
+                target = self._store.partial(file)
+                on_bytes = partial(self._on_bytes, progress)
                 refusal = await download(self._hub, file, target, self._throttle, on_bytes)
         except (UserError, ChildFailed) as error:
             return Refusal(str(error))
@@ -153,7 +175,7 @@ def is_weights(file: RunFile) -> bool:
 
 
 def matching(folder: Path, pattern: str) -> list[Path]:
-    """Returns the files of a glob pattern; none if the folder cannot be read."""
+    """Returns the files that match a glob pattern, or none if the folder cannot be read."""
     try:
         return sorted(folder.glob(pattern))
     except OSError:

@@ -36,14 +36,16 @@ def download(url: str, partial: Path, num_bytes: int, progress: Progress) -> Ref
         with get_session().stream(
             "GET", url, headers=build_hf_headers() | wanted, follow_redirects=True, timeout=None
         ) as response:
-            if (status := response.status_code) not in (200, 206):
+            status = response.status_code
+            if status not in (200, 206):
                 is_final = status < 500 and status not in (408, 429)
                 return Refusal(f"HTTP {status}", status, retry_after_s(response.headers), is_final)
-            offset = file.tell() if response.status_code == 206 else 0
+            offset = file.tell() if status == 206 else 0
             for piece in response.iter_bytes():
                 if offset + len(piece) > num_bytes:
                     return Refusal("its file is larger than the run's", is_final=True)
-                file.write(piece[file.tell() - offset :])  # a mirror may ignore the range
+                num_held = file.tell() - offset  # more than 0 if a mirror ignores the range
+                file.write(piece[num_held:])
                 offset += len(piece)
                 progress(offset, num_bytes)
     is_short = offset < num_bytes  # a broken connection would have raised an error instead

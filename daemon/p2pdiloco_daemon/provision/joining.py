@@ -16,11 +16,13 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 async def find_members(network: Network, run_id: str, storage: NodeStorage) -> list[str]:
     """Returns the other members: those in the DHT, and then those remembered on disk."""
     remembered = await storage.disk.run(storage.load_peers)
-    if (host := network.host) is None:
+    host = network.host
+    if host is None:
         return []
     found: list[str] = []
     with suppress(*Expected):
-        found = [member.peer for member in await Discovery(host, run_id).members()]
+        members = await Discovery(host, run_id).members()
+        found = [member.peer for member in members]
     for peer in remembered.keys() - found:
         host.remember(peer, remembered[peer])
     return [peer for peer in (*found, *remembered) if peer != host.peer_id]

@@ -22,7 +22,8 @@ progress."""
 
 def own_paths(files: RunFiles, given: Sequence[str]) -> list[str]:
     """Returns the given paths, or else the remembered ones, or raises UserError. It blocks."""
-    if paths := list(given) or remembered_paths(files):
+    paths = list(given) or remembered_paths(files)
+    if paths:
         return paths
     raise UserError(
         "in this run each member trains on its own data, which never leaves its machine; "
@@ -39,7 +40,8 @@ async def tokenize(
 ) -> None:
     """Brings the shards in `files.data` up to date. Raises UserError if the data is unusable."""
     assert spec.data_format, "a script reads its own data"
-    request = TokenizeRequest(files.localized(spec).data, spec.data_format, files.root, (*paths,))
+    data = files.localized(spec).data
+    request = TokenizeRequest(data, spec.data_format, files.root, tuple(paths))
     doing = "Tokenizing" if spec.traits.has_sequences else "Reading"
     with report.working(f"{doing} this machine's data") as progress:
 

@@ -53,15 +53,17 @@ class PeerFetcher:
         self._exchange = exchange
         self._store = store
         self._report = report
-        self._was_wrong: set[RunFile] = set()
+        self._arrived_corrupt: set[RunFile] = set()
 
     async def fetch(self, file: RunFile) -> None:
         """Fetches a file, unless the store has it or another file with the same digest.
 
         Raises Unavailable or StoreError. A later call resumes where this one stopped.
         """
+        if self._store.has(file):
+            return
         twin = self._store.served.get(file.sha256)
-        if self._store.has(file) or (twin and await self._store.adopt(file, [twin])):
+        if twin and await self._store.adopt(file, [twin]):
             return
         for _ in range(ATTEMPTS_MAX):
             sources = await self._download(file)
@@ -71,7 +73,7 @@ class PeerFetcher:
                 sorted(short_id(source) or "an earlier attempt" for source in sources)
             )
             logger.warning("%s from %s has a wrong digest; it is fetched again", file.name, names)
-            self._was_wrong.add(file)
+            self._arrived_corrupt.add(file)
             if len(sources) == 1 and KEPT not in sources:
                 self.donors.ban(sources.pop(), file)
         raise Unavailable(file, "peers sent wrong bytes")
@@ -85,7 +87,7 @@ class PeerFetcher:
             for start in range(offset, file.num_bytes, SEGMENT_BYTES):
                 donors = await self._choose_donors(file, sources)
                 try:
-                    sources |= await self._segment(file, start, donors, progress)
+                    sources |= await self._fetch_segment(file, start, donors, progress)
                 except NotGathered as error:
                     raise Unavailable(file, "the peers that have it stopped sending") from error
         return sources
@@ -96,7 +98,7 @@ class PeerFetcher:
         A file that has arrived corrupt before gets a single donor: preferably one that is among its
         `sources` already, and otherwise a bootstrap peer.
         """
-        is_suspect = file in self._was_wrong
+        is_suspect = file in self._arrived_corrupt
         donors = await self.donors.of(file, patient=is_suspect)
         if not donors:
             raise Unavailable(file, self.donors.why_none(file))
@@ -107,14 +109,15 @@ class PeerFetcher:
             return [max(donors, key=lambda d: (d in sources, d in self.donors.first_peers))]
         return donors
 
-    async def _segment(
+    async def _fetch_segment(
         self, file: RunFile, start: int, donors: Sequence[str], progress: Progress
     ) -> set[str]:
         """Fetches the segment that begins at `start`, and returns the donors that sent its chunks.
 
         Each chunk is appended to the partial file soon after all chunks before it have arrived.
         """
-        body, path = Download(min(SEGMENT_BYTES, file.num_bytes - start)), file_path(file.sha256)
+        body = Download(min(SEGMENT_BYTES, file.num_bytes - start))
+        path = file_path(file.sha256)
 
         async def fetch(
             donor: str, at: int, place: memoryview, alive: Callable[[int], None]
@@ -125,7 +128,8 @@ class PeerFetcher:
             await self._exchange.fetch_chunk(donor, chunk)
 
         gathering = asyncio.create_task(gather_chunks(donors, body, fetch), name=file.name)
-        num_written, has_ended = 0, False
+        num_written = 0
+        has_ended = False
         try:
             while not has_ended:
                 await asyncio.wait((gathering,), timeout=WRITE_EVERY_S)

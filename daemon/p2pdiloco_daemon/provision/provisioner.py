@@ -59,7 +59,9 @@ class Provisioner:
         self._peers = PeerFetcher(exchange, donors, self.store, report)
         self._exchange = exchange
         self.shards: ShardKeeper | None = None
-        if self._reads_data and not self._is_own and (shards := training_shards(spec)):
+        reads_shards = self._reads_data and not self._is_own
+        shards = training_shards(spec) if reads_shards else None
+        if shards:
             first = first_shard(spec.seed, node_key, len(shards))
             self.shards = ShardKeeper(shards, first, self.store, self._peers, report)
 
@@ -69,10 +71,14 @@ class Provisioner:
         It retries for ever, and reports what is in the way. It raises UserError for a problem that
         waiting cannot solve.
         """
-        spec, options, stage = self._spec, self._options, self._report.in_stage
+        spec = self._spec
+        options = self._options
+        stage = self._report.in_stage
         self._require_tokenizer()
         paths = await self._choose_data()
-        wanted = (f for f in listed(spec) if not (paths and f.name.startswith("data/")))
+        wanted = list(listed(spec))
+        if paths:  # `data/` then holds the member's own shards
+            wanted = [file for file in wanted if not file.name.startswith("data/")]
         with stage(Cause.STARTING, "Checking the run's files that are on disk."):
             await self.store.scan(wanted)
         if self._prepare_workload:
@@ -98,9 +104,11 @@ class Provisioner:
         Call it after `prepare`.
         """
         if self._spec.adapter is None and listed(self._spec, HUB_WEIGHTS_FILE):
-            parts = self.store, self._exchange, self._peers.donors, self._report
+            first_states = FirstStates(
+                self._spec, storage, self.store, self._exchange, self._peers.donors, self._report
+            )
             with self._report.in_stage(Cause.FETCHING_BASE, "Fetching the first weights."):
-                await FirstStates(self._spec, storage, *parts).build(self._options.forkserver)
+                await first_states.build(self._options.forkserver)
 
     def _require_tokenizer(self) -> None:
         """Refuses a run that names a tokenizer but does not carry it.
@@ -108,7 +116,9 @@ class Provisioner:
         That name may be a path on the owner's machine, which must not be opened here.
         """
         if self._spec.data.tokenizer != "bytes" and not listed(self._spec, "tokenizer/"):
-            raise UserError("this run does not carry its tokenizer; its owner must make it anew")
+            raise UserError(
+                "this run does not carry its tokenizer; ask its owner to start a new run"
+            )
 
     async def _choose_data(self) -> list[str]:
         """Reports where the data comes from, and returns the member's own paths, if any."""
@@ -126,8 +136,9 @@ class Provisioner:
 
     async def _fetch(self, *prefixes: str) -> None:
         with self._report.in_stage(Cause.FETCHING_FILES, FETCHING_FILES):
-            for file in (file for prefix in prefixes for file in listed(self._spec, prefix)):
-                await self._retry(partial(self._peers.fetch, file))
+            for prefix in prefixes:
+                for file in listed(self._spec, prefix):
+                    await self._retry(partial(self._peers.fetch, file))
 
     async def _retry(self, step: Callable[[], Awaitable[None]]) -> None:
         """Repeats `step` until it succeeds, and reports each failure as the current problem."""

@@ -52,7 +52,7 @@ class ShardKeeper:
     async def fetch_first(self) -> None:
         """Ensures that at least one shard is on disk. Raises the errors of `PeerFetcher.fetch`."""
         if not self._held():
-            failure = await self._fetch(self._circle(), 1)
+            failure = await self._fetch(self._reading_order(), 1)
             if failure and not self._held():
                 raise failure
         self._report.set_shards(len(self._held()), len(self._shards))
@@ -70,12 +70,13 @@ class ShardKeeper:
         """Fetches the next available shards and evicts others. Returns whether none was skipped."""
         failure: Exception | None
         try:
-            failure = await self._fetch(self._circle(), 1 + SHARDS_AHEAD)
+            failure = await self._fetch(self._reading_order(), 1 + SHARDS_AHEAD)
         except StoreError as error:
             failure = error
         with suppress(StoreError):
             await self._evict()
-        num_held, num_total = len(self._held()), len(self._shards)
+        num_held = len(self._held())
+        num_total = len(self._shards)
         self._report.set_shards(num_held, num_total)
         meanwhile = f"the learner repeats the shards that it holds ({num_held} of {num_total})"
         problem = f"{failure} Until it arrives, {meanwhile}." if failure else None
@@ -105,9 +106,9 @@ class ShardKeeper:
                 return
             await self._store.remove(held[-1])
 
-    def _circle(self) -> list[RunFile]:
+    def _reading_order(self) -> list[RunFile]:
         """Returns all shards in reading order, beginning with the current one."""
         return [*self._shards[self._current :], *self._shards[: self._current]]
 
     def _held(self) -> list[RunFile]:
-        return [shard for shard in self._circle() if self._store.has(shard)]
+        return [shard for shard in self._reading_order() if self._store.has(shard)]

@@ -13,7 +13,8 @@ PROGRESS_S = 0.5
 async def show_fetches(replica: Replica, exchange: Exchange, report: ProvisionReport) -> None:
     """Shows a bar while a fragment is missing or its state is being fetched. Runs for ever."""
     while True:
-        if missing := _missing(replica):
+        missing = _missing(replica)
+        if missing:
             await _show("Fetching the model's fragments", missing, replica, exchange, report)
         elif _arriving(exchange):
             await _show("Catching up with the run", set(), replica, exchange, report)
@@ -31,11 +32,16 @@ async def _show(
     sizes = {p: replica.state_bytes(p) for p in counted}
     done: dict[int, int] = {}
     with report.working(what, is_transfer=True) as progress:
-        while lacking := _missing(replica) | set(arriving := _arriving(exchange)):
+        while True:
+            arriving = _arriving(exchange)
+            lacking = _missing(replica) | set(arriving)
+            if not lacking:
+                return
             for p, body in arriving.items():
-                done[p], sizes[p] = body.num_bytes_received, body.num_bytes_wanted
-            here = sum(done.get(p, 0) if p in lacking else size for p, size in sizes.items())
-            progress(here, sum(sizes.values()))
+                done[p] = body.num_bytes_received
+                sizes[p] = body.num_bytes_wanted
+            done_bytes = sum(done.get(p, 0) if p in lacking else size for p, size in sizes.items())
+            progress(done_bytes, sum(sizes.values()))
             await asyncio.sleep(PROGRESS_S)
 
 
@@ -45,5 +51,9 @@ def _missing(replica: Replica) -> set[int]:
 
 def _arriving(exchange: Exchange) -> dict[int, Download]:
     """Returns the downloads of states that are under way, by fragment."""
-    bodies = exchange.arriving.items()
-    return {int(path.split("/")[3]): body for path, body in bodies if path.startswith("/v1/state/")}
+    downloads = {}
+    for path, body in exchange.arriving.items():
+        if path.startswith("/v1/state/"):
+            fragment = int(path.split("/")[3])
+            downloads[fragment] = body
+    return downloads

@@ -81,7 +81,7 @@ class FileStore:
 
     async def resume_offset(self, file: RunFile) -> int:
         """Returns the number of the file's bytes that have arrived."""
-        return await _on_disk(self.partial(file), lambda p: p.stat().st_size if p.exists() else 0)
+        return await _on_disk(self.partial(file), _size_or_zero)
 
     async def append(self, file: RunFile, data: bytes | memoryview) -> None:
         await _on_disk(self.partial(file), lambda path: _append(path, data))
@@ -117,7 +117,8 @@ class FileStore:
         """Returns whether `path` can be read, and has the size and digest of `file`."""
         digest = hashlib.sha256()
         with suppress(OSError):
-            if (await asyncio.to_thread(path.stat)).st_size == file.num_bytes:
+            stat = await asyncio.to_thread(path.stat)
+            if stat.st_size == file.num_bytes:
                 with self._report.working(f"Checking {file.name}") as progress:
                     async for end, block in _blocks(path, file.num_bytes):
                         await asyncio.to_thread(digest.update, block)
@@ -138,6 +139,10 @@ async def _blocks(path: Path, num_bytes: int) -> AsyncIterator[tuple[int, bytes]
     for offset in range(0, num_bytes, BLOCK_BYTES):
         block = await asyncio.to_thread(_read, path, offset)
         yield offset + len(block), block
+
+
+def _size_or_zero(path: Path) -> int:
+    return path.stat().st_size if path.exists() else 0
 
 
 def _read(path: Path, offset: int) -> bytes:

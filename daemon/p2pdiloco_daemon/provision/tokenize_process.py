@@ -38,7 +38,8 @@ def update_shards(
 
     `data.paths` must be absolute.
     """
-    receipt_path, inputs = files.root / RECEIPT_FILE, _fingerprint(data, files.root)
+    receipt_path = files.root / RECEIPT_FILE
+    inputs = _fingerprint(data, files.root)
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
         if receipt["inputs"] == inputs and receipt["shards"] == _digests(files.data):
@@ -60,13 +61,14 @@ def _write_tokens(
     data: DataSpec, kind: DataFormat, files: RunFiles, report: DataReport, progress: Progress
 ) -> str:
     """Tokenizes the data into new shards, and returns a line with the counts."""
-    tokenizer, segments = load_tokenizer(data.tokenizer), files.root / "tokenized"
-    _, examples = Preparation(data, kind, tokenizer, files.root, report, segments).examples(
-        progress
-    )
-    length, folder = data.sequence_length, _emptied(files.data)
+    tokenizer = load_tokenizer(data.tokenizer)
+    segments = files.root / "tokenized"
+    preparation = Preparation(data, kind, tokenizer, files.root, report, segments)
+    _, examples = preparation.examples(progress)
+    _make_empty(files.data)
     write_shards: Callable[..., ShardSummary] = load(definition_of_format(kind).shard_writer)
-    made = write_shards(examples, kind, tokenizer, length, folder, data.max_tokens)
+    length = data.sequence_length
+    made = write_shards(examples, kind, tokenizer, length, files.data, data.max_tokens)
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
     held_out = f", {made.num_held_out:,} held out" if made.num_held_out else f"; {ALL_TRAINED}"
@@ -82,18 +84,19 @@ def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress:
     from p2pdiloco.models.vision import checkpoint_config, classes_of
 
     processing = ImageProcessing.load(str(files.model))
-    classes = Classes(classes_of(checkpoint_config(str(files.model))), are_fixed=True)
+    config = checkpoint_config(str(files.model))
+    classes = Classes(classes_of(config), are_fixed=True)
     source = open_images(data, files.root, report, classes.names)
     images = prepare_images(source, processing.resize, report, progress)
-    made = write_image_shards(images, classes, processing.size, _emptied(files.data), report)
+    _make_empty(files.data)
+    made = write_image_shards(images, classes, processing.size, files.data, report)
     return f"{made.num_images:,} images to train on, {made.num_held_out:,} held out"
 
 
-def _emptied(folder: Path) -> Path:
+def _make_empty(folder: Path) -> None:
     with suppress(FileNotFoundError):
         shutil.rmtree(folder)
     folder.mkdir(parents=True)
-    return folder
 
 
 def _fingerprint(data: DataSpec, directory: Path) -> str:
@@ -102,7 +105,8 @@ def _fingerprint(data: DataSpec, directory: Path) -> str:
     for path in find_files(data.paths, directory, DataReport()):
         with disk_access(path):
             stat = path.stat()
-        digest.update(ascii((str(path), stat.st_size, stat.st_mtime_ns, stat.st_ino)).encode())
+        identity = (str(path), stat.st_size, stat.st_mtime_ns, stat.st_ino)
+        digest.update(ascii(identity).encode())
     return digest.hexdigest()
 
 
