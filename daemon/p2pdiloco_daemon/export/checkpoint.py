@@ -58,7 +58,7 @@ SCORED_PARAMETERS_MAX = 500_000_000
 """The largest model that an export evaluates. A CPU takes minutes for a larger model: one thread
 needs about six for 1.7 B parameters."""
 
-_UNSCORED = "not measured"
+_NOT_EVALUATED = "not measured"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Exported:
     tokens: int | None = None
     """The tokens merged into every fragment. It is None in gossip, which has no merge records."""
     warnings: tuple[str, ...] = ()
-    held_out: str = _UNSCORED
+    held_out: str = _NOT_EVALUATED
     """The held-out loss in words, or the reason why there is none."""
     scale: Scale = field(default_factory=Scale)
     digests: tuple[str, ...] = ()
@@ -108,21 +108,19 @@ def export_checkpoint(
     Raises UserError if the node has no model yet, or if `directory` exists and is not empty.
     """
     require_free_directory(directory)
-    spec, files = _spec_in(node_directory), RunFiles.in_directory(node_directory)
+    spec = _spec_in(node_directory)
+    files = RunFiles.in_directory(node_directory)
     if adapter_only and spec.adapter is None and not spec.model.module:
         raise UserError("this run trains the whole model and has no adapter; leave out --adapter")
     _require_model_files(spec, files)
-    fragments = fragments_of(spec)
     if best:
-        scored, anchors = read_best(node_directory, [fragment.size for fragment in fragments])
-        scored = read_scores(node_directory).fullest_score(scored)
-        exported = Exported(scored.versions, scored, tokens=scored.tokens)
+        exported, anchors = _best_model(spec, node_directory)
     else:
         exported, anchors = current_model(spec, node_directory, newest=newest)
     task = open_task(spec, files)
     exported = replace(exported, scale=Scale.of_run(spec))
-    held_out = _first_peer_s_score(node_directory, exported, anchors) or _why_unscored(task)
-    system, private = _system_message(task)
+    held_out = _stored_evaluation(node_directory, exported, anchors) or _why_not_evaluated(task)
+    system, system_warnings = _system_message(task)
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
 
         def progress(done_bytes: int, total_bytes: int | None) -> None:
@@ -133,27 +131,22 @@ def export_checkpoint(
         task.on_export = progress
         # The size of a merged base is checked in `progress` instead.
         if adapter_only or not spec.adapter:
-            value_bytes = dtype_of(precision).itemsize + {None: 0, "q8_0": 1}.get(gguf, 2)
-            _require_space(folder, directory, value_bytes * sum(map(len, anchors)))
+            num_values = sum(map(len, anchors))
+            _require_space(folder, directory, num_values * _bytes_per_value(precision, gguf))
         if gguf:
             warnings = export_gguf(task, anchors, folder, gguf, system)
         else:
             warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
         if system:
             (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
-        book = read_members(node_directory)
-        outcome = Outcome(
-            num_merges=sum(exported.versions),
-            tokens=book.tokens_merged if book and exported.tokens is None else exported.tokens,
-            held_out=held_out or _UNSCORED,
-            members=credited_members(node_directory),
-        )
+        outcome = _outcome(node_directory, exported, held_out)
         base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
         write_card(folder, spec, Origin(spec, files), outcome, base, system)
     if held_out is None and evaluates:
         tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
-        held_out = _score_for_card(task, anchors, directory / CARD_FILE, device)
-    return replace(exported, warnings=(*(warnings or ()), *private), held_out=held_out or _UNSCORED)
+        held_out = _evaluate_for_card(task, anchors, directory / CARD_FILE, device)
+    all_warnings = (*(warnings or ()), *system_warnings)
+    return replace(exported, warnings=all_warnings, held_out=held_out or _NOT_EVALUATED)
 
 
 def current_model(
@@ -165,23 +158,32 @@ def current_model(
     no average, it is the newest anchors.
     """
     fragments = fragments_of(spec)
-    replica, versions, averaged, has_average = replica_of(spec, fragments), [], [], False
-    tokens, digests = [], []
+    replica = replica_of(spec, fragments)
+    versions = []
+    digests = []
+    tokens = []
+    averaged = []
+    has_average = False
     with Store(node_directory, len(fragments), read_only=True) as store:
         files = AverageFiles(node_directory, store.scratch)
         for fragment in fragments:
             # The average is read first, or a running node could advance it beyond the state.
             before = None if newest else files.read(fragment.index)
             state, records = _newest_state(replica, store, fragment.index)
-            position = Position(state.version, state.digest, _linked(records) if before else ())
+            lineage = _lineage(records) if before else ()
+            position = Position(state.version, state.digest, lineage)
             has_average |= before is not None
             versions.append(state.version)
             digests.append(state.digest)
             tokens.append(unpack_record(records[-1]).tokens_total if records else 0)
             averaged.append(with_newest(before, position, state.anchor, store.scratch))
     averages = tuple(each.average for each in averaged) if has_average else ()
-    merged = None if spec.sync.gossips else min(tokens)
-    exported = Exported(tuple(versions), None, bool(spec.model.module), averages, merged)
+    exported = Exported(
+        versions=tuple(versions),
+        is_state_dict=bool(spec.model.module),
+        averages=averages,
+        tokens=None if spec.sync.gossips else min(tokens),
+    )
     if all(each.num_samples == 1 for each in averages):
         exported = replace(exported, digests=tuple(digests))
     return exported, [each.values for each in averaged]
@@ -196,11 +198,33 @@ def newest_states(
         return [_newest_state(replica, store, fragment.index)[0] for fragment in fragments]
 
 
+def _best_model(spec: RunSpec, node_directory: Path) -> tuple[Exported, list[Vector]]:
+    """Returns the description and the values of the bootstrap peer's best model."""
+    sizes = [fragment.size for fragment in fragments_of(spec)]
+    evaluation, anchors = read_best(node_directory, sizes)
+    evaluation = read_scores(node_directory).fullest_score(evaluation)
+    return Exported(evaluation.versions, evaluation, tokens=evaluation.tokens), anchors
+
+
+def _outcome(node_directory: Path, exported: Exported, held_out: str | None) -> Outcome:
+    """Returns what the model card says about the result of the run."""
+    book = read_members(node_directory)
+    tokens = exported.tokens
+    if tokens is None and book:
+        tokens = book.tokens_merged
+    return Outcome(
+        num_merges=sum(exported.versions),
+        tokens=tokens,
+        held_out=held_out or _NOT_EVALUATED,
+        members=credited_members(node_directory),
+    )
+
+
 def _spec_in(directory: Path) -> RunSpec:
     """Returns the spec of the run in the directory of a node or a bootstrap peer."""
     refuse_relay(directory)
-    of_first_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
-    signed = of_first_peer or open_directory(directory, None).spec()
+    of_bootstrap_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
+    signed = of_bootstrap_peer or open_directory(directory, None).spec()
     if signed is None:
         raise UserError(f"{directory} has not received its run yet; let it join first")
     return signed.spec
@@ -225,11 +249,13 @@ def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
     The base may be linked to a folder that has changed since the node checked it.
     """
     wanted = [file for file in listed(spec) if (files.root / file.name).parent != files.data]
-    done, total = 0, sum(file.num_bytes for file in wanted)
+    total_bytes = sum(file.num_bytes for file in wanted)
+    done_bytes = 0
 
     def on_read(num_bytes: int) -> None:
-        nonlocal done
-        progress(done := done + num_bytes, total)
+        nonlocal done_bytes
+        done_bytes += num_bytes
+        progress(done_bytes, total_bytes)
 
     with progress_bar("checking the run's files") as progress:
         for file in wanted:
@@ -241,8 +267,18 @@ def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
                 )
 
 
+def _bytes_per_value(precision: Precision, gguf: str | None) -> int:
+    """Returns the disk space that one value takes in the checkpoint, and in any GGUF file."""
+    checkpoint_bytes = dtype_of(precision).itemsize
+    if gguf is None:
+        return checkpoint_bytes
+    gguf_bytes = 1 if gguf == "q8_0" else 2
+    return checkpoint_bytes + gguf_bytes
+
+
 def _require_space(folder: Path, directory: Path, needed: int) -> None:
-    if (free := free_disk_bytes(folder)) < needed:
+    free = free_disk_bytes(folder)
+    if free < needed:
         raise UserError(
             f"the export needs about {decimal(needed)} in {directory}, and {decimal(free)} are "
             f"free; {advice_for_space()}, or choose another place. The smallest forms are "
@@ -278,7 +314,7 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
         ) from error
 
 
-def _linked(packed: Sequence[bytes]) -> list[Record]:
+def _lineage(packed: Sequence[bytes]) -> list[Record]:
     """Returns the chain of records that leads to the last one, oldest first.
 
     Records before that chain may belong to an abandoned lineage.
@@ -335,20 +371,20 @@ def credited_members(directory: Path) -> tuple[str, ...] | None:
 
     Only a bootstrap peer knows them, so the result is None for any other directory.
     """
-    if (book := read_members(directory)) is None:
+    book = read_members(directory)
+    if book is None:
         return None
     # Gossip, for example, does not count merged tokens by member.
-    is_untold = not any(member.tokens_merged for member in book.members)
-    return tuple(
-        sorted(
-            shown_name(member.peer, member.name)
-            for member in book.members
-            if member.wants_credit and (member.tokens_merged or is_untold) and not member.accusation
-        )
-    )
+    counts_tokens = any(member.tokens_merged for member in book.members)
+    names = []
+    for member in book.members:
+        has_contributed = member.tokens_merged or not counts_tokens
+        if member.wants_credit and has_contributed and not member.accusation:
+            names.append(shown_name(member.peer, member.name))
+    return tuple(sorted(names))
 
 
-def _first_peer_s_score(
+def _stored_evaluation(
     directory: Path, exported: Exported, anchors: Sequence[Vector]
 ) -> str | None:
     """Describes the bootstrap peer's evaluation of exactly these weights, if there is one.
@@ -363,12 +399,12 @@ def _first_peer_s_score(
     if known is None:
         return None
     known = scores.fullest_score(known)
-    words = _describe_score(exported.scale, known.loss, known.accuracy)
+    words = _describe_evaluation(exported.scale, known.loss, known.accuracy)
     words += on_sample(known.sample_share)
     return words if known.precision == "float32" else f"{words}, in {known.precision}"
 
 
-def _why_unscored(task: Task) -> str | None:
+def _why_not_evaluated(task: Task) -> str | None:
     """Returns why the export will not evaluate the model, or None if it can."""
     spec = task.spec
     assert spec.genesis
@@ -384,14 +420,15 @@ def _why_unscored(task: Task) -> str | None:
     return None
 
 
-def _score_for_card(task: Task, anchors: Sequence[Vector], card: Path, device: str) -> str:
+def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device: str) -> str:
     """Evaluates the model, writes the result into its card, and returns the result in words."""
     try:
         held_out = describe_held_out(task, anchors, device)
-        text = card.read_bytes().replace(f"** {_UNSCORED}\n".encode(), f"** {held_out}\n".encode())
+        placeholder = f"** {_NOT_EVALUATED}\n".encode()
+        text = card.read_bytes().replace(placeholder, f"** {held_out}\n".encode())
         write_whole(card, text, [])
     except (P2PDilocoError, OSError, RuntimeError) as error:
-        return f"{_UNSCORED}, since that has failed: {one_line(error)}"
+        return f"{_NOT_EVALUATED}, since that has failed: {one_line(error)}"
     return held_out
 
 
@@ -400,16 +437,16 @@ def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto
     try:
         model = load_to_score(task, room_to_score(task.spec, device))
         set_weights(model, task.spec, anchors)
-        score = task.score(model)
+        evaluation = task.score(model)
     except (NoRoom, MemoryError, RuntimeError) as error:
         if not (isinstance(error, NoRoom) or is_out_of_memory(error)):
             raise
         return "not measured, since this machine lacks the memory"
-    if score is None:
+    if evaluation is None:
         return "none, since the run's task has no evaluation"
-    accuracy = None if math.isnan(score.accuracy) else score.accuracy
-    return _describe_score(Scale.of_run(task.spec), score.nats_per_token, accuracy)
+    accuracy = None if math.isnan(evaluation.accuracy) else evaluation.accuracy
+    return _describe_evaluation(Scale.of_run(task.spec), evaluation.nats_per_token, accuracy)
 
 
-def _describe_score(scale: Scale, loss: float, accuracy: float | None) -> str:
+def _describe_evaluation(scale: Scale, loss: float, accuracy: float | None) -> str:
     return f"{scale.with_unit(loss)}{scale.and_accuracy(accuracy)}, on a fixed sample"

@@ -48,4 +48,5 @@ class Classifier:
     def describe(self, path: Path) -> str:
         """Returns a line such as "1.jpg: cat (93.1%), dog (6.9%)"."""
         likeliest = list(self.probabilities(path).items())[:CLASSES_SHOWN]
-        return f"{shown(path)}: {', '.join(f'{shown(n)} ({share:.1%})' for n, share in likeliest)}"
+        listing = ", ".join(f"{shown(name)} ({share:.1%})" for name, share in likeliest)
+        return f"{shown(path)}: {listing}"

@@ -37,7 +37,8 @@ def export_gguf(
     task: Task, anchors: Sequence[Vector], folder: Path, kind: str, system: str | None = None
 ) -> list[str]:
     """Writes the GGUF file, its Modelfiles and the base's licence. Returns the warnings."""
-    require_tools(why := why_converter(task))
+    why = why_converter(task)
+    require_tools(why)
     if why is None:
         try:
             with _source_beside(folder) as source:
@@ -70,14 +71,17 @@ def _write(
     """Writes the GGUF file with our own writer, and returns the warnings."""
     from p2pdiloco.export.gguf_file import write_gguf  # needs the extra
 
-    origin, examples = Origin(task.spec, task.files), task.stored_examples()
+    origin = Origin(task.spec, task.files)
+    examples = task.stored_examples()
+    merged = None
+    warnings: list[str] = []
     if task.spec.adapter:
         built, blocks_of = trained_model(task.spec, task.files, anchors)
         origin.write_files(source)
         task.write_settings(source, built.model.generation_config)
-        merged, warnings = built.merged(blocks_of), []
+        merged = built.merged(blocks_of)
     else:
-        merged, warnings = None, _export(task, anchors, source)
+        warnings = _export(task, anchors, source)
     return warnings + write_gguf(
         source,
         folder,
@@ -97,7 +101,8 @@ def _convert(
     """Exports a checkpoint, runs llama.cpp's converter on it, and returns the warnings."""
     from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export  # needs the extra
 
-    warnings, origin = _export(task, anchors, source), Origin(task.spec, task.files)
+    warnings = _export(task, anchors, source)
+    origin = Origin(task.spec, task.files)
     # A script's run exports a state dict or an adapter, and the converter needs a checkpoint.
     if task.spec.model.module:
         model = load_export(source)
@@ -110,8 +115,11 @@ def _convert(
         table |= {"add_bos_token": adds_bos(tokenizer), "add_eos_token": False}
     use_older_names(origin, source)
     (source / "README.md").write_text(f"---\n{json.dumps(lineage_of(origin))}\n---\n")
-    model = meta_model(config := AutoConfig.from_pretrained(source, trust_remote_code=False))
-    task.on_export(0, size := round(model.num_parameters() * (2 if kind == "f16" else 34 / 32)))
+    config = AutoConfig.from_pretrained(source, trust_remote_code=False)
+    model = meta_model(config)
+    value_bytes = 2 if kind == "f16" else 34 / 32  # q8_0 stores 32 values in 34 bytes
+    size = round(model.num_parameters() * value_bytes)
+    task.on_export(0, size)
     file = folder / f"{task.spec.name}-{kind}.gguf"
     convert(source, file, f"--outtype={kind}", f"--model-name={task.spec.name}")
     task.on_export(size, size)
@@ -119,7 +127,9 @@ def _convert(
         _require_head(file)
     settings = GenerationConfig.from_pretrained(source)
     warnings += write_modelfile(file, tokenizer, settings, system)
-    return warnings + [TEXT_ALONE] * (config.get_text_config() is not config)
+    if config.get_text_config() is not config:
+        warnings.append(TEXT_ALONE)
+    return warnings
 
 
 def _require_head(file: Path) -> None:

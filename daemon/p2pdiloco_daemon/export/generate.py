@@ -86,17 +86,19 @@ class Sampler:
             raise UserError(f"{directory} cannot be loaded: {one_line(error)}; {advice}") from error
         probe_logits(self._model)
         self._model.eval()
-        is_bare = (directory / earlier.ADAPTER_CONFIG).exists() and not has_tokenizer(directory)
-        tokenizer = load_tokenizer(earlier.base_of(directory) if is_bare else str(directory))
+        tokenizer = load_tokenizer(_tokenizer_source(directory))
         defaults = defaults_in(tokenizer)
         # The caller gives the system message, since it may choose to give none.
         self._tokenizer = with_defaults(tokenizer, replace(defaults, system=None))
         self._ends = end_tokens_of(self._tokenizer, own or self._model.generation_config)
-        sampling = {"do_sample": True, "temperature": temperature, "top_k": 0}
+        sampling: dict[str, object] = {}
+        if temperature:
+            sampling = {"do_sample": True, "temperature": temperature, "top_k": 0}
         self._model.generation_config = GenerationConfig(
-            eos_token_id=self._ends or None, **(sampling if temperature else {})
+            eos_token_id=self._ends or None, **sampling
         )
-        self._num_tokens, self._seed = num_tokens, seed % 2**64
+        self._num_tokens = num_tokens
+        self._seed = seed % 2**64
         self.system = recorded_system_message(directory) or defaults.system
         """The system message that the model was trained with."""
         self.cut: str | None = None
@@ -115,7 +117,9 @@ class Sampler:
         if not ids:
             raise UserError(f"the tokenizer makes nothing of {prompt!r:.80}; give another prompt")
         # The new tokens are decoded with the prompt, because some tokenizers drop a leading space.
-        return self._decode(ids + self._generate(ids, self._num_tokens))[len(self._decode(ids)) :]
+        new = self._generate(ids, self._num_tokens)
+        prompt_length = len(self._decode(ids))
+        return self._decode(ids + new)[prompt_length:]
 
     def answer(self, messages: Sequence[dict[str, str]]) -> str:
         """Returns the assistant's next turn in this chat."""
@@ -180,10 +184,11 @@ class Sampler:
             self._seed = (self._seed + _SEED_STEP) % 2**64
             while len(new) < num_max:
                 window = torch.tensor([(ids + new)[-self._length :]], device=self._model.device)
-                room = min(num_max - len(new), max(1, self._length - window.shape[1]))
+                num_free_positions = max(1, self._length - window.shape[1])
+                num_new = min(num_max - len(new), num_free_positions)
                 mask = torch.ones_like(window)
                 tokens = self._model.generate(
-                    window, attention_mask=mask, max_new_tokens=room, **(other_inputs or {})
+                    window, attention_mask=mask, max_new_tokens=num_new, **(other_inputs or {})
                 )
                 new += tokens[0, window.shape[1] :].tolist()
                 if new[-1] in self._ends:
@@ -198,10 +203,19 @@ class Sampler:
         return str(self._tokenizer.decode(ids, clean_up_tokenization_spaces=False))
 
 
+def _tokenizer_source(directory: Path) -> str:
+    """Returns the export's folder, or its base if it is an adapter without a tokenizer."""
+    if (directory / earlier.ADAPTER_CONFIG).exists() and not has_tokenizer(directory):
+        return earlier.base_of(directory)
+    return str(directory)
+
+
 def _load(directory: Path, device: str, *, takes_pictures: bool = False) -> PreTrainedModel:
     """Loads a whole model, or an adapter on its base."""
-    source, revision = str(directory), None
-    if is_adapter := (directory / earlier.ADAPTER_CONFIG).exists():
+    source = str(directory)
+    revision = None
+    is_adapter = (directory / earlier.ADAPTER_CONFIG).exists()
+    if is_adapter:
         source = earlier.base_of(earlier.adapter_folder(source))
         revision = earlier.adapter_config(directory).get("revision")
     config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
@@ -238,10 +252,13 @@ def _room_for(config: PretrainedConfig, wanted: str) -> Room | None:
     Returns None if nothing fits. The weights then stay mapped from their files, and the system
     pages them in and out.
     """
-    stored, device = _stored_precision(config), choose_device(wanted)
-    fewer = _PRECISIONS[_PRECISIONS.index(stored) + 1 : 3 if find_spec("bitsandbytes") else 2]
+    stored = _stored_precision(config)
+    device = choose_device(wanted)
+    fallbacks = _PRECISIONS[_PRECISIONS.index(stored) + 1 :]
+    if not find_spec("bitsandbytes"):
+        fallbacks = tuple(each for each in fallbacks if each != "4bit")
     try:
-        room = find_room([stored, *fewer], partial(weight_bytes, config), device)
+        room = find_room([stored, *fallbacks], partial(weight_bytes, config), device)
     except NoRoom as error:
         logger.warning("warning: this will be slow, since the model %s", error)
         return None

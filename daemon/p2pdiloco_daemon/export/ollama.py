@@ -10,22 +10,26 @@ from p2pdiloco_daemon.system.gguf_converter import time_limit_s
 
 ANSWER_S = 60.0
 
+_TERMINAL_ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+
 
 def require_ollama(name: str) -> None:
     """Checks before the export that the name is valid and Ollama runs, or raises UserError."""
     if not re.fullmatch(r"\w[\w.-]*(/\w[\w.-]*){0,2}(:\w[\w.-]*)?", name, re.ASCII):
         raise UserError(f"--ollama takes a name such as my-model or ada/tuned:v2, not {name!r:.80}")
-    if failure := _failure_of(["ollama", "list"], ANSWER_S):
+    failure = _failure_of(["ollama", "list"], ANSWER_S)
+    if failure:
         raise UserError(f"--ollama needs Ollama installed and running: {failure}")
 
 
 def create_model(name: str, directory: Path) -> None:
     """Creates the Ollama model `name` from the export's Modelfile, or raises UserError."""
     command = ["ollama", "create", name, "-f", str(directory.absolute() / "Modelfile")]
-    if failure := _failure_of(command, time_limit_s(directory)):
+    failure = _failure_of(command, time_limit_s(directory))
+    if failure:
         raise UserError(
-            f"{directory} is written, but Ollama has not taken it ({failure}); a newer Ollama "
-            f"may: {shlex.join(command)}"
+            f"{directory} is written, but Ollama could not import it ({failure}); update Ollama, "
+            f"and try again with: {shlex.join(command)}"
         )
 
 
@@ -37,5 +41,8 @@ def _failure_of(command: list[str], timeout_s: float) -> str | None:
         return "`ollama` is not on the PATH"
     except (OSError, subprocess.TimeoutExpired) as error:
         return str(error)
-    text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", done.stderr.decode(errors="replace")).strip()
-    return (text.splitlines() or [f"status {done.returncode}"])[-1] if done.returncode else None
+    if done.returncode == 0:
+        return None
+    text = _TERMINAL_ESCAPE.sub("", done.stderr.decode(errors="replace"))
+    lines = text.strip().splitlines()
+    return lines[-1] if lines else f"status {done.returncode}"

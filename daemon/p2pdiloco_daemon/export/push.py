@@ -30,8 +30,12 @@ NOT_UPLOADED = "base/*"
 """The base that is exported with an adapter. It is not uploaded, because its owner has not put it
 on the hub."""
 _SUPERSEDED = (
-    *("model*.safetensors", "model.safetensors.index.json", "config.json"),
-    *("adapter_config.json", "adapter_model.safetensors", "system_message.txt"),
+    "model*.safetensors",
+    "model.safetensors.index.json",
+    "config.json",
+    "adapter_config.json",
+    "adapter_model.safetensors",
+    "system_message.txt",
 )
 """The files of an earlier export that an upload deletes from the repository. A loader would mistake
 them for parts of the new export."""
@@ -45,7 +49,7 @@ def require_account(repository: str) -> None:
         raise UserError(f"--push takes NAME or OWNER/NAME: {one_line(error)}") from error
     if get_token() is None:
         raise UserError(f"--push needs an account on the hub; {_LOG_IN}")
-    with _refusals("nothing was exported"):
+    with _as_user_errors("nothing was exported"):
         HfApi().whoami()
 
 
@@ -54,7 +58,7 @@ def require_repository(repository: str) -> None:
 
     Raises UserError otherwise.
     """
-    with _refusals("the training has not begun"):
+    with _as_user_errors("the training has not begun"):
         api = HfApi()
         made = api.create_repo(repository, private=True, exist_ok=True)
         # If the repository exists, `create_repo` hides that a read-only token was refused.
@@ -70,7 +74,7 @@ def push(folder: Path, repository: str, num_merges: int) -> str:
     if any(folder.glob(NOT_UPLOADED)):
         retry += f" --exclude {shlex.quote(NOT_UPLOADED)}"
     has_weights = any(folder.glob("*.safetensors"))
-    with _refusals(f"the export is whole, and `{retry}` sends it again"):
+    with _as_user_errors(f"the export is whole, and `{retry}` sends it again"):
         api = HfApi()
         made = api.create_repo(repository, private=True, exist_ok=True)
         api.upload_folder(
@@ -84,7 +88,7 @@ def push(folder: Path, repository: str, num_merges: int) -> str:
 
 
 @contextmanager
-def _refusals(aftermath: str) -> Iterator[None]:
+def _as_user_errors(aftermath: str) -> Iterator[None]:
     """Converts the hub client's errors into a UserError whose message ends with `aftermath`."""
     try:
         yield
@@ -102,7 +106,8 @@ def _cause(error: Exception) -> str:
         cause = answer if isinstance(answer, Exception) else error
         return f"the hub was not reached ({one_line(cause)}); check the network"
     status = answer.response.status_code
-    said = " ".join((answer.server_message or str(error)).split())[:300]
+    message = answer.server_message or str(error)
+    said = " ".join(message.split())[:300]
     advice = "try again later" if status >= 500 else _ADVICE.get(status, "correct that")
     return f"the hub answers {status} ({said}); {advice}"
 
