@@ -6,7 +6,7 @@ An old module is the same object as its successor, so `isinstance` and patching 
 import sys
 from collections.abc import Sequence
 from enum import EnumType
-from functools import partial, reduce
+from functools import partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -153,6 +153,8 @@ _ROOT = "p2pdiloco."
 
 
 class OldNameFinder(MetaPathFinder):
+    """Finds a module by its old name, and has old names added to the modules that had them."""
+
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
@@ -172,12 +174,16 @@ class OldNameFinder(MetaPathFinder):
 
 
 class _SuccessorLoader(Loader):
+    """Loads an old module by putting its successor in its place."""
+
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ and module.__spec__.origin
         sys.modules[module.__name__] = import_module(module.__spec__.origin)
 
 
 class _AliasingLoader(SourceFileLoader):
+    """Loads a current module, and then adds the old names to it and to its classes."""
+
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         for old, new in _old_names(self.name).items():
@@ -194,23 +200,34 @@ class _AliasingLoader(SourceFileLoader):
 
 
 def _old_names(module: str) -> dict[str, str]:
+    """Returns the new name for each old name of this module and of its classes' members."""
     prefix = f"{module.removeprefix(_ROOT)}:"
     return {old.removeprefix(prefix): new for old, new in RENAMED.items() if old.startswith(prefix)}
 
 
 def _moved_out(module: str, name: str) -> object:
-    """Serves as a module's `__getattr__`, which `import *` asks for `__all__`."""
+    """Returns an object that has moved to another module. It serves as a module's `__getattr__`.
+
+    It also provides `__all__`, so that `import *` includes the old names.
+    """
     if name == "__all__":
         names = [*vars(sys.modules[module]), *_old_names(module)]
         return [each for each in names if each.isidentifier() and not each.startswith("_")]
-    if new := _old_names(module).get(name):
+    new = _old_names(module).get(name)
+    if new:
         return resolve_name(_ROOT + new)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
 def _follow(path: str, instance: object) -> object:
-    """Returns None where the path ends early, as for the gossiper of a node that merges."""
-    return reduce(lambda value, name: getattr(value, name, None), path.split("."), instance)
+    """Returns the attribute of `instance` at a dotted path, or None if a part of it is missing.
+
+    For example, the strategy of a node that merges has no gossiper.
+    """
+    value = instance
+    for name in path.split("."):
+        value = getattr(value, name, None)
+    return value
 
 
 sys.meta_path.insert(0, OldNameFinder())

@@ -1,7 +1,7 @@
 """Lets hivemind 1.1.12 be imported with torch 2.16, which has removed `torch.jit.script`.
 
-Two of its modules decorate a function with it. While they load, torch is lent a decorator that
-leaves the function as it is. All of hivemind stays usable, and nothing is imported in advance.
+Two modules of hivemind use that decorator. While they load, torch gets a stand-in that leaves the
+function as it is. All of hivemind stays usable, and nothing is imported in advance.
 """
 
 import sys
@@ -27,12 +27,12 @@ class _Finder(MetaPathFinder):
 class _Loader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         jit = vars(import_module("torch.jit"))
-        is_lent = "script" not in jit
+        needs_stand_in = "script" not in jit
         jit.setdefault("script", lambda function: function)
         try:
             super().exec_module(module)
         finally:
-            if is_lent:
+            if needs_stand_in:
                 del jit["script"]
 
 

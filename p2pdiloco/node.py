@@ -79,6 +79,7 @@ class Node:
         orders: OrderLog | None = None,
     ):
         num_fragments = len(config.genesis_digests)
+        has_started = bool(saved and saved.get("started"))
         held = list(chains) or [None] * num_fragments
         registers = [FragmentProgress(p, chain) for p, chain in enumerate(held)]
         strategy = strategy_of(config)
@@ -92,13 +93,13 @@ class Node:
             Ledger(num_fragments),
             Pacer(policy_called(config.pacing, rng, config.pacing_tokens)),
             orders=orders,
-            awaits_start=config.wait_for > 0 and not (saved and saved.get("started")),
+            awaits_start=config.wait_for > 0 and not has_started,
         )
         self.strategy = strategy(self.state)
         self.start = CommonStart(self.state)
         self.ending = Ending(self.state, self.strategy)
         self.allowance = Allowance(self.state, self.strategy)
-        self.dealer = config.deck and Dealer(self.state, config.deck, self.strategy)
+        self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
         if saved:
@@ -165,16 +166,9 @@ class Node:
         A settled node is in no round, holds the newest heads, and has given them to its learner.
         """
         state = self.state
-        return (
-            state.settling
-            and not self.strategy.is_busy
-            and all(
-                not r.busy
-                and not state.better_heads(r)
-                and (r.installed == r.version or not state.learner_alive)
-                for r in state.registers
-            )
-        )
+        if not state.settling or self.strategy.is_busy:
+            return False
+        return all(self._is_fragment_settled(register) for register in state.registers)
 
     def save(self) -> dict[str, Any]:
         """Returns, as plain data, everything besides the chains that must survive a restart."""
@@ -199,6 +193,13 @@ class Node:
         chain = self.state.registers[fragment].chain
         return tuple(r for r in chain.records if r.version > version) if chain else ()
 
+    def _is_fragment_settled(self, register: FragmentProgress) -> bool:
+        """Returns whether a fragment is idle, at its newest head, and installed in any learner."""
+        state = self.state
+        if register.busy or state.better_heads(register):
+            return False
+        return register.installed == register.version or not state.learner_alive
+
     def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
         """Restores what the node had learnt about other members, such as proofs of false merges."""
         self.state.has_several_invites = bool(saved.get("several_invites"))
@@ -217,11 +218,13 @@ class Node:
 
     def _resume_ledger(self, saved: Mapping[str, Any]) -> None:
         """Restores the ledger, and brings it up to date with the records on disk."""
-        ledger = self.state.ledger = Ledger.load(saved["ledger"])
+        ledger = Ledger.load(saved["ledger"])
+        self.state.ledger = ledger
         for register, installed in zip(self.state.registers, saved["installed"], strict=True):
             p = register.index
             learner.lose_pending(self.state, p, installed, STOPPED)
-            for record in register.chain.records if register.chain else ():
+            records = register.chain.records if register.chain else ()
+            for record in records:
                 ledger.revise(p, record.version, record.counted_tokens_of(self.state.me))
         self.strategy.ledger_restored()
 
@@ -299,8 +302,8 @@ class Node:
     def _poll(self) -> None:
         """Does the periodic work if a heartbeat is due, and lets the strategy advance."""
         strategy = self.strategy
-        beats = strategy.heartbeats.is_due
-        if beats:
+        is_heartbeat_due = strategy.heartbeats.is_due
+        if is_heartbeat_due:
             self.ending.beat()
             if self.dealer:
                 self.dealer.beat()
@@ -310,7 +313,7 @@ class Node:
             self._start_from_genesis()
             if self.state.config.is_robust:
                 verdicts.update(self.state)
-        strategy.poll(beats)
+        strategy.poll(is_heartbeat_due)
 
     def _receive(self, sender: PeerId, message: Message) -> None:
         """Handles a peer's message. A message that breaks the protocol gets its sender banned."""
@@ -394,7 +397,8 @@ class Node:
         waiting = self.strategy.leave()
         peers = [m.peer for m in state.membership.alive(state.now)]
         if len(peers) > FAREWELLS_MAX:
-            chosen = dict.fromkeys([*waiting, *state.rng.sample(peers, FAREWELLS_MAX)])
+            sample = state.rng.sample(peers, FAREWELLS_MAX)
+            chosen = dict.fromkeys([*waiting, *sample])
             peers = [peer for peer in chosen if peer != state.me][:FAREWELLS_MAX]
         for peer in peers:
             state.send(peer, Left())

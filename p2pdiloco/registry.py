@@ -26,8 +26,11 @@ class NotInstalledError(ValueError):
 
 
 class Registry(UserDict[str, Any]):
-    """Imports an entry when it is looked up. It lists the built-in ones, and also finds
-    "PACKAGE:NAME" among that package's entry points of `group`."""
+    """A table whose entries are imported when they are looked up.
+
+    It lists only the built-in entries. A name of the form "PACKAGE:NAME" is looked up among that
+    package's entry points of `group`.
+    """
 
     def __init__(self, group: str | None = None) -> None:
         super().__init__()
@@ -50,7 +53,7 @@ class Registry(UserDict[str, Any]):
         return name
 
     def is_extension(self, name: str) -> bool:
-        """Returns whether `name` has the form "PACKAGE:NAME", be the package installed or not."""
+        """Returns whether `name` has the form "PACKAGE:NAME". The package need not be installed."""
         return re.fullmatch(_EXTENSION, name) is not None
 
     def _entry_point(self, name: str) -> metadata.EntryPoint:
@@ -66,8 +69,8 @@ class OptimizerEntry(NamedTuple):
     factory: str
     """The "module:name" of a function from parameters and `InnerSpec` to a torch optimizer."""
     state_keys: tuple[str, ...]
-    """Its state for each parameter, which starts as zeros: "step" is a scalar, and the others have
-    the parameter's shape."""
+    """The keys of the optimizer's state for each parameter. All values start as zeros. "step" is a
+    scalar, and the others have the parameter's shape."""
     bytes_per_parameter: int
     """The most memory that this state takes."""
 
@@ -89,7 +92,7 @@ OPTIMIZERS = Registry("p2pdiloco.optimizers")
 OPTIMIZERS["adamw"] = OptimizerEntry(
     "p2pdiloco.learn.inner_optimizer:make_adamw", ("step", "exp_avg", "exp_avg_sq"), 8
 )
-# Its bytes are AdamW's, which trains all but the hidden matrices.
+# Muon is given AdamW's bytes per parameter, because AdamW trains all but the hidden matrices.
 OPTIMIZERS["muon"] = OptimizerEntry("p2pdiloco.learn.muon:make_muon", ("momentum_buffer",), 8)
 
 ENVIRONMENTS = Registry()
@@ -113,17 +116,21 @@ _KEY_SYNTAX = {"[": "(", "]": ")?", "NUMBER": "[1-9][0-9]{0,7}", "NAME": "[a-z0-
 
 
 def load(path: str) -> Any:
-    """Imports "module:name". The module is looked for within this package first, as in
-    "tasks.text:TextTask", and then among the installed ones."""
+    """Imports and returns the object that "module:name" names.
+
+    The module is looked for within this package first, as in "tasks.text:TextTask", and then among
+    the installed packages.
+    """
     top_module = re.split(r"[.:]", path)[0]
     is_ours = find_spec(f"{__package__}.{top_module}") is not None
     return resolve_name(f"{__package__}.{path}" if is_ours else path)
 
 
 def environment_key(text: str) -> str:
-    """Returns the key of ENVIRONMENTS that a value such as "sums:9" matches; else ValueError."""
+    """Returns the key of ENVIRONMENTS that matches a value like "sums:9", or raises ValueError."""
     for key in ENVIRONMENTS:
-        if re.fullmatch(re.sub(r"\[|]|NUMBER|NAME", lambda m: _KEY_SYNTAX[m[0]], key), text):
+        pattern = re.sub(r"\[|]|NUMBER|NAME", lambda match: _KEY_SYNTAX[match[0]], key)
+        if re.fullmatch(pattern, text):
             return key
     raise ValueError(
         f"expected one of {', '.join(ENVIRONMENTS)} (NUMBER: 1 to 99999999; NAME: up to 64 of "
@@ -133,8 +140,11 @@ def environment_key(text: str) -> str:
 
 @cache
 def _installed(group: str, package: str, name: str) -> metadata.EntryPoint:
-    """Finds an entry point in a package's metadata; else ValueError. A peer may have chosen the
-    names, so the message offers no command that would install a stranger's package."""
+    """Finds an entry point in a package's metadata, or raises NotInstalledError.
+
+    A peer may have chosen the names, so the message offers no command that would install a
+    stranger's package.
+    """
     try:
         found = metadata.distribution(package)
     except metadata.PackageNotFoundError:
