@@ -33,7 +33,8 @@ def with_whole_invite(words: Sequence[str]) -> list[str]:
     for end in range(start + 1, min(len(words), start + WORDS_MAX) + 1):
         with suppress(UserError):
             invite = find_invite(" ".join(words[start:end]))
-            _warn_of_options(words[start].partition(invite[-8:])[2])
+            _, _, after_invite = words[start].partition(invite[-8:])
+            _warn_of_options(after_invite)
             return [*_without_pasted_command(before), invite, *_without_punctuation(words[end:])]
     if before[-1].startswith("-") or not words[start].startswith(PREFIX):
         return list(words)  # The word may be an option's value.
@@ -62,7 +63,8 @@ def _without_punctuation(words: Sequence[str]) -> Sequence[str]:
 
 def _warn_of_options(rest: str) -> None:
     """Warns if `rest`, the text that follows the invite inside its quotes, contains options."""
-    if options := _OPTION.findall(rest):
+    options = _OPTION.findall(rest)
+    if options:
         print(
             f"warning: {', '.join(options)} is inside the quotes of the invite and has no effect; "
             "put options outside of them",

@@ -67,27 +67,45 @@ def recall_options(
     damaged.
     """
     is_node = (arguments.dir / JOIN_FILE).exists()
-    if "all" in arguments.forget or is_node != (kept == KEPT):
+    is_for_node = kept == KEPT
+    if "all" in arguments.forget or is_node != is_for_node:
         return
-    if (saved := _saved(parser, arguments.dir)) is None:
+    saved = _saved(parser, arguments.dir)
+    if saved is None:
         return
     defaults = argparse.Namespace(**{name: parser.get_default(name) for name in kept})
-    given = {n for n in kept if n in arguments.typed or vars(arguments)[n] != vars(defaults)[n]}
-    dropped = {name.replace("-", "_") for name in arguments.forget}
-    dropped.update(other for name in given for other in _DISPLACED.get(name, ()))
-    dropped.update([_DEPENDENT[name] for name in dropped - given if name in _DEPENDENT])
-    taken = [name for name in kept if name not in given | dropped]
-    vars(arguments).update({name: getattr(saved, name) for name in taken})
-    usual = option_words(defaults, taken)
-    if words := [word for word in option_words(saved, taken) if word not in usual]:
+    restored = _names_to_restore(arguments, defaults, kept)
+    for name in restored:
+        setattr(arguments, name, getattr(saved, name))
+    default_words = option_words(defaults, restored)
+    words = [word for word in option_words(saved, restored) if word not in default_words]
+    if words:
         line = f"as at the last start: {shlex.join(words)} (--forget OPTION takes one back)"
         print(printable(line), file=sys.stderr, flush=True)
         send_event("note", printable(line))
 
 
+def _names_to_restore(
+    arguments: argparse.Namespace, defaults: argparse.Namespace, kept: Sequence[str]
+) -> list[str]:
+    """Returns the options in `kept` that the command line neither gives nor drops."""
+    given = {
+        name
+        for name in kept
+        if name in arguments.typed or getattr(arguments, name) != getattr(defaults, name)
+    }
+    dropped = {name.replace("-", "_") for name in arguments.forget}
+    for name in given:
+        dropped.update(_DISPLACED.get(name, ()))
+    dependents = {_DEPENDENT[name] for name in dropped - given if name in _DEPENDENT}
+    left_out = given | dropped | dependents
+    return [name for name in kept if name not in left_out]
+
+
 def _saved(parser: argparse.ArgumentParser, directory: Path) -> argparse.Namespace | None:
     """Parses the options that the directory remembers, or returns None if there are none."""
-    if not (words := remembered_options(directory)):
+    words = remembered_options(directory)
+    if not words:
         return None
     parser.exit_on_error = False
     try:

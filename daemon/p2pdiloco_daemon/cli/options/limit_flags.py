@@ -46,8 +46,9 @@ class _Checked(argparse.Action):
 def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) -> None:
     """Adds a flag for each limit. With `takes_words`, `--upload 5 Mbit/s` needs no quotes."""
     group = parser.add_argument_group("limits (each is remembered; none lifts it)")
+    nargs = "+" if takes_words else None
     for name, (metavar, words) in _FLAGS.items():
-        flag, nargs = f"--{name.replace('_', '-')}", "+" if takes_words else None
+        flag = f"--{name.replace('_', '-')}"
         group.add_argument(flag, action=_Checked, nargs=nargs, metavar=metavar, help=words)
     # Released abbreviations of --threads and --help, ambiguous with --traffic and --hours.
     group.add_argument("--t", dest="threads", action=_Checked, help=argparse.SUPPRESS)
@@ -56,4 +57,5 @@ def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) 
 
 def given_limits(arguments: argparse.Namespace) -> dict[str, str]:
     """Returns the text of each limit that was given on the command line, by the limit's name."""
-    return {name: text for name in NAMES if (text := getattr(arguments, name)) is not None}
+    texts = {name: getattr(arguments, name) for name in NAMES}
+    return {name: text for name, text in texts.items() if text is not None}

@@ -8,6 +8,7 @@ from contextlib import suppress
 from decimal import Decimal
 
 _TOKEN_COUNT = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?(?:e[0-9]{1,2})?)([kmbgt]?)")
+_THOUSANDS_SEPARATOR = re.compile(r"[,_](?=[0-9]{3}\b|[0-9]{3}_)")
 _SCALES = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
 
@@ -37,8 +38,11 @@ def positive_number_of(unit: str) -> Callable[[str], float]:
 
 def token_count(text: str) -> int:
     """Parses a number of tokens, written as 50000000, 50,000,000, 50M or 5e7."""
-    if found := _TOKEN_COUNT.fullmatch(re.sub(r"[,_](?=[0-9]{3}\b|[0-9]{3}_)", "", text.lower())):
-        count = Decimal(found[1]) * _SCALES[found[2]]
+    plain = _THOUSANDS_SEPARATOR.sub("", text.lower())
+    match = _TOKEN_COUNT.fullmatch(plain)
+    if match:
+        number, suffix = match.groups()
+        count = Decimal(number) * _SCALES[suffix]
         if 1 <= count < 1 << 62 and count == int(count):
             return int(count)
     raise ArgumentTypeError(f"expected a number of tokens such as 500k, 50M or 1.5B, got {text!r}")

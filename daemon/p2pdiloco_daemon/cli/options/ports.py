@@ -60,7 +60,8 @@ def add_upnp_option(parser: argparse._ActionsContainer) -> None:
 
 def _announcement(text: str) -> str:
     """Validates an address of `--announce`, and keeps its text so that a service can repeat it."""
-    announced_address(text := text.strip())
+    text = text.strip()
+    announced_address(text)
     return text
 
 
@@ -77,7 +78,8 @@ def announced_address(text: str) -> str:
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
-        if port and _DNS_NAME.fullmatch(name := host.lower().removesuffix(".")):
+        name = host.lower().removesuffix(".")
+        if port and _DNS_NAME.fullmatch(name):
             return f"/dns/{name}/tcp/{port}"
     else:
         is_plain = ip.version == 4 or (text.startswith("[") and "%" not in host)

@@ -89,20 +89,28 @@ def settings_in(arguments: argparse.Namespace) -> dict[str, Any]:
     """
     values = {key: getattr(arguments, key) for key in (*_OPTIONS, "data.header")}
     flags = {key: value for key, value in values.items() if value is not None}
-    if len(prompts := flags.get("data.prompt_column", ())) == 1:
+    prompts = flags.get("data.prompt_column", ())
+    if len(prompts) == 1:
         flags["data.prompt_column"] = prompts[0]
     assigned = flatten(dict(arguments.set))
     assigned |= {key: _as_names(assigned[key]) for key in COLUMN_KEYS if key in assigned}
-    if twice := [key for key in flags if key in assigned and assigned[key] != flags[key]]:
-        raise UserError(f"--set {twice[0]} contradicts {_flag(twice[0])}; leave out one of them")
+    for key, value in flags.items():
+        if key in assigned and assigned[key] != value:
+            raise UserError(f"--set {key} contradicts {_flag(key)}; leave out one of them")
     settings = flags | assigned
+    _require_valid_columns(settings)
+    return settings
+
+
+def _require_valid_columns(settings: Mapping[str, Any]) -> None:
+    """Raises UserError for an empty column name, and for columns that cannot be combined."""
     columns = [key for key in COLUMN_KEYS if key in settings]
-    if blank := [key for key in columns if not settings[key]]:
-        raise UserError(f"{_flag(blank[0])} needs the name of a column")
+    for key in columns:
+        if not settings[key]:
+            raise UserError(f"{_flag(key)} needs the name of a column")
     for first, second in combinations(columns, 2):
         if not shapes_with((first, second)):
             raise UserError(f"{_flag(second)} cannot be combined with {_flag(first)}")
-    return settings
 
 
 def shapes_with(named: Collection[str]) -> list[tuple[str, ...]]:
@@ -121,8 +129,10 @@ def with_settings(draft: RunSpec, settings: Mapping[str, Any]) -> RunSpec:
     Raises UserError for a value that is invalid, or that this kind of run cannot use.
     """
     adapter = draft.adapter
-    if not adapter and (keys := [key for key in settings if key.startswith("adapter.")]):
-        raise UserError(f"{_flag(keys[0])} is for an adapter, and this run trains a whole model")
+    adapter_keys = [key for key in settings if key.startswith("adapter.")]
+    if adapter_keys and not adapter:
+        flag = _flag(adapter_keys[0])
+        raise UserError(f"{flag} is for an adapter, and this run trains a whole model")
     if adapter and adapter.start and settings.get("adapter.rank", adapter.rank) != adapter.rank:
         raise UserError(
             f"--rank: the adapter {adapter.start} has rank {adapter.rank}; for another, name its "
@@ -140,7 +150,8 @@ def _add_option(parser: argparse._ActionsContainer, key: str) -> None:
     """
     names, kind, metavar, text = _OPTIONS[key]
     shown = [f"--{name}" for name in names.split()[:2]]
-    every = {f"--{name}" for name in f"{names} {names.replace('-', '_')}".split()}
+    spellings = [*names.split(), *names.replace("-", "_").split()]
+    every = {f"--{name}" for name in spellings}
     how: dict[str, Any] = {"dest": key, "type": kind, "metavar": metavar}
     if key == "data.prompt_column":
         how |= {"nargs": "+", "action": "extend"}
@@ -158,7 +169,10 @@ def _flag(key: str) -> str:
     """Returns the flag that sets a spec key, for use in messages."""
     if key == "data.header":
         return "--no-header"
-    return f"--{_OPTIONS[key][0].split()[0]}" if key in _OPTIONS else f"--set {key}"
+    if key not in _OPTIONS:
+        return f"--set {key}"
+    names = _OPTIONS[key][0].split()
+    return f"--{names[0]}"
 
 
 def _assignment(word: str) -> tuple[str, object]:
@@ -166,13 +180,15 @@ def _assignment(word: str) -> tuple[str, object]:
     key, sign, text = map(str.strip, word.partition("="))
     if not (key and sign and text):
         raise argparse.ArgumentTypeError(f"expected KEY=VALUE, such as seed=1, got {word!r}")
-    return key.replace("-", "_"), text if key in ("name", "defaults") else _value(text)
+    value = text if key in ("name", "defaults") else _value(text)
+    return key.replace("-", "_"), value
 
 
 def _value(text: str) -> object:
     """Parses a TOML value, also if the shell has removed the quotes around its strings."""
+    toml = text.lower() if text in ("True", "False") else text
     with suppress(ValueError, RecursionError):
-        return tomllib.loads(f"v = {text.lower() if text in ('True', 'False') else text}")["v"]
+        return tomllib.loads(f"v = {toml}")["v"]
     if text.startswith("[") and text.endswith("]"):
         return [item.strip() for item in text[1:-1].split(",")]
     return text
