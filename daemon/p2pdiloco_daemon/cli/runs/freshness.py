@@ -75,7 +75,8 @@ def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
     if signed is None:
         return SavedProgress(peer=peer)
     heads = list(saved_heads(directory))
-    spec, log = signed.spec, _orders(signed, run)
+    spec = signed.spec
+    log = _orders(signed, run)
     tokens = min((head.weight.tokens_total for head in heads), default=0)
     if spec.sync.gossips:
         tokens = _tallied(directory) // spec.sync.num_fragments
@@ -104,7 +105,8 @@ def newest_peer(run: LocalRun) -> LocalPeer:
     """
     if len(run.peers) == 1:
         return run.peers[0]
-    return max(_readable(run), key=lambda s: (_rank(s), not s.peer.is_node)).peer
+    newest = max(_readable(run), key=lambda saved: (_rank(saved), not saved.peer.is_node))
+    return newest.peer
 
 
 def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
@@ -112,7 +114,8 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
 
     The warning says how far the model is trained, and where a newer one is or may be.
     """
-    own, best = saved_progress(source, run), max(_readable(run), key=_rank)
+    own = saved_progress(source, run)
+    best = max(_readable(run), key=_rank)
     if own.is_final and _rank(best)[:3] <= _rank(own)[:3]:
         return None
     if _rank(best) > _rank(own):
@@ -124,8 +127,8 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
             f"has confirmed it. {how_to_confirm(source.directory, source.is_running)}"
         )
     else:
-        owners = None if source.is_running else run.peer(Need.FIRST_PEER)
-        advice = _advice(owners or source, own.is_at_end)
+        bootstrap_peer = None if source.is_running else run.peer(Need.FIRST_PEER)
+        advice = _advice(bootstrap_peer or source, own.is_at_end)
     return f"this is not the final model of the run ({own.words}); {advice}"
 
 
@@ -190,7 +193,8 @@ def _has_finished(peer: LocalPeer) -> bool:
 
 def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
     """Returns the owner's orders: the bootstrap peer's log, or else the longest log of any peer."""
-    if first_peer := run.peer(Need.FIRST_PEER):
+    first_peer = run.peer(Need.FIRST_PEER)
+    if first_peer:
         with suppress(UserError):  # The owner's commands report a damaged log.
             log = OwnerFiles(first_peer.directory, signed).orders()
             if log.orders:

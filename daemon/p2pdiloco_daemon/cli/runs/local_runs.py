@@ -83,18 +83,20 @@ class LocalPeer:
     started_at: float
 
     def __str__(self) -> str:
-        return printable(str(self.directory)) + (
-            " (of `train`)" if is_owners(self.directory) else ""
-        )
+        suffix = " (of `train`)" if is_owners(self.directory) else ""
+        return printable(str(self.directory)) + suffix
 
     @classmethod
     def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
         """Reads the peer in a directory, and ignores files that are missing or damaged."""
-        run_id = name = ""
+        run_id = ""
+        name = ""
         with suppress(*DAMAGE):
             signed = msgpack.unpackb((directory / SPEC_FILE).read_bytes())
             spec = signed["spec"]
-            run_id, name = id_of_run(spec, signed["owner"]), str(json.loads(spec)["name"])
+            signed_run_id = id_of_run(spec, signed["owner"])
+            name = str(json.loads(spec)["name"])
+            run_id = signed_run_id  # The id of a spec without a readable name is not used.
         with suppress(*DAMAGE):
             run_id = str(json.loads((directory / JOIN_FILE).read_bytes())["run_id"])
         return cls(directory, (directory / JOIN_FILE).exists(), run_id, name, started_at)
@@ -140,7 +142,8 @@ class LocalRun:
         return found[0] if found else None
 
     def is_running(self, need: Need) -> bool:
-        return bool((peer := self.peer(need)) and peer.is_running)
+        peer = self.peer(need)
+        return peer is not None and peer.is_running
 
     def announce(self, taken: LocalPeer | None = None) -> None:
         """Says on stderr that this run was chosen, and which node was `taken` if it has several."""
@@ -165,7 +168,8 @@ def take_directory(wanted: str | None, need: Need, purpose: Purpose = Purpose.CH
     run = choose_run(wanted, need, purpose)
     peer = run.peer(need)
     assert peer
-    if purpose is Purpose.START and len(nodes := [p for p in run.peers if p.is_node]) > 1:
+    nodes = [each for each in run.peers if each.is_node]
+    if purpose is Purpose.START and len(nodes) > 1:
         peer = min(nodes, key=lambda node: (node.is_running, is_owners(node.directory)))
     run.announce(peer)
     return peer.directory
@@ -182,9 +186,11 @@ def choose_run(wanted: str | None, need: Need, purpose: Purpose) -> LocalRun:
         return runs[0]
     running = [] if purpose is Purpose.START else [run for run in runs if run.is_running(need)]
     if len(running) == 1:
-        chosen, why = running[0], ", the only one that is running"
+        chosen = running[0]
+        why = ", the only one that is running"
     elif not running:
-        chosen, why = runs[0], ", the one started last"
+        chosen = runs[0]
+        why = ", the one started last"
     elif _can_ask(purpose):
         return _ask(running, need)
     elif purpose is Purpose.READ:
@@ -203,7 +209,8 @@ def run_of(directory: Path) -> LocalRun:
     own = LocalPeer.read(directory)
     with suppress(UserError):  # This user has no data directory.
         same = [peer for peer in local_peers() if own.run_id and peer.run_id == own.run_id]
-        return LocalRun((own, *(peer for peer in same if peer.directory != directory.resolve())))
+        others = [peer for peer in same if peer.directory != directory.resolve()]
+        return LocalRun((own, *others))
     return LocalRun((own,))
 
 
@@ -220,19 +227,23 @@ def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
     """
     peers = local_peers()
     needed = [peer for peer in peers if LocalRun((peer,)).peer(need)]
-    runs = [
-        LocalRun(tuple(peer for peer in peers if (peer.run_id or peer.directory) == key))
-        for key in dict.fromkeys(peer.run_id or peer.directory for peer in needed)
-    ]
+    keys = dict.fromkeys(_run_key(peer) for peer in needed)
+    runs = [LocalRun(tuple(peer for peer in peers if _run_key(peer) == key)) for key in keys]
     if wanted is None:
         if not runs:
             raise NoRunError(_why_none(need))
         return runs
     by_id = [run for run in runs if wanted and run.id.startswith(wanted.lower())]
-    if matching := [run for run in runs if wanted and run.name == wanted] or by_id:
-        return matching
+    by_name = [run for run in runs if wanted and run.name == wanted]
+    if by_name or by_id:
+        return by_name or by_id
     there = f"; these have one:{_listing(runs, need)}" if runs else ""
     raise UserError(f"no run {wanted!r} has a {need.value} on this machine{there}")
+
+
+def _run_key(peer: LocalPeer) -> str | Path:
+    """Returns what the peers of one run have in common. A peer without a run id stands alone."""
+    return peer.run_id or peer.directory
 
 
 def _why_none(need: Need) -> str:
@@ -264,14 +275,18 @@ def _ask(runs: Sequence[LocalRun], need: Need) -> LocalRun:
     answer = sys.stdin.readline().strip()
     by_number = [run for number, run in enumerate(runs, 1) if answer == str(number)]
     named = [run for run in runs if answer and answer in (run.name, run.id[:ID_DIGITS])]
-    if len(chosen := by_number or named) != 1:
+    chosen = by_number or named
+    if len(chosen) != 1:
         raise UserError(f"expected a number from 1 to {len(runs)}, got {answer!r}")
     return chosen[0]
 
 
 def _listing(runs: Sequence[LocalRun], need: Need, is_numbered: bool = False) -> str:
-    return "".join(
-        f"\n  {f'{number}. ' if is_numbered else ''}{run} in {printable(str(peer.directory))}"
-        for number, run in enumerate(runs, 1)
-        if (peer := run.peer(need))
-    )
+    """Returns a line for each run with its peer's directory. Each line begins with a newline."""
+    lines = []
+    for number, run in enumerate(runs, 1):
+        peer = run.peer(need)
+        if peer:
+            prefix = f"{number}. " if is_numbered else ""
+            lines.append(f"\n  {prefix}{run} in {printable(str(peer.directory))}")
+    return "".join(lines)

@@ -106,13 +106,15 @@ def default_target(
     try:
         run = choose_run(wanted, need, purpose)
     except NoRunError:
-        if not (other := _status_or_none(STATUS_PORT)):
+        other = _status_or_none(STATUS_PORT)
+        if not other:
             raise
         return _on_default_port(other)
     node = run.peer(Need.NODE)
     target = in_directory(node.directory) if node else None
     is_up = target and target.port
-    if not is_up and (other := _status_or_none(STATUS_PORT)) and other.get("learner"):
+    other = None if is_up else _status_or_none(STATUS_PORT)
+    if other and other.get("learner"):
         if node and os.path.realpath(str(other.get("directory"))) == str(node.directory):
             target = Target(STATUS_PORT, node.directory)  # A full disk left its port unrecorded.
         elif wanted is None:
@@ -143,7 +145,8 @@ def send_request(
     Returns the node, and its limits and pause after the request. Raises UserError if the request is
     refused, and StoreError if it cannot be stored.
     """
-    target, deadline = find_target(arguments), time.monotonic() + NOTE_S
+    target = find_target(arguments)
+    deadline = time.monotonic() + NOTE_S
     while target.port is None:
         # Imported late, because asking a running node needs neither pydantic nor the storage.
         from p2pdiloco_daemon.limits.requests import store_request
@@ -184,8 +187,9 @@ def in_directory(directory: Path) -> Target:
             f"there is no node in {directory}; name its directory with --dir, or the page of a "
             "bootstrap peer with --port"
         )
+    port = page_port(directory)
     # Test the lock last, because probing a stopped node's lock could make a starting `join` fail.
-    if (port := page_port(directory)) and is_listening(port) and is_in_use(directory):
+    if port and is_listening(port) and is_in_use(directory):
         return Target(port, directory)
     return Target(directory=directory)
 
@@ -265,7 +269,8 @@ def _exchange(port: int, path: str, body: str | None, timeout_s: float) -> tuple
 
 
 def _not_a_node(port: int, problem: str, code: int = 200) -> UserError:
-    problem = problem if code == 200 else f"it answers with HTTP {code}"
+    if code != 200:
+        problem = f"it answers with HTTP {code}"
     return UserError(
         f"port {port} of this machine belongs to another program than p2pdiloco: {problem}; "
         f"{_NAME_IT}"

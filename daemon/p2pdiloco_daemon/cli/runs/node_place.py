@@ -45,7 +45,8 @@ def reserve_for_owner(run_id: str, friends: Collection[str]) -> Path:
 
     `friends` holds the keys of other people's invites, whose nodes are skipped. Raises StoreError.
     """
-    if reserved := owners_node(run_id):
+    reserved = owners_node(run_id)
+    if reserved:
         return reserved
     directory = next(path for path in node_directories(run_id) if _invite_in(path) not in friends)
     with disk_access(directory):

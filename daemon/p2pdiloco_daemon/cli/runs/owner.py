@@ -55,10 +55,10 @@ class OwnedRun:
     def open(cls, arguments: argparse.Namespace, purpose: Purpose = Purpose.CHANGE) -> "OwnedRun":
         """Opens the run that `--dir` or `--run` chooses. Raises UserError if there is none."""
         directory = arguments.dir or take_directory(arguments.wanted_run, Need.FIRST_PEER, purpose)
-        is_members = (directory / JOIN_FILE).exists()
-        signed = read_signed_spec(directory) if directory.is_dir() and not is_members else None
+        is_node = (directory / JOIN_FILE).exists()
+        signed = read_signed_spec(directory) if directory.is_dir() and not is_node else None
         if signed is None:
-            found = "is a member's directory" if is_members else "holds no run"
+            found = "is a member's directory" if is_node else "holds no run"
             raise UserError(f"{directory} {found}; --dir takes that of `p2pdiloco bootstrap`")
         return cls(OwnerFiles(directory, signed), getattr(arguments, "key", None))
 
@@ -77,7 +77,9 @@ class OwnedRun:
         try:
             key = Identity.load_or_create(Path(path))
         except UserError as error:
-            raise (error if error.__cause__ else UserError(wrong)) from None
+            if error.__cause__:  # The file could not be read, and the error says why.
+                raise error from None
+            raise UserError(wrong) from None
         if key.public_key != self.files.signed.owner:
             raise UserError(wrong)
         return key
@@ -115,7 +117,8 @@ class OwnedRun:
         """
         deadline = time.monotonic() + CONFIRM_S
         while True:
-            known, log = self.members(), self.files.orders()
+            known = self.members()
+            log = self.files.orders()
             staying = [m for m in known.members if not log.revocation_of(m.peer, m.invite)]
             alive = [m for m in staying if m.is_alive]
             num_told = sum(m.num_orders >= num_orders for m in alive)
@@ -138,14 +141,16 @@ class OwnedRun:
         """
         reached: list[str] = []
         known = set(log.orders)
-        if addresses := self.members().member_addresses:
+        addresses = self.members().member_addresses
+        if addresses:
             print("the bootstrap peer is not running; calling members ...", flush=True)
             # imported late: hivemind takes seconds
             from p2pdiloco_daemon.first_peer.order_delivery import deliver_once
 
             logging.getLogger("p2pdiloco_bootstrap").setLevel(logging.ERROR)
             reached = asyncio.run(deliver_once(self.files, self.owner, log, addresses))
-        if unknown := set(log.orders) - known:  # The handshakes have added these to `log`.
+        unknown = set(log.orders) - known  # The handshakes have added these to `log`.
+        if unknown:
             self.files.keep(log)
             raise UserError(
                 f"the members hold {plural(len(unknown), 'order')} that {self.files.directory} had "

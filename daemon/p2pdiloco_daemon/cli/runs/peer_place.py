@@ -24,7 +24,9 @@ def free_port(host: str, port: int, directory: Path) -> int:
     bootstrap peer by that port.
     """
     known = read_members(directory)
-    if not (known and any(m.is_member and m.invite_name != OWNER_INVITE for m in known.members)):
+    members = known.members if known else ()
+    have_others_joined = any(m.is_member and m.invite_name != OWNER_INVITE for m in members)
+    if not have_others_joined:
         for other in range(port, min(port + PORTS_TRIED, PORT_MAX + 1)):
             with suppress(OSError):
                 probe_port(host, other)

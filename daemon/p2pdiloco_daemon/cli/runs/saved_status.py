@@ -24,7 +24,8 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
     print(json.dumps(status) if as_json else "\n".join(map(printable, _lines(status))))
     if saved.is_final or serves or _has_ended_alone(run, saved):
         return 0
-    if first_peer := run.peer(Need.FIRST_PEER):
+    first_peer = run.peer(Need.FIRST_PEER)
+    if first_peer:
         raise UserError(
             f"the bootstrap peer in {first_peer.directory} is not running; start it as before, "
             "with `p2pdiloco train` or `bootstrap`"
@@ -51,9 +52,9 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
     `serves` says whether the run's bootstrap peer is running on this machine.
     """
     directory = saved.peer.directory
-    state, sentence = "stopped", "Stopped on this machine before the end of the run."
     if saved.is_final:
-        state, sentence = "finished", "The run is finished."
+        state = "finished"
+        sentence = "The run is finished."
     elif _has_ended_alone(run, saved):
         state = "finished"
         advice = how_to_confirm(directory, saved.peer.is_running)
@@ -61,6 +62,9 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
     elif serves:
         state = "serving"
         sentence = "The bootstrap peer runs without a page: it is starting, or follows no merges."
+    else:
+        state = "stopped"
+        sentence = "Stopped on this machine before the end of the run."
     if saved.is_final and is_undelivered(directory):
         sentence += " Its owner may lack the final model; `p2pdiloco join` serves it."
     known = read_members(directory) or MembersFile()
@@ -86,7 +90,7 @@ def _lines(status: JsonObject) -> list[str]:
         "run": f"{status['run']['name']} ({status['run']['id']})".lstrip(),
         "state": status["state"],
         "progress": status["completion"]["words"],
-        "members": status["num_members"] and plural(status["num_members"], "member"),
+        "members": plural(status["num_members"], "member") if status["num_members"] else None,
         "directory": status["directory"],
         "export with": status["completion"]["export_command"],
     }

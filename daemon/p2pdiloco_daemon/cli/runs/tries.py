@@ -37,14 +37,18 @@ def directory_for(draft: RunSpec, owner: Identity, named: Path | None) -> tuple[
     first directory is unused. Otherwise the directory is a new numbered one, and the list says how
     the draft differs from the last run that it was compared with.
     """
-    first, changes = named or first_peer_directory(draft.name, owner.public_key), []
+    first = named or first_peer_directory(draft.name, owner.public_key)
+    changes: list[str] = []
     stem = os.path.abspath(first)
     for directory in filter(_is_signed, [first, *_matching(stem, ".[0-9]*")]):
-        if not (changes := _changes(draft, owner, directory)):
+        changes = _changes(draft, owner, directory)
+        if not changes:
             return directory, []
     if not _is_signed(first):
         return first, []
-    return next(p for n in count(2) if not _is_signed(p := Path(f"{stem}.{n}"))), changes
+    numbered = (Path(f"{stem}.{number}") for number in count(2))
+    unused = next(path for path in numbered if not _is_signed(path))
+    return unused, changes
 
 
 def note_given_keys(draft: RunSpec, directory: Path) -> None:
@@ -61,11 +65,18 @@ def owner_of(file: Path, draft: RunSpec, named: Path | None) -> Identity:
     key = owner_key_path(file)
     if not os.path.lexists(key):
         places = _matching(str(named or bootstrap_directory(draft.name)), "*")
-        runs = (OwnerFiles(p, s) for p in filter(_is_signed, places) if (s := read_signed_spec(p)))
-        if all(run.read().key_path != str(key.absolute()) for run in runs):
+        if not any(_remembers_key(place, key) for place in places):
             Identity.load_or_create(key)
             print(f"{file} had no key, so it is a new run; wrote {key}, keep it to yourself")
     return read_owner(file)
+
+
+def _remembers_key(directory: Path, key: Path) -> bool:
+    """Returns whether a run has started in the directory with the owner's key at this path."""
+    signed = read_signed_spec(directory) if _is_signed(directory) else None
+    if signed is None:
+        return False
+    return OwnerFiles(directory, signed).read().key_path == str(key.absolute())
 
 
 def _changes(draft: RunSpec, owner: Identity, directory: Path) -> list[str]:
