@@ -55,9 +55,11 @@ def doubt(choice: ColumnChoice) -> str:
             "text with --text-column; --system adds an instruction, and a file that is no table "
             "needs --task text"
         )
-    table = "this table, which seems to have no header" if "header" in choice.keys else None
+    subject = "these columns"
+    if "header" in choice.keys:
+        subject = "this table, which seems to have no header"
     return (
-        f"it is not clear what to learn from {table or 'these columns'}:\n{listing(choice)}\n"
+        f"it is not clear what to learn from {subject}:\n{listing(choice)}\n"
         f"{advice}. For example: {as_flags(choice.keys)}"
     )
 
@@ -108,7 +110,8 @@ def asked_columns(choice: ColumnChoice) -> Keys:
     answers = _columns(question, likely, choice, inputs, may_be_none=may_be_text)
     if answers:
         return header | exchange(inputs, answers[0])
-    return header | {"messages_column" if "messages_column" in guess else "text_column": inputs[0]}
+    only_key = "messages_column" if "messages_column" in guess else "text_column"
+    return header | {only_key: inputs[0]}
 
 
 def _columns(
@@ -129,10 +132,13 @@ def _columns(
     by_word = {str(number): name for number, name in enumerate(choice.examples, 1)}
     by_word |= {name: name for name in choice.examples}
     free = {word: name for word, name in by_word.items() if name not in (taken or ())}
-    likely = [name for name in likely if name in free][: None if taken is None else 1]
+    likely = [name for name in likely if name in free]
+    if taken is not None:
+        likely = likely[:1]
 
     def named(text: str) -> list[str | None]:
-        words = [text] if column_name(text) in free else text.split("," if "," in text else None)
+        separator = "," if "," in text else None
+        words = [text] if column_name(text) in free else text.split(separator)
         return [free.get(column_name(word)) for word in words]
 
     def objection(text: str) -> str | None:

@@ -62,7 +62,8 @@ def settled_columns(
     keys, so that the owner can edit the file.
     """
     names = names_in(named)
-    if twice := [name for name in names if names.count(name) > 1]:
+    twice = [name for name in names if names.count(name) > 1]
+    if twice:
         raise UserError(f"column {escaped(twice[0])} is named twice; a column has one use")
     request = _Request(
         data=data,
@@ -76,7 +77,8 @@ def settled_columns(
         raise UserError(choice.refusal)
     if not choice.is_found:
         raise UserError(_not_found(names, choice))
-    if not (named or choice.examples) and (error := read_error(data, base)):
+    error = None if named or choice.examples else read_error(data, base)
+    if error:
         if must_settle:
             raise error
         return {}, [f"warning: no columns are chosen, because {one_line(error)}"]
@@ -87,7 +89,9 @@ def settled_columns(
     for key in named.keys() & keys.keys():  # Keep typed names, by which `train` finds its file.
         if names_under(key, named) == names_under(key, keys):
             keys[key] = named[key]
-    return keys, [Detail(f"{_meaning(keys)} ({as_flags(keys)})")] if names_in(keys) else []
+    if not names_in(keys):
+        return keys, []
+    return keys, [Detail(f"{_meaning(keys)} ({as_flags(keys)})")]
 
 
 def _choice(request: _Request) -> ColumnChoice:

@@ -33,15 +33,18 @@ def pretrained_draft(
 
     The learning rate depends on the model's width, so this warns if the width cannot be found.
     """
-    checkpoint, folder = checkpoint_of(model, base), Path(os.path.expanduser(model))
+    checkpoint = checkpoint_of(model, base)
+    folder = Path(os.path.expanduser(model))
     try:
         config = _read_config(folder / "config.json" if folder.is_dir() else _fetch(checkpoint))
         problem = "names no width"
     except Exception as error:  # whichever HTTP library the hub client uses
         if import_failure(error):
             raise
-        config, problem = {}, f"cannot be read ({one_line(error)})"
-    if (width := width_in(config)) is None:
+        config = {}
+        problem = f"cannot be read ({one_line(error)})"
+    width = width_in(config)
+    if width is None:
         print(
             f"warning: config.json of {model} {problem}, so inner.learning_rate is that of a "
             "small model; lower it for a large one",
@@ -59,7 +62,8 @@ def checkpoint_of(model: str, base: Path | None) -> str:
         raise UserError(
             f"--model {model}: GGUF cannot be trained; name the checkpoint that it was made from"
         )
-    if os.path.exists(folder) or (hub_name := hub_name_in(model)) is None:
+    hub_name = hub_name_in(model)
+    if os.path.exists(folder) or hub_name is None:
         raise UserError(
             f"--model {model}: expected a folder with config.json, or a name on the hub"
         )
@@ -99,7 +103,9 @@ def rl_draft(
     """Returns a draft in which `model` learns from the rewards in `code`. The hub is not asked."""
     length = sequence_length_for(_config_in(model))
     pretrained = fine_tuning(name, checkpoint_of(model, base), DataSpec(), adapter, length)
-    files = {"code": code} | ({"prompts": prompts} if prompts is not None else {})
+    files = {"code": code}
+    if prompts is not None:
+        files["prompts"] = prompts
     for key, path in files.items():
         if not os.path.exists(os.path.expanduser(path)):
             raise UserError(f"--{key} {path}: no such file")
@@ -123,7 +129,8 @@ def suggests_vision(paths: Sequence[str], model: str | None, preset: Preset | No
     """
     if preset:
         return preset in VISION_PRESETS
-    match _config_in(model) if model else None:
+    config = _config_in(model) if model else None
+    match config:
         case {"architectures": [str(name), *_]} if "ForImageClassification" in name:
             return True
     return look_like_images(paths, Path())
@@ -142,12 +149,15 @@ def data_of(names: Sequence[str], base: Path | None, *, is_own: bool = False) ->
             return DataSpec(source="datasets", dataset=dataset)
         raise UserError(f"--data {missing[0]}: no such file or folder")
     paths = tuple(seen_from(base, name) for name in names)
-    return DataSpec(source="own" if is_own else "files" if paths else "kjv", paths=paths)
+    if is_own:
+        return DataSpec(source="own", paths=paths)
+    return DataSpec(source="files" if paths else "kjv", paths=paths)
 
 
 def eval_paths_of(names: Sequence[str], base: Path | None) -> tuple[str, ...]:
     """Returns the value of data.eval_paths."""
-    if missing := [name for name in names if not _exists(name)]:
+    missing = [name for name in names if not _exists(name)]
+    if missing:
         raise UserError(
             f"--eval-data {missing[0]}: no such file or folder; it takes files on this machine"
         )
@@ -182,7 +192,8 @@ def _config_in(folder: str) -> Mapping[str, object]:
 
 
 def _read_config(path: Path) -> Mapping[str, object]:
-    if not isinstance(config := json.loads(path.read_bytes()), dict):
+    config = json.loads(path.read_bytes())
+    if not isinstance(config, dict):
         raise ValueError("it is no JSON object")
     return config
 

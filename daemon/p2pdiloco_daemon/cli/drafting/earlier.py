@@ -58,16 +58,17 @@ def find_start(options: DraftOptions, base: Path) -> Start:
 
     This may write a merged model into `base`. Raises UserError for an adapter that cannot be used.
     """
-    if (model := options.model) is None:
+    model = options.model
+    if model is None:
         return Start(options)
     notes = []
     places = [model]
-    if below := earlier.model_below(Path(os.path.expanduser(model))):
+    below = earlier.model_below(Path(os.path.expanduser(model)))
+    if below:
         notes.append(f"the model in {model} is taken to be {below}; --model names another")
-        places.insert(0, model := str(below))
-    tokenizer = next(
-        (p for p in places if earlier.has_tokenizer(Path(os.path.expanduser(p)))), None
-    )
+        model = str(below)
+        places.insert(0, model)
+    tokenizer = _first_with_tokenizer(places)
     if not _is_adapter(model):
         elsewhere = checkpoint_of(tokenizer, base) if tokenizer and tokenizer != model else None
         return Start(replace(options, model=model), notes, tokenizer=elsewhere)
@@ -76,8 +77,10 @@ def find_start(options: DraftOptions, base: Path) -> Start:
     if traits.classifies_images or has_classes:
         raise UserError(f"--model {model} is an adapter; for images, name the merged classifier")
     folder = earlier.adapter_folder(checkpoint_of(model, None))
-    checkpoint, lora = earlier.base_of(folder), earlier.as_lora(folder)
-    tokenizer = model if earlier.has_tokenizer(folder) else tokenizer
+    checkpoint = earlier.base_of(folder)
+    lora = earlier.as_lora(folder)
+    if earlier.has_tokenizer(folder):
+        tokenizer = model
     if lora and options.adapter != "none":
         notes.append(
             f"the run continues training the adapter {model}, on its base {checkpoint}; it may "
@@ -85,11 +88,10 @@ def find_start(options: DraftOptions, base: Path) -> Start:
         )
         lora = lora.model_copy(update={"start": checkpoint_of(model, base)})
         on_base = replace(options, model=checkpoint, adapter="lora")
-        return Start(on_base, notes, lora, tokenizer and checkpoint_of(tokenizer, base))
-    inputs = [
-        sha256_of(folder / name) for name in (earlier.ADAPTER_WEIGHTS, earlier.ADAPTER_CONFIG)
-    ]
-    merged = base / f"merged-{sha256(' '.join(inputs).encode()).hexdigest()[:8]}"
+        if tokenizer:
+            tokenizer = checkpoint_of(tokenizer, base)
+        return Start(on_base, notes, lora, tokenizer)
+    merged = base / _merged_name(folder)
     if not merged.exists():
         data_of(options.data, base, is_own=options.own_data)  # Report a typo before the merge.
         _merge(folder, checkpoint, checkpoint_of(tokenizer or checkpoint, None), merged)
@@ -97,15 +99,31 @@ def find_start(options: DraftOptions, base: Path) -> Start:
     return Start(replace(options, model=str(merged), adapter=options.adapter or "lora"), notes)
 
 
+def _first_with_tokenizer(places: list[str]) -> str | None:
+    """Returns the first of the folders that contains a tokenizer, or None."""
+    for place in places:
+        if earlier.has_tokenizer(Path(os.path.expanduser(place))):
+            return place
+    return None
+
+
+def _merged_name(folder: Path) -> str:
+    """Names the merged copy of the adapter in `folder` after the adapter's content."""
+    names = (earlier.ADAPTER_WEIGHTS, earlier.ADAPTER_CONFIG)
+    file_digests = " ".join(sha256_of(folder / name) for name in names)
+    digest = sha256(file_digests.encode()).hexdigest()
+    return f"merged-{digest[:8]}"
+
+
 def _is_adapter(model: str) -> bool:
     """Returns whether a folder or a name on the hub is an adapter without its base model.
 
     A model that cannot be read counts as no adapter, and `check` reports the problem.
     """
-    if (folder := Path(os.path.expanduser(model))).is_dir():
-        return (folder / earlier.ADAPTER_CONFIG).exists() and not any(
-            folder.glob("model*.safetensors")
-        )
+    folder = Path(os.path.expanduser(model))
+    if folder.is_dir():
+        has_adapter = (folder / earlier.ADAPTER_CONFIG).exists()
+        return has_adapter and not any(folder.glob("model*.safetensors"))
     from huggingface_hub import hf_hub_download  # imported late: most commands do without
 
     with suppress(Exception):  # whichever HTTP library the hub client uses
@@ -125,9 +143,12 @@ def _merge(folder: Path, checkpoint: str, tokenizer: str, merged: Path) -> None:
     from p2pdiloco.models.earlier_weights import write_merged
     from p2pdiloco.models.skeleton import meta_model
 
-    size = meta_model(config := load_config(checkpoint)).num_parameters()
+    config = load_config(checkpoint)
+    num_parameters = meta_model(config).num_parameters()
     is_half = getattr(config.dtype, "itemsize", 4) < 4
-    if (needed := size * (2 if is_half else 4)) > (free := free_host_bytes()):
+    needed = num_parameters * (2 if is_half else 4)
+    free = free_host_bytes()
+    if needed > free:
         raise UserError(
             f"merging needs {decimal(needed)} of memory, and {decimal(free)} are free; run this "
             "command on a larger machine, and name the folder that it writes as --model here"

@@ -33,7 +33,8 @@ def fitted(
     fitted. If the model or the data cannot be read, the draft stays as it is, and `check` reports
     the problem later.
     """
-    checkpoint, data = draft.model.checkpoint, draft.data
+    checkpoint = draft.model.checkpoint
+    data = draft.data
     has_text = draft.traits.has_sequences and (data.paths or data.dataset)
     if not (checkpoint and has_text and has_config(checkpoint, base)):
         return draft, []
@@ -47,10 +48,12 @@ def fitted(
     data = data.model_copy(update={"sequence_length": found.sequence_length})
     if found.class_names:
         data = data.model_copy(update={"class_names": True})
-    if (adapter := draft.adapter) and found.targets:
+    adapter = draft.adapter
+    if adapter and found.targets:
         adapter = adapter.model_copy(update={"targets": found.targets})
-    changes = {"data": data, "adapter": adapter, "end": EndSpec(epochs=found.epochs)}
-    return draft.model_copy(update=changes | {"task": found.task}), found.notes
+    end = EndSpec(epochs=found.epochs)
+    changes = {"data": data, "adapter": adapter, "end": end, "task": found.task}
+    return draft.model_copy(update=changes), found.notes
 
 
 def has_config(checkpoint: str, base: Path) -> bool:
@@ -61,7 +64,8 @@ def has_config(checkpoint: str, base: Path) -> bool:
     """
     from huggingface_hub import try_to_load_from_cache  # imported late: most commands do without
 
-    if os.path.isdir(folder := os.path.normpath(base.resolve() / os.path.expanduser(checkpoint))):
+    folder = os.path.normpath(base.resolve() / os.path.expanduser(checkpoint))
+    if os.path.isdir(folder):
         return Path(folder, "config.json").exists()
     return isinstance(try_to_load_from_cache(checkpoint, "config.json"), str)
 
@@ -75,6 +79,7 @@ def _survey(request: SurveyRequest, get_forkserver: GetForkserver) -> Survey:
         from p2pdiloco_daemon.preflight.survey import survey
 
         return survey(request)
-    forkserver, timeouts = get_forkserver(), Timeouts(total_s=SURVEY_S)
+    forkserver = get_forkserver()
+    timeouts = Timeouts(total_s=SURVEY_S)
     with interruptible():
         return asyncio.run(call_in_child(SURVEY, request, timeouts, forkserver=forkserver))

@@ -68,9 +68,9 @@ def draft_run(
     has_end = bool(draft.end.tokens or draft.end.epochs)
     end = draft.end
     if not os.path.lexists(file):
-        draft, on_columns = _with_columns(draft, file.parent, options, must_settle_columns)
-        draft, on_fit = fitted(draft, file.parent, options.settings, get_forkserver)
-        notes += on_columns + on_fit
+        draft, column_notes = _with_columns(draft, file.parent, options, must_settle_columns)
+        draft, fit_notes = fitted(draft, file.parent, options.settings, get_forkserver)
+        notes += column_notes + fit_notes
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")
     if options.model and not options.is_rl and not has_end:
@@ -137,8 +137,8 @@ def _with_columns(
 ) -> tuple[RunSpec, list[str]]:
     """Returns the draft with the data's columns chosen, and notes on that choice."""
     if draft.traits.takes_pictures:
-        settings, on_pictures = picture_columns(options)
-        return with_settings(draft, settings), on_pictures
+        settings, picture_notes = picture_columns(options)
+        return with_settings(draft, settings), picture_notes
     keys: Keys = {key.removeprefix("data."): value for key, value in options.columns.items()}
     notes: list[str] = []
     checkpoint = draft.model.checkpoint
@@ -200,7 +200,8 @@ def _with_max_tokens(draft: RunSpec, count: int) -> RunSpec:
         raise UserError("--max-tokens is for text and chats, not for images or RL; leave it out")
     if count > TOKENS_MAX:
         raise UserError(f"--max-tokens: a run has room for {TOKENS_MAX:,} tokens, got {count:,}")
-    return draft.model_copy(update={"data": draft.data.model_copy(update={"max_tokens": count})})
+    data = draft.data.model_copy(update={"max_tokens": count})
+    return draft.model_copy(update={"data": data})
 
 
 def _with_eval_data(draft: RunSpec, names: tuple[str, ...], base: Path) -> RunSpec:

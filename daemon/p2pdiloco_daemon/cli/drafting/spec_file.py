@@ -64,7 +64,9 @@ def write_draft(
 def keys_set_by_options(path: Path) -> list[str]:
     """Returns the keys that `write_draft` has recorded in the file as set by options."""
     text = path.read_text(encoding="utf-8", errors="replace")
-    return text.partition(_SET_BY_OPTIONS)[2].partition("\n")[0].split()
+    _, _, after_marker = text.partition(_SET_BY_OPTIONS)
+    keys, _, _ = after_marker.partition("\n")
+    return keys.split()
 
 
 def name_from(path: Path) -> str:
