@@ -51,14 +51,17 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     owned = OwnedRun.open(arguments)
     owned.require_orders()
-    rates, end_tokens = _rates(arguments, owned.spec), _end_tokens(arguments, owned.spec)
+    rates = _rates(arguments, owned.spec)
+    end_tokens = _end_tokens(arguments, owned.spec)
     if not rates and end_tokens is None:
         raise UserError("name what to change, for example --outer-lr 0.5 or --end-tokens 50M")
     with owned.files.locked():
-        known, log = owned.members(), owned.files.orders()
+        known = owned.members()
+        log = owned.files.orders()
         if log.has_finish:
             raise UserError(f"the run {owned.spec.name} was ended by `finish`, which is final")
-        before = after = log.amendment
+        before = log.amendment
+        after = before
         if rates:
             from_version = max(known.versions) + LEAD_VERSIONS if known.versions else 0
             after = replace(after, **rates, from_version=from_version)  # type: ignore[arg-type]
@@ -118,28 +121,23 @@ def _end_tokens(arguments: argparse.Namespace, spec: RunSpec) -> int | None:
 
 def _describe_rates(before: Amendment, after: Amendment, spec: RunSpec) -> list[str]:
     """Returns lines that compare each learning rate before and after the amendment."""
-
-    def rates(amendment: Amendment) -> dict[str, float]:
-        muon = amendment.muon_learning_rate or spec.inner.muon_learning_rate
-        return {
-            "inner (AdamW)": amendment.inner_learning_rate or spec.inner.learning_rate,
-            **(
-                {"inner (Muon, the hidden matrices)": muon}
-                if spec.inner.optimizer == "muon"
-                else {}
-            ),
-            "outer": amendment.outer_learning_rate or spec.outer.learning_rate,
-        }
-
-    old = rates(before)
+    old_rates = _rates_in_force(before, spec)
     start = f"version {after.from_version}" if after.from_version else "the next merge"
-    return [
-        f"learning rates from {start} on:",
-        *(
-            f"  {name}: {rate:g}, {'as before' if rate == old[name] else f'was {old[name]:g}'}"
-            for name, rate in rates(after).items()
-        ),
-    ]
+    lines = [f"learning rates from {start} on:"]
+    for name, rate in _rates_in_force(after, spec).items():
+        comparison = "as before" if rate == old_rates[name] else f"was {old_rates[name]:g}"
+        lines.append(f"  {name}: {rate:g}, {comparison}")
+    return lines
+
+
+def _rates_in_force(amendment: Amendment, spec: RunSpec) -> dict[str, float]:
+    """Returns the run's learning rates under the amendment, by the names that the user sees."""
+    rates = {"inner (AdamW)": amendment.inner_learning_rate or spec.inner.learning_rate}
+    if spec.inner.optimizer == "muon":
+        muon_rate = amendment.muon_learning_rate or spec.inner.muon_learning_rate
+        rates["inner (Muon, the hidden matrices)"] = muon_rate
+    rates["outer"] = amendment.outer_learning_rate or spec.outer.learning_rate
+    return rates
 
 
 def _describe_end(end_tokens: int, known: MembersFile) -> str:

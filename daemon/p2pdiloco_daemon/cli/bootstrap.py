@@ -173,7 +173,8 @@ def _add_network_options(parser: argparse._ActionsContainer) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    with opened_run(arguments, *find_run(arguments)) as options:
+    draft, owner = find_run(arguments)
+    with opened_run(arguments, draft, owner) as options:
         serve(options)
     return 0
 
@@ -215,9 +216,11 @@ def opened_run(
         os.register_at_fork(after_in_child=lock.close)
         if arguments.supervisor_fd is None:  # A supervisor keeps the output by itself.
             open_log_file(directory)
-        started, written = read_signed_spec(directory), draft
-        draft = _waiting_for(arguments.wait_for, draft, started.spec if started else None)
-        draft = resolve_draft(draft, started.spec if started else None)
+        started = read_signed_spec(directory)
+        started_spec = started.spec if started else None
+        draft_in_file = draft
+        draft = _waiting_for(arguments.wait_for, draft, started_spec)
+        draft = resolve_draft(draft, started_spec)
         if started:
             doing = f"resuming the run in {directory}; its model and data are not read again"
         else:
@@ -235,7 +238,7 @@ def opened_run(
         with logging_store_errors():
             if not started:
                 OwnerFiles(directory, signed).note_new_run()
-                note_given_keys(written, directory)
+                note_given_keys(draft_in_file, directory)
             OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
         remember_options(directory, bootstrap_words(arguments))
         yield _options(arguments, owner, signed, directory)
@@ -246,7 +249,8 @@ def _settle_options(arguments: argparse.Namespace) -> None:
 
     This comes before the preflight check, which takes long.
     """
-    add_parser(commands := argparse.ArgumentParser().add_subparsers())
+    commands = argparse.ArgumentParser().add_subparsers()
+    add_parser(commands)
     recall_options(commands.choices["bootstrap"], arguments, KEPT_BY_FIRST_PEER)
     if "port" in arguments.typed or arguments.announce:
         require_free(arguments.listen, arguments.port, "--port")
@@ -271,15 +275,15 @@ def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> 
     That key is signed, so a run that has started keeps its own value.
     """
     if started:
-        if count not in (None, signed := started.sync.wait_for):
-            warn(
-                f"--wait-for {count} is ignored, because the run was signed to wait for "
-                f"{f'{signed}; `p2pdiloco start` ends that' if signed else 'nobody'}"
-            )
-        count = signed
+        signed_count = started.sync.wait_for
+        if count not in (None, signed_count):
+            awaited = f"{signed_count}; `p2pdiloco start` ends that" if signed_count else "nobody"
+            warn(f"--wait-for {count} is ignored, because the run was signed to wait for {awaited}")
+        count = signed_count
     if count in (None, draft.sync.wait_for):
         return draft
-    return draft.model_copy(update={"sync": draft.sync.model_copy(update={"wait_for": count})})
+    sync = draft.sync.model_copy(update={"wait_for": count})
+    return draft.model_copy(update={"sync": sync})
 
 
 def _tickets(texts: Sequence[str]) -> tuple[RelayTicket, ...]:
@@ -316,7 +320,8 @@ def _show_code(spec: RunSpec, base: Path) -> None:
         return
     lines = [f"members agree to the run's code with: join --allow-code {spec.code_digest}"]
     with suppress(OSError):
-        if (path := locate(spec.task_code, base)) and sha256_of(path) != spec.code_digest:
+        path = locate(spec.task_code, base)
+        if path and sha256_of(path) != spec.code_digest:
             lines.append(f"warning: {path} has changed, but the run keeps the code that it signed")
     say("\n".join(lines), file=sys.stderr)
 
@@ -325,7 +330,8 @@ def _options(
     arguments: argparse.Namespace, owner: Identity, signed: SignedSpec, directory: Path
 ) -> "FirstPeerOptions":
     """Builds the bootstrap peer's options from the arguments, and saves the choice of relays."""
-    files, own_node = served_files(signed.spec, directory), None
+    files = served_files(signed.spec, directory)
+    own_node = None
     with suppress(UserError):  # This user has no home directory.
         own_node = owners_node(signed.run_id) or node_directory(signed.run_id)
     # Imported late, because hivemind takes seconds and mistakes should be reported at once.

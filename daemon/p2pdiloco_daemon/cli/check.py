@@ -76,7 +76,8 @@ def resolve_draft(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     """
     resolved = with_defaults(draft, started)
     warnings = [] if started and draft.defaults else draft_warnings(draft)
-    if not started and (changes := release_warning(draft)):
+    changes = None if started else release_warning(draft)
+    if changes:
         warnings.append(changes)
     for warning in warnings:
         warn(warning)
@@ -92,18 +93,23 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
     rows = _text_rows(inputs) if draft.traits.has_sequences else _image_rows(inputs)
     for row in islice(rows, count):
         print(json.dumps(row, ensure_ascii=not sys.stdout.isatty()))
-    for line in [*inputs.report.lines(), *(f"warning: {each}" for each in inputs.warnings)]:
+    for line in inputs.report.lines():
         print(line, file=sys.stderr)
+    for warning in inputs.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
 
 
 def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
     """Yields each tokenized sequence with its decoded text and its labels."""
-    count = inputs.draft.traits.num_sequences
-    for example in (part for each in inputs.data.examples()[1] for part in each.sequences(count)):
-        ids, labels = example.tokens.tolist(), example.tokens.copy()
-        labels[~example.is_target] = IGNORED_LABEL
-        text = inputs.tokenizer.decode(ids, clean_up_tokenization_spaces=False)
-        yield {"text": text, "input_ids": ids, "labels": labels.tolist()}
+    num_sequences = inputs.draft.traits.num_sequences
+    examples = inputs.data.examples()[1]
+    for example in examples:
+        for sequence in example.sequences(num_sequences):
+            ids = sequence.tokens.tolist()
+            labels = sequence.tokens.copy()
+            labels[~sequence.is_target] = IGNORED_LABEL
+            text = inputs.tokenizer.decode(ids, clean_up_tokenization_spaces=False)
+            yield {"text": text, "input_ids": ids, "labels": labels.tolist()}
 
 
 def _image_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
@@ -111,7 +117,8 @@ def _image_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
     from p2pdiloco.data.images.reader import open_images, prepare_images
     from p2pdiloco_daemon.preflight.vision_build import architecture_of
 
-    data, report = inputs.draft.data, inputs.report
+    data = inputs.draft.data
+    report = inputs.report
     _, processing = architecture_of(inputs)
     source = open_images(data, inputs.base, report, data.classes)
     for image in prepare_images(source, processing.resize, report):

@@ -154,7 +154,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     for port in range(arguments.port, arguments.port + arguments.nodes):
         require_free("127.0.0.1", port, "--port")
-    display, is_temporary = Display(), arguments.dir is None
+    display = Display()
+    is_temporary = arguments.dir is None
     work = _prepare_directory(arguments, display)
     os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # the same as in `join`
     try:
@@ -176,14 +177,14 @@ def run(arguments: argparse.Namespace) -> int:
         if is_temporary:
             shutil.rmtree(work)
         raise
-    well = all_is_well(outcome)
-    if is_temporary and well:
+    has_succeeded = all_is_well(outcome)
+    if is_temporary and has_succeeded:
         shutil.rmtree(work)
     else:
         display.say(f"logs and directories of the nodes: {work}")
     print(json.dumps(outcome) if arguments.json else "\n".join(report(outcome)))
     require_output()
-    return 0 if well else 1
+    return 0 if has_succeeded else 1
 
 
 def report(outcome: JsonObject) -> list[str]:
@@ -196,14 +197,17 @@ def report(outcome: JsonObject) -> list[str]:
         f"pending + {tokens['rejected']} rejected + {tokens['lost']} lost"
     )
     unit = "tokens" if outcome["accuracy_after"] is None else "images"
-    ledger += "" if unit == "tokens" else ", counted once per fragment"
+    if unit == "images":
+        ledger += ", counted once per fragment"
+    if not outcome["ledger_adds_up"]:
+        ledger += " (DOES NOT ADD UP)"
     return [
         "",
         *_learnt(outcome),
         f"merges         {outcome['merges']}{first}",
         f"stall          at most {outcome['stall_share']:.2%} of a learner's time",
         f"anchors        {_anchors(outcome)}",
-        f"{unit:15}{ledger}{'' if outcome['ledger_adds_up'] else ' (DOES NOT ADD UP)'}",
+        f"{unit:15}{ledger}",
         f"checkpoint     {outcome['checkpoint']}",
         f"try it         p2pdiloco sample {outcome['checkpoint']} {_input(outcome)}",
         "",
@@ -215,9 +219,11 @@ def _learnt(outcome: JsonObject) -> list[str]:
     """Returns the report's lines on the reward, loss or accuracy before and after the training."""
     if outcome["reward_after"] is not None:
         rewards = f"{outcome['reward_before']:.3f} -> {outcome['reward_after']:.3f}"
-        line, chance = f"reward         {rewards} on unseen tasks", outcome["reward_by_chance"]
-        if (toolless := outcome["reward_without_tools"]) is not None:
-            return [f"{line}, from the warm start; without tools at most {toolless:.3f}"]
+        line = f"reward         {rewards} on unseen tasks"
+        chance = outcome["reward_by_chance"]
+        without_tools = outcome["reward_without_tools"]
+        if without_tools is not None:
+            return [f"{line}, from the warm start; without tools at most {without_tools:.3f}"]
         return [line if chance is None else f"{line}; chance is {chance:.3f}"]
     losses = f"{outcome['loss_before']:.3f} -> {outcome['loss_after']:.3f}"
     if outcome["accuracy_after"] is None:
@@ -260,25 +266,27 @@ def _prompt(outcome: JsonObject) -> str:
 
 def _draft(arguments: argparse.Namespace) -> RunSpec | None:
     """Returns the draft that the options describe, or None if no option describes a run."""
-    strategy, task, preset = arguments.strategy, arguments.task, arguments.preset
+    strategy = arguments.strategy
+    task = arguments.task
+    preset = arguments.preset
     if task == "vision" or (task is None and preset in VISION_PRESETS):
         data = data_of([arguments.data], None) if arguments.data else _DIGITS
-        return _with(vision_draft("demo", arguments.model, preset, data, None, None), strategy)
+        draft = vision_draft("demo", arguments.model, preset, data, None, None)
+        return _with_strategy(draft, strategy)
     if preset and (task in ("chat", "agent") or preset in VISION_PRESETS):
         raise UserError(f"--preset {preset} is not for --task {task}; leave out one of the two")
     if task == "chat":
         data = data_of([arguments.data], None) if arguments.data else _WORD_PROBLEMS
         draft = pretrained_draft("demo", arguments.model or CHAT_MODEL, data, AdapterSpec(), None)
-        return _with(draft.model_copy(update={"task": "chat"}), strategy)
+        return _with_strategy(draft.model_copy(update={"task": "chat"}), strategy)
     if task in ("rl", "agent"):
         return _rl_draft(arguments)
     if arguments.model or arguments.data:
         raise UserError("--model and --data are for --task chat or vision")
     if strategy is None and task is None and preset is None:
         return None
-    return _with(
-        RunSpec(name="demo", defaults=DEFAULTS, model=ModelSpec(preset=preset or "tiny")), strategy
-    )
+    draft = RunSpec(name="demo", defaults=DEFAULTS, model=ModelSpec(preset=preset or "tiny"))
+    return _with_strategy(draft, strategy)
 
 
 def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
@@ -294,7 +302,7 @@ def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
     return reading.reading_draft(checkpoint_of(arguments.model or CHAT_MODEL, None))
 
 
-def _with(draft: RunSpec, strategy: str | None) -> RunSpec:
+def _with_strategy(draft: RunSpec, strategy: str | None) -> RunSpec:
     """Returns the draft with the demo's sync settings for `strategy`, by default quorum."""
     sync = SyncSpec.model_validate(_SYNC[strategy or "quorum"])
     return draft.model_copy(update={"sync": sync})
@@ -305,9 +313,7 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
     directory: Path | None = arguments.dir
     draft = _draft(arguments)
     try:
-        work = directory or data_directory() / "demo"
-        work.mkdir(parents=True, exist_ok=True)
-        work = work.resolve() if directory else Path(tempfile.mkdtemp(prefix="run-", dir=work))
+        work = _make_directory(directory)
         remove_killed_scratch(work, _UNFINISHED)
         continues = (work / _SPEC_FILE).exists()
         if not continues and any(work.iterdir()):
@@ -332,6 +338,16 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
             f"{error.filename}: cannot be used for the demo ({error.strerror}); name another --dir"
         ) from error
     return work
+
+
+def _make_directory(named: Path | None) -> Path:
+    """Creates and returns the directory of `--dir`, or else a new one in the data directory."""
+    if named:
+        named.mkdir(parents=True, exist_ok=True)
+        return named.resolve()
+    parent = data_directory() / "demo"
+    parent.mkdir(parents=True, exist_ok=True)
+    return Path(tempfile.mkdtemp(prefix="run-", dir=parent))
 
 
 def _write_agent_task(arguments: argparse.Namespace, work: Path, display: Display) -> None:

@@ -7,6 +7,7 @@ checks themselves are in `p2pdiloco_daemon.doctor`.
 import argparse
 import json
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
@@ -98,7 +99,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     invite = None if arguments.invite is None else read_invite(arguments.invite)
     if arguments.device is True:
-        arguments.device, arguments.report = None, arguments.report or REPORT
+        arguments.device = None
+        arguments.report = arguments.report or REPORT
     findings: list[Finding] = []
 
     def tell(finding: Finding) -> None:
@@ -126,10 +128,10 @@ def run(arguments: argparse.Namespace) -> int:
                 tell(finding)
     print(json.dumps(document(findings)) if arguments.json else f"\n{conclusion(findings)}")
     if arguments.report and not arguments.json:
-        plea = (
+        remark = (
             "No GPU was tested." if NO_GPU in findings else "Please send it, also if all is well."
         )
-        print(f"The report is in {arguments.report}. {plea}")
+        print(f"The report is in {arguments.report}. {remark}")
     elif arguments.connection_report:
         _write_connection_report(findings)
     return 0 if is_fine(findings) else 1
@@ -164,14 +166,15 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
 
     These are the options of its last start, except where `doctor` was given others.
     """
-    target, words = read_target(arguments.dir, invite), None
+    target = read_target(arguments.dir, invite)
+    words = None
     try:
         if target.directory and target.has_joined:
             words = remembered_options(target.directory)
             target = _with_controls(target, target.directory)
     except UserError as error:
         target = replace(target, problem=target.problem or str(error))
-    kept = dict(word.removeprefix("--").partition("=")[::2] for word in words or ())
+    kept = _values_by_flag(words or ())
     listen = ("0.0.0.0", 0)
     with suppress(KeyError, argparse.ArgumentTypeError):
         listen = host_and_port(kept["listen"])
@@ -179,7 +182,8 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
     if target.run and not target.is_running:
         require_free(host, port, "--listen")
     if arguments.device:  # It replaces a remembered --device or --devices.
-        kept = {name: kept[name] for name in kept.keys() - {"devices", "shard"}}
+        kept.pop("devices", None)
+        kept.pop("shard", None)
         kept["device"] = arguments.device
     tunnel = arguments.tunnel or kept.get("tunnel")
     return target, JoinChoices(
@@ -194,9 +198,19 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
     )
 
 
+def _values_by_flag(words: Sequence[str]) -> dict[str, str]:
+    """Turns arguments such as `--device=cpu` and `--shard` into {"device": "cpu", "shard": ""}."""
+    values = {}
+    for word in words:
+        flag, _, value = word.removeprefix("--").partition("=")
+        values[flag] = value
+    return values
+
+
 def _preferences(kept: dict[str, str]) -> Preferences:
     """Returns the choices on memory and speed in `kept`, the remembered options by flag name."""
-    micro_batch, checkpointing = kept.get("micro-batch", ""), kept.get("gradient-checkpointing", "")
+    micro_batch = kept.get("micro-batch", "")
+    checkpointing = kept.get("gradient-checkpointing", "")
     return Preferences(
         precision=next((p for p in get_args(Precision) if p == kept.get("precision")), None),
         micro_batch_size=int(micro_batch) if micro_batch.isdecimal() else None,
@@ -229,13 +243,13 @@ def _default_directory(invite: Invite | None, wanted: str | None) -> Path | None
 def _with_controls(target: Target, directory: Path) -> Target:
     """Adds the node's limits, whether it has ended, and its live status if it is running."""
     record = load_record(directory)
-    upload, status = record.limits.upload_bits_per_s, None
-    if target.is_running and (port := page_port(directory)):
-        status = read_status(port)
+    upload_bits_per_s = record.limits.upload_bits_per_s
+    port = page_port(directory) if target.is_running else None
+    status = read_status(port) if port else None
     return replace(
         target,
         status=status,
         ended=record.ended,
-        upload_cap_bytes_per_s=upload and upload / 8,
+        upload_cap_bytes_per_s=None if upload_bits_per_s is None else upload_bits_per_s / 8,
         memory_cap_bytes=record.limits.memory_bytes,
     )

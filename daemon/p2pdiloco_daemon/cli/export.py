@@ -8,7 +8,7 @@ import argparse
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -144,7 +144,8 @@ def run(arguments: argparse.Namespace) -> int:
     require_free_directory(arguments.directory)
     source = _saved_source(local, arguments)
     node = source.directory
-    arguments.best = arguments.best or (not arguments.newest and _turns_to_best(source, local))
+    if not (arguments.best or arguments.newest):
+        arguments.best = _falls_back_to_best(source, local)
     _require_model(node, arguments.best)
     _require_usable_flags(arguments)
     if sys.stderr.isatty():
@@ -173,9 +174,8 @@ def run(arguments: argparse.Namespace) -> int:
         brief=f"the model is in {arguments.directory}, {merges}",
     )
     say(Detail(f"fragment versions: {', '.join(map(str, exported.versions))}"))
-    _tell_score(exported, source, local, is_final=not_final is None)
-    for warning in (*exported.warnings, *filter(None, [not_final])):
-        print(f"warning: {warning}", file=sys.stderr)
+    _tell_evaluation(exported, source, local, is_final=not_final is None)
+    _print_warnings(exported.warnings, not_final)
     _tell_what_it_needs(arguments.directory)
     _tell_how_to_use(arguments, exported.is_state_dict)
     if arguments.ollama is not None:
@@ -211,16 +211,25 @@ def gguf_type(word: str) -> str:
     return word.lower()
 
 
-def _tell_score(
+def _print_warnings(warnings: Iterable[str], not_final: str | None) -> None:
+    """Prints the export's warnings, and last the one that its model is not the final one."""
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    if not_final:
+        print(f"warning: {not_final}", file=sys.stderr)
+
+
+def _tell_evaluation(
     exported: "Exported", source: LocalPeer, local: LocalRun, *, is_final: bool
 ) -> None:
     """Prints which model was exported, and the result of its evaluation."""
     scale = exported.scale
-    if scored := exported.scored:
-        when = f"at {scored.tokens:,} {saved_progress(source, local).unit}s"
-        score = scale.with_unit(scored.loss) + scale.and_accuracy(scored.accuracy)
-        print(f"{scale.title}: {score}{on_sample(scored.sample_share)}, {when}")
-        if scored.is_average:
+    evaluation = exported.scored
+    if evaluation:
+        when = f"at {evaluation.tokens:,} {saved_progress(source, local).unit}s"
+        result = scale.with_unit(evaluation.loss) + scale.and_accuracy(evaluation.accuracy)
+        print(f"{scale.title}: {result}{on_sample(evaluation.sample_share)}, {when}")
+        if evaluation.is_average:
             print("it is an average of the merged models up to then")
     elif not is_brief():  # With brief output, `train` has just shown this model's result.
         _tell_how_recent(source.directory)
@@ -235,12 +244,14 @@ def _tell_what_it_needs(directory: Path) -> None:
     from p2pdiloco.export.lessons import SYSTEM_FILE
     from p2pdiloco.models.earlier import BASE_FOLDER
 
-    if (system := directory / SYSTEM_FILE).exists():
+    system = directory / SYSTEM_FILE
+    if system.exists():
         print(
             f"it was trained with the system message in {system}; its chat template gives that "
             "to every chat without one"
         )
-    if (base := directory / BASE_FOLDER).exists():
+    base = directory / BASE_FOLDER
+    if base.exists():
         print(
             f"its base is not on the hub, so it is in {base}, where `sample` finds it. On another "
             "machine, peft needs that path as base_model_name_or_path in adapter_config.json"
@@ -273,12 +284,13 @@ def _tell_how_to_serve(weights: Path, kind: str) -> None:
     from p2pdiloco.export.modelfile import FOUR_BITS, in_four_bits
 
     small, modelfile = in_four_bits(weights)
-    again = [] if kind == "f16" else ["--allow-requantize"]
-    quantize = ["llama-quantize", *again, weights, small, FOUR_BITS]
+    flags = [] if kind == "f16" else ["--allow-requantize"]
+    quantize = ["llama-quantize", *flags, weights, small, FOUR_BITS]
+    create_small = ["ollama", "create", small.stem, "-f", modelfile]
     create = ["ollama", "create", weights.stem, "-f", weights.with_name("Modelfile")]
     print(f"try it: {_command(['llama-cli', '-m', weights])}")
     print(f"or: {_command(create)}")
-    print(f"for 4-bit: {_command(quantize, ['ollama', 'create', small.stem, '-f', modelfile])}")
+    print(f"for 4-bit: {_command(quantize, create_small)}")
 
 
 def _command(*steps: Sequence[object]) -> str:
@@ -336,7 +348,8 @@ def _tell_how_recent(node: Path) -> None:
     saved = []
     for path in node.glob("fragments/*/*"):
         with suppress(FileNotFoundError):  # A running node has just deleted the file.
-            saved += [path.stat()] if path.suffix in (".snapshot", ".merge") else []
+            if path.suffix in (".snapshot", ".merge"):
+                saved.append(path.stat())
     if not saved:
         return
     age_s = time.time() - max(each.st_mtime for each in saved)
@@ -360,13 +373,18 @@ def _default_run(arguments: argparse.Namespace) -> LocalRun:
 
 def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
     """Returns the peer to export from, after asking the candidates to save their newest models."""
-    named = local.peers[0] if arguments.node else arguments.best and local.peer(Need.FIRST_PEER)
-    for peer in [named] if named else local.peers:
+    named: LocalPeer | None = None
+    if arguments.node:
+        named = local.peers[0]
+    elif arguments.best:
+        named = local.peer(Need.FIRST_PEER)
+    candidates = (named,) if named else local.peers
+    for peer in candidates:
         _ask_to_save(peer.directory)
     return named or newest_peer(local)
 
 
-def _turns_to_best(source: LocalPeer, local: LocalRun) -> bool:
+def _falls_back_to_best(source: LocalPeer, local: LocalRun) -> bool:
     """Returns whether to export the peer's best model although `--best` was not given.
 
     That is so if the run has ended with a model that is clearly worse. The user is then told.
@@ -375,7 +393,8 @@ def _turns_to_best(source: LocalPeer, local: LocalRun) -> bool:
     if not (beaten and best_path(source.directory).exists()):
         return False
     last = saved_progress(source, local)
-    if is_beaten := last.is_at_end and beaten == (last.epoch, last.num_merges):
+    is_beaten = last.is_at_end and beaten == (last.epoch, last.num_merges)
+    if is_beaten:
         print("an earlier model was clearly better, so it is written; --newest writes the last")
     return is_beaten
 

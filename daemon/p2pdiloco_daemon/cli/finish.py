@@ -58,7 +58,10 @@ def run(arguments: argparse.Namespace) -> int:
 def share_or_tokens(text: str) -> Fraction | int:
     """Parses a share such as 20% or 0.2 into a Fraction, and tokens such as 5M into an int."""
     if re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,9})? ?%|0?\.[0-9]{1,9}", text):
-        if share := Fraction(text.rstrip(" %")) / (100 if "%" in text else 1):
+        share = Fraction(text.rstrip(" %"))
+        if "%" in text:
+            share /= 100
+        if share:
             return share
     elif not re.fullmatch(r"[0-9.]{1,3}", text):  # A bare 20 is refused: it may well mean 20%.
         with suppress(argparse.ArgumentTypeError):
@@ -75,7 +78,8 @@ def _finish(owned: OwnedRun) -> None:
         earlier = next((each for each in log.orders if isinstance(each.body, Finish)), None)
         order = earlier or owned.files.issue(log, owned.owner, Finish())
     print(f"the run {'was told to end before' if earlier else 'ends once the last work is merged'}")
-    spec, end = owned.spec, log.amendment.end_instead_of(owned.spec.end_tokens)
+    spec = owned.spec
+    end = log.amendment.end_instead_of(spec.end_tokens)
     is_decayed = end and owned.members().tokens_merged >= DECAYED_SHARE * end
     if not (earlier or is_decayed or _why_no_cool_down(spec)):
         averages = is_averaged(spec) and not end
@@ -92,17 +96,21 @@ def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
 
     A Fraction is a share of the tokens merged so far.
     """
-    if reason := _why_no_cool_down(owned.spec):
+    reason = _why_no_cool_down(owned.spec)
+    if reason:
         raise UserError(f"the run {owned.spec.name} cannot cool down: {reason}")
     with owned.files.locked():
-        known, log = owned.members(), owned.files.orders()
+        known = owned.members()
+        log = owned.files.orders()
         if log.has_finish:
             raise UserError(f"the run {owned.spec.name} was ended by `finish`, which is final")
-        merged, before = _tokens_merged(known), log.amendment.end_instead_of(owned.spec.end_tokens)
-        end = merged + math.ceil(length * merged if isinstance(length, Fraction) else length)
-        if before and before <= end:
-            print(f"the run ends after {before:,} tokens anyway, so nothing is changed")
-            print(_time_left(before, known))
+        merged = _tokens_merged(known)
+        current_end = log.amendment.end_instead_of(owned.spec.end_tokens)
+        more_tokens = math.ceil(length * merged) if isinstance(length, Fraction) else length
+        end = merged + more_tokens
+        if current_end and current_end <= end:
+            print(f"the run ends after {current_end:,} tokens anyway, so nothing is changed")
+            print(_time_left(current_end, known))
             return
         order = owned.files.issue(log, owned.owner, replace(log.amendment, end_tokens=end))
     print(f"the learning rate falls to zero, and the run ends after {end:,} tokens")
@@ -142,7 +150,8 @@ def _tokens_merged(known: MembersFile) -> int:
 
 def _time_left(end: int, known: MembersFile) -> str:
     """Returns a line on the tokens and the time that are left until `end` tokens are merged."""
-    if (left := end - known.tokens_merged) <= 0:
+    left = end - known.tokens_merged
+    if left <= 0:
         return "it has reached that end"
     if not known.tokens_per_s:
         return f"{left:,} tokens are left, but no member is training just now"

@@ -45,21 +45,12 @@ def draw_goodput(cells: Sequence[Cell], path: Path) -> None:
     ends = []
     for row in rows:
         line = sorted((cell for cell in cells if cell.row == row), key=lambda cell: cell.chips)
-        chips = [cell.chips for cell in line]
-        shares = [100 * cell.goodput for cell in line]
-        axes.plot(chips, shares, color=colours[row], lw=2)
-        intervals = [(c.chips, 100 * c.low, 100 * c.high) for c in line if c.low and c.high]
-        if intervals:
-            axes.fill_between(*zip(*intervals, strict=True), color=colours[row], alpha=0.2, lw=0)
-        points = [(cell.chips, 100 * cell.published) for cell in line if cell.published]
-        if points:
-            axes.scatter(
-                *zip(*points, strict=True), s=34, zorder=3, lw=1.4, fc="white", ec=colours[row]
-            )
-        ends.append((shares[-1], row))
+        _draw_line(axes, line, colours[row])
+        ends.append((100 * line[-1].goodput, row))
     right = max(cell.chips for cell in cells)
     ends.sort()
-    for height, (_, row) in zip(_apart([end for end, _ in ends]), ends, strict=True):
+    label_heights = _apart([end for end, _ in ends])
+    for height, (_, row) in zip(label_heights, ends, strict=True):
         axes.annotate(
             _label(row),
             (right, height),
@@ -74,6 +65,19 @@ def draw_goodput(cells: Sequence[Cell], path: Path) -> None:
     figure.tight_layout()
     figure.savefig(path, dpi=150, metadata={"Date": None} if path.suffix == ".svg" else None)
     pyplot.close(figure)
+
+
+def _draw_line(axes: "Axes", line: Sequence[Cell], colour: str) -> None:
+    """Draws one row's goodput, with its confidence band and a circle for each published value."""
+    chips = [cell.chips for cell in line]
+    percents = [100 * cell.goodput for cell in line]
+    axes.plot(chips, percents, color=colour, lw=2)
+    intervals = [(c.chips, 100 * c.low, 100 * c.high) for c in line if c.low and c.high]
+    if intervals:
+        axes.fill_between(*zip(*intervals, strict=True), color=colour, alpha=0.2, lw=0)
+    points = [(cell.chips, 100 * cell.published) for cell in line if cell.published]
+    if points:
+        axes.scatter(*zip(*points, strict=True), s=34, zorder=3, lw=1.4, fc="white", ec=colour)
 
 
 def _style_axes(axes: "Axes", chips: Sequence[int]) -> None:

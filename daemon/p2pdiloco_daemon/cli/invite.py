@@ -16,11 +16,13 @@ NAME_CHARS_MAX = 64
 """The longest name of an invite."""
 LIFETIME_S_MAX = 3650 * 86400
 """The longest time that `--expires` accepts, which is ten years."""
-MEMBERS_NAMED, ADDRESSES_PER_MEMBER = 3, 2
-"""How many members an invite lists beside the bootstrap peer, and how many addresses of each.
+MEMBERS_NAMED = 3
+"""How many members an invite lists beside the bootstrap peer.
 
-Both are small, because each address makes the invite 100 characters longer.
+The number is small, because each address makes the invite 100 characters longer.
 """
+ADDRESSES_PER_MEMBER = 2
+"""How many addresses of each of those members an invite lists."""
 
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _LIFETIME = re.compile(
@@ -69,8 +71,9 @@ def run(arguments: argparse.Namespace) -> int:
     print("send it privately: whoever has it can join, and read the run's data", file=sys.stderr)
     if owned.spec.security.by_invite:
         print(SHARED_INVITE, file=sys.stderr)
-    if narrow := owned.members().narrow_audience:
-        print(f"who can reach the bootstrap peer: {narrow}", file=sys.stderr)
+    audience = owned.members().narrow_audience
+    if audience:
+        print(f"who can reach the bootstrap peer: {audience}", file=sys.stderr)
     if owned.members().is_finished or owned.files.orders().has_finish:
         print("the run has ended, so a newcomer only fetches the final model", file=sys.stderr)
     return 0
@@ -82,18 +85,18 @@ def addresses_to_invite_to(known: MembersFile) -> list[str]:
         raise UserError("the bootstrap peer's address is unknown; run `p2pdiloco bootstrap` first")
     direct = [address for address in known.member_addresses if "/p2p-circuit" not in address]
     by_member = groupby(direct, key=lambda address: address.rpartition("/")[2])
-    others = [
-        address
-        for _, addresses in islice(by_member, MEMBERS_NAMED)
-        for address in islice(addresses, ADDRESSES_PER_MEMBER)
-    ]
+    others: list[str] = []
+    for _, addresses in islice(by_member, MEMBERS_NAMED):
+        others.extend(islice(addresses, ADDRESSES_PER_MEMBER))
     return [*known.addresses, *others][:BOOTSTRAPS_MAX]
 
 
 def lifetime_s(text: str) -> float:
     """Parses a duration such as 30m or 7d into seconds."""
-    if match := _LIFETIME.fullmatch(text.strip().lower()):
-        seconds = float(match[1]) * _UNITS_S[match[2][0]]
+    match = _LIFETIME.fullmatch(text.strip().lower())
+    if match:
+        amount, unit = match.groups()
+        seconds = float(amount) * _UNITS_S[unit[0]]
         if 1 <= seconds <= LIFETIME_S_MAX:
             return seconds
     raise argparse.ArgumentTypeError(

@@ -39,8 +39,11 @@ def _rows(control: Control) -> Iterator[str]:
     limits = control.limits
     period = limits.traffic.rpartition("/")[2] if limits.traffic else "day"
     when = "today" if period == "day" else f"this {period}"
-    defaults = {"threads": f"{control.threads} (default)", "on_battery": "yes"}
-    defaults["writes"] = f"{bytes_text(BYTES_PER_DAY)}/day (default)"
+    defaults = {
+        "threads": f"{control.threads} (default)",
+        "on_battery": "yes",
+        "writes": f"{bytes_text(BYTES_PER_DAY)}/day (default)",
+    }
     notes = {"traffic": f" ({decimal(control.traffic_bytes)} used {when})"}
     if limits.on_battery and is_on_battery() is None:
         notes["on_battery"] = " (this machine reports no battery)"

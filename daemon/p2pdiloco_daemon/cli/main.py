@@ -113,11 +113,14 @@ def _run(argv: Sequence[str] | None) -> int:
         sys.stdout.flush()
         return code
     except Exception as error:
-        if failure := import_failure(error):
+        failure = import_failure(error)
+        if failure:
             raise failure from None
         # A TaskGroup wraps even a single error.
-        if isinstance(error, ExceptionGroup) and not error.split(P2PDilocoError)[1]:
-            raise _first(error) from error
+        if isinstance(error, ExceptionGroup):
+            _, unexpected = error.split(P2PDilocoError)
+            if not unexpected:
+                raise _first(error) from error
         raise
 
 

@@ -51,7 +51,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 def listing_of(owned: OwnedRun) -> JsonObject:
     """Returns the document that `--json` prints, from which the tables are also made."""
-    known, log, invites = owned.members(), owned.files.orders(), owned.files.read().invites
+    known = owned.members()
+    log = owned.files.orders()
+    invites = owned.files.read().invites
     members = [each for each in known.members if each.is_member]
     return {
         "run": {"name": owned.spec.name, "id": owned.files.signed.run_id},
@@ -65,22 +67,23 @@ def listing_of(owned: OwnedRun) -> JsonObject:
         "has_finish": log.has_finish,
         "has_rollback": log.rollback is not None,
         "num_orders": len(log.orders),
-        "members": [
-            each.model_dump(exclude={"is_alive"}) | {"state": _member_state(each, known, log)}
-            for each in members
-        ],
-        "invites": [
-            each.model_dump()
-            | {
-                "state": _invite_state(each, log),
-                "num_members": sum(member.invite == each.key for member in members),
-            }
-            for each in invites
-        ],
+        "members": [_listed_member(each, known, log) for each in members],
+        "invites": [_listed_invite(each, members, log) for each in invites],
         "strangers_requests_refused": sum(
             each.requests_refused for each in known.members if not each.is_member
         ),
     }
+
+
+def _listed_member(member: MemberEntry, known: MembersFile, log: OrderLog) -> JsonObject:
+    return member.model_dump(exclude={"is_alive"}) | {"state": _member_state(member, known, log)}
+
+
+def _listed_invite(
+    invite: InviteEntry, members: Sequence[MemberEntry], log: OrderLog
+) -> JsonObject:
+    num_members = sum(member.invite == invite.key for member in members)
+    return invite.model_dump() | {"state": _invite_state(invite, log), "num_members": num_members}
 
 
 def _member_state(member: MemberEntry, known: MembersFile, log: OrderLog) -> str:
@@ -103,26 +106,39 @@ def _invite_state(invite: InviteEntry, log: OrderLog) -> str:
 
 def _show(listing: JsonObject, now: float) -> None:
     """Prints the listing as a headline, tables of the members and invites, and notes."""
-    members, invites = listing["members"], listing["invites"]
-    ended = "; told to finish" if listing["has_finish"] else ""
-    ended = "; finished" if listing["is_finished"] else ended
-    merged = f", {_total(listing)[0]:,} tokens merged" if listing["follows_merges"] else ""
-    print(f"run {listing['run']['name']}: {plural(len(members), 'member')}{merged}{ended}")
-    if members:
-        columns = ("member", "invite", "state", "tokens merged", "last seen", "refusals", "orders")
-        rows = [_member_row(m, listing["num_orders"], now) for m in members]
-        if any(names := [_own_name(m) for m in members]):
-            # A member chooses its own name. The name comes last, so that it cannot shift or
-            # reorder what the bootstrap peer says about that member.
-            rows = [(*row, name or "-") for row, name in zip(rows, names, strict=True)]
-            _print_table((*columns, "calls itself"), rows)
-        else:
-            _print_table(columns, rows)
-    if invites:
-        columns_ = ("invite", "name", "state", "members", "expires")
-        _print_table(columns_, [_invite_row(each) for each in invites])
-    if notes := _notes(listing, now):
+    print(_headline(listing))
+    if listing["members"]:
+        _print_members(listing["members"], listing["num_orders"], now)
+    if listing["invites"]:
+        columns = ("invite", "name", "state", "members", "expires")
+        _print_table(columns, [_invite_row(each) for each in listing["invites"]])
+    notes = _notes(listing, now)
+    if notes:
         print("", *notes, sep="\n")
+
+
+def _headline(listing: JsonObject) -> str:
+    line = f"run {listing['run']['name']}: {plural(len(listing['members']), 'member')}"
+    if listing["follows_merges"]:
+        total, _ = _total(listing)
+        line += f", {total:,} tokens merged"
+    if listing["is_finished"]:
+        line += "; finished"
+    elif listing["has_finish"]:
+        line += "; told to finish"
+    return line
+
+
+def _print_members(members: Sequence[JsonObject], num_orders: int, now: float) -> None:
+    columns = ["member", "invite", "state", "tokens merged", "last seen", "refusals", "orders"]
+    rows = [_member_row(member, num_orders, now) for member in members]
+    names = [_own_name(member) for member in members]
+    if any(names):
+        # A member chooses its own name. The name comes last, so that it cannot shift or reorder
+        # what the bootstrap peer says about that member.
+        columns.append("calls itself")
+        rows = [(*row, name or "-") for row, name in zip(rows, names, strict=True)]
+    _print_table(columns, rows)
 
 
 def _total(listing: JsonObject) -> tuple[int, int]:
@@ -135,7 +151,9 @@ def _total(listing: JsonObject) -> tuple[int, int]:
     uncredited = listing["tokens_merged"] - credited
     if uncredited > UNCREDITED_SHARE * listing["tokens_merged"]:
         return listing["tokens_merged"], uncredited
-    return (min(credited, listing["tokens_merged"]) if listing["has_rollback"] else credited), 0
+    if listing["has_rollback"]:
+        return min(credited, listing["tokens_merged"]), 0
+    return credited, 0
 
 
 def _member_row(member: JsonObject, num_orders: int, now: float) -> Sequence[str]:
@@ -159,9 +177,10 @@ def _own_name(member: JsonObject) -> str | None:
 
 def _invite_row(invite: JsonObject) -> Sequence[str]:
     expires = time.strftime("%Y-%m-%d %H:%M", time.localtime(invite["expires_at"]))
-    expires = "never" if invite["expires_at"] == NEVER else expires
-    key, num = invite["key"][:ID_CHARS], str(invite["num_members"])
-    return key, invite["name"] or "-", invite["state"], num, expires
+    if invite["expires_at"] == NEVER:
+        expires = "never"
+    key = invite["key"][:ID_CHARS]
+    return key, invite["name"] or "-", invite["state"], str(invite["num_members"]), expires
 
 
 def _notes(listing: JsonObject, now: float) -> list[str]:
@@ -180,7 +199,8 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
         notes.append("after a deep rollback, the members' shares of the tokens are estimates")
     if listing["members"] and uncredited:
         notes.append(f"{uncredited:,} tokens are credited to nobody: their records are gone")
-    if refused := listing["strangers_requests_refused"]:
+    refused = listing["strangers_requests_refused"]
+    if refused:
         notes.append(f"the bootstrap peer has refused {plural(refused, 'request')} of strangers")
     if not listing["members_only"]:
         notes.append("this run is open to anybody who knows an address")

@@ -109,7 +109,8 @@ def _join(
     on_takeover: Callable[[Path], None],
 ) -> int:
     """Claims the node's directory or inherits it by a handover, then runs the standby and node."""
-    machine, options_before = this_machine(), None
+    machine = this_machine()
+    options_before: Sequence[str] | None = None
     if arguments.handover_fd is not None:
         configure_logging()
         inherited, state = take_over(arguments.handover_fd)
@@ -119,10 +120,11 @@ def _join(
                 logger.warning("nothing trains in the background; `p2pdiloco join` trains again")
                 return 0
             arguments.serve_until = None
-    elif claim := _claim(arguments, recall, machine, on_takeover):
-        arguments, options_before, inherited, state = claim
     else:
-        return 0
+        claim = _claim(arguments, recall, machine, on_takeover)
+        if claim is None:
+            return 0
+        arguments, options_before, inherited, state = claim
     with closing(inherited), _restoring_if_refused(arguments.dir, options_before):
         is_restart = arguments.handover_fd is not None
         control = Controller(
@@ -161,15 +163,18 @@ def _claim(
     `typed` holds the arguments as they were typed, and is not changed. `on_takeover` is called if
     the claim stops a process that serves the final model.
     """
-    arguments, options_before = copy(typed), None
+    arguments = copy(typed)
     _check(arguments, recall)
-    if arguments.unless_ended and (ended := why_ended(arguments.dir)):
+    ended = why_ended(arguments.dir) if arguments.unless_ended else None
+    if ended:
         print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
         return None
+    options_before: Sequence[str] | None = None
     with suppress(UserError):  # Damaged options are replaced.
         options_before = remembered_options(arguments.dir) or ()
     try:
-        return _Claim(arguments, options_before, *_claim_directory(arguments, machine, on_takeover))
+        inherited, state = _claim_directory(arguments, machine, on_takeover)
+        return _Claim(arguments, options_before, inherited, state)
     except DirectoryInUseError:
         if typed.invite is None or _directory(typed) == arguments.dir:
             raise
@@ -203,14 +208,15 @@ def handover_options(arguments: argparse.Namespace) -> list[str]:
         "supervisor-fd": arguments.supervisor_fd,
         "serve-until": arguments.serve_until,
     }
-    return [
-        *(f"--{flag}={value}" for flag, value in named.items() if value is not None),
-        *(f"--data={path}" for path in arguments.data or ()),
-        *([EVENTS_FLAG] if arguments.events else []),
-        *(["--verbose"] if arguments.verbose else []),
-        *(["--unless-ended"] if arguments.unless_ended else []),
-        *option_words(arguments),
-    ]
+    words = [f"--{flag}={value}" for flag, value in named.items() if value is not None]
+    words += [f"--data={path}" for path in arguments.data or ()]
+    if arguments.events:
+        words.append(EVENTS_FLAG)
+    if arguments.verbose:
+        words.append("--verbose")
+    if arguments.unless_ended:
+        words.append("--unless-ended")
+    return [*words, *option_words(arguments)]
 
 
 def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> None:
@@ -220,8 +226,8 @@ def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace],
     absolute data paths.
     """
     require_valid_variable()
-    is_trains = bool(arguments.invite and arguments.dir and is_owners(arguments.dir))
-    arguments.is_default_dir = arguments.dir is None or is_trains
+    is_node_of_train = bool(arguments.invite and arguments.dir and is_owners(arguments.dir))
+    arguments.is_default_dir = arguments.dir is None or is_node_of_train
     arguments.dir = _directory(arguments)
     # The service, a script and the demo name the directory, and give all options each time.
     if arguments.is_default_dir or arguments.supervisor_fd is None:
@@ -229,7 +235,8 @@ def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace],
     require_backend(arguments.rollout_backend)
     _require_compatible_devices(arguments)
     _preferences(arguments)
-    arguments.name = arguments.name and checked_name(arguments.name)
+    if arguments.name:
+        arguments.name = checked_name(arguments.name)
     arguments.data = [_data_path(name) for name in arguments.data or ()]
     if arguments.base is not None:
         _base_folder(arguments.base)
@@ -275,7 +282,8 @@ def _claim_directory(
         open_gate(node_dir, identity, arguments.invite, orders)
         state = load_kept(directory)
         record = _record_at_join(state.record, arguments, machine)
-        state.record, state.is_record_saved = record, record == state.record
+        state.is_record_saved = record == state.record
+        state.record = record
         remember_options(directory, option_words(arguments))
         inherited = InheritedFds(lock, _page_socket(arguments))
         stack.pop_all()
@@ -295,7 +303,8 @@ def _check_before_takeover(arguments: argparse.Namespace, machine: Machine) -> N
     that process still owns the directory.
     """
     directory: Path = arguments.dir
-    node_dir = joined_run(directory, arguments.invite and read_invite(arguments.invite).run_id)
+    invited_run_id = read_invite(arguments.invite).run_id if arguments.invite else None
+    node_dir = joined_run(directory, invited_run_id)
     if node_dir is None:
         return
     _require_ports(arguments, _ports_of_running_node(node_dir))
@@ -363,8 +372,11 @@ def _record_at_join(record: Record, arguments: argparse.Namespace, machine: Mach
     """
     now = Situation(now=time.time())
     record = after_request(record, "limits", given_limits(arguments), now, machine)
-    name = record.name if arguments.name is None else arguments.name or None
-    return replace(record, standing=replace(record.standing, needed_bytes=0), name=name, ended=None)
+    name = record.name
+    if arguments.name is not None:
+        name = arguments.name or None  # An empty name clears the saved one.
+    standing = replace(record.standing, needed_bytes=0)
+    return replace(record, standing=standing, name=name, ended=None)
 
 
 def _standby(
@@ -456,7 +468,8 @@ def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: Con
     may_detach = arguments.supervisor_fd is None and os.getpid() != 1
     if not hours or not (may_detach or arguments.unless_ended):
         return
-    directory, arguments.serve_until = arguments.dir.absolute(), time.time() + 3600 * hours
+    directory = arguments.dir.absolute()
+    arguments.serve_until = time.time() + 3600 * hours
     try:
         grant_lease(directory)
         if arguments.unless_ended:

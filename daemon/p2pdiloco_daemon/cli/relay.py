@@ -2,7 +2,6 @@
 
 import argparse
 import asyncio
-from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -93,9 +92,13 @@ def _settings(arguments: argparse.Namespace, directory: Path) -> RelaySettings:
 
     The addresses, UPnP and the tunnel are remembered separately, so giving one resets no other.
     """
-    given, last = _given_settings(arguments), RelaySettings()
-    with suppress(UserError) if given else nullcontext():  # Given settings replace a damaged file.
+    given = _given_settings(arguments)
+    try:
         last = remembered_settings(directory)
+    except UserError:
+        if given is None:
+            raise
+        last = RelaySettings()  # The given settings replace the damaged file.
     upnp = not arguments.no_upnp and (last.upnp or bool(arguments.forget))
     tunnel = arguments.tunnel or last.tunnel
     return (given or last).model_copy(update={"upnp": upnp, "tunnel": tunnel})

@@ -49,7 +49,8 @@ def run(arguments: argparse.Namespace) -> int:
             "shut out; export its model and start a new run from that"
         )
     with owned.files.locked():
-        known, log = owned.members(), owned.files.orders()
+        known = owned.members()
+        log = owned.files.orders()
         invites = {each.key: each for each in owned.files.read().invites}
         target = _find(arguments.target.strip(), owned, known, list(invites.values()))
         inside = [m for m in known.members if m.invite and not log.revocation_of(m.peer, m.invite)]
@@ -116,7 +117,8 @@ def _revocation(
     if isinstance(target, MemberEntry):
         if keeps_members:
             raise UserError("--keep-members is for revoking an invite, and this is a member")
-        members, keeps_members = (PeerId(target.peer),), True
+        members = (PeerId(target.peer),)
+        keeps_members = True
         target = {target.invite} if target.invite else set()
     staying = [m.peer for m in inside if m.invite in target and m.peer not in members]
     fingerprints = tuple(map(fingerprint, staying)) if keeps_members else ()
@@ -125,11 +127,11 @@ def _revocation(
 
 def _changes_nothing(body: Revocation, log: OrderLog, inside: Sequence[MemberEntry]) -> bool:
     """Returns whether the orders in `log` already have the whole effect of this revocation."""
-    leaving = (m for m in inside if m.invite in body.invites)
+    invited = (m for m in inside if m.invite in body.invites)
     return (
         all(log.revocation_of(peer) for peer in body.members)
         and all(is_closed(log, key) for key in body.invites)
-        and all(fingerprint(m.peer) in body.kept for m in leaving)
+        and all(fingerprint(m.peer) in body.kept for m in invited)
     )
 
 

@@ -90,18 +90,20 @@ def _choose(owned: OwnedRun, states: Sequence[KeptState], version: int | None) -
     if not states:
         raise UserError(_none_kept(owned))
     if version is None:
-        chosen, lack = best_of(states), f"no kept state has a held-out {_scale(owned).name}"
+        chosen = best_of(states)
+        problem = f"no kept state has a held-out {_scale(owned).name}"
     else:
         chosen = next((state for state in states if state.version == version), None)
-        lack = f"version {version} is not kept"
+        problem = f"version {version} is not kept"
     if chosen is None:
-        raise UserError(f"{lack}; name one of these with --to\n{_table(owned, states)}")
+        raise UserError(f"{problem}; name one of these with --to\n{_table(owned, states)}")
     return chosen
 
 
 def _go_back(owned: OwnedRun, disk: KeptStates, kept: KeptState) -> None:
     """Verifies the kept state, signs and delivers the rollback to it, and explains what follows."""
-    owner, known = owned.owner, owned.members()
+    owner = owned.owner
+    known = owned.members()
     if not (is_in_use(owned.files.directory) and known.versions):
         raise UserError(
             "the bootstrap peer is not running or does not follow the merges, and only it can give "
@@ -145,13 +147,19 @@ def _age(kept: KeptState) -> str:
 
 def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
     """Formats the kept states, and marks the best one and those kept before an amendment."""
-    best, scale = best_of(states), _scale(owned)
+    best = best_of(states)
+    scale = _scale(owned)
+    amendments = _amendments(owned)
     rows = [("version", "taken", "tokens", scale.title)]
-    notes, amendments = [""], _amendments(owned)
+    notes = [""]
     for kept in reversed(states):
+        marks = []
+        if kept.before_order:
+            marks.append(f"before `{amendments.get(kept.before_order, 'amend')}`")
+        if kept is best:
+            marks.append("best")
+        notes.append(", ".join(marks))
         loss = "-" if kept.loss is None else f"{scale.of(kept.loss):.4f}"
-        before = kept.before_order and f"before `{amendments.get(kept.before_order, 'amend')}`"
-        notes.append(", ".join(filter(None, [before or "", "best" if kept is best else ""])))
         rows.append((str(kept.version), _age(kept), f"{kept.tokens:,}", loss))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ("  ".join(map(str.rjust, row, widths)) for row in rows)
@@ -160,13 +168,20 @@ def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
 
 def _amendments(owned: OwnedRun) -> dict[int, str]:
     """Returns an `amend` command line that shows what each amendment changed, by order number."""
-    commands, before = {}, Amendment()
+    commands = {}
+    before = Amendment()
     for order in owned.files.orders().orders:
-        if isinstance(after := order.body, Amendment):
-            words = [
-                f"{flag} {value}" if value else "--no-end"
-                for name, flag in _AMEND_FLAGS.items()
-                if (value := getattr(after, name)) not in (None, getattr(before, name))
-            ]
-            commands[order.number], before = " ".join(["amend", *words]), after
+        if isinstance(order.body, Amendment):
+            commands[order.number] = _amend_command(before, order.body)
+            before = order.body
     return commands
+
+
+def _amend_command(before: Amendment, after: Amendment) -> str:
+    """Returns the `amend` command line that leads from one amendment to the next."""
+    words = ["amend"]
+    for name, flag in _AMEND_FLAGS.items():
+        value = getattr(after, name)
+        if value not in (None, getattr(before, name)):
+            words.append(f"{flag} {value}" if value else "--no-end")
+    return " ".join(words)

@@ -115,7 +115,8 @@ def _chat(sampler: "Sampler", arguments: argparse.Namespace) -> None:
             _show(f"{file}: {sampler.answer_about([image], asked)}", sampler.cut)
         return
     answer_to = partial(sampler.answer_about, images) if images else sampler.answer
-    for line in [arguments.prompt] if arguments.prompt else _typed_lines():
+    lines = [arguments.prompt] if arguments.prompt else _typed_lines()
+    for line in lines:
         question = {"role": "user", "content": line}
         try:
             answer = answer_to([*messages, question])
@@ -185,7 +186,8 @@ def _typed_lines() -> Iterator[str]:
     print("type a message; Ctrl-D ends the chat", file=sys.stderr)
     with suppress(EOFError):
         while True:
-            if line := input("> " if sys.stdin.isatty() else "").strip():
+            line = input("> " if sys.stdin.isatty() else "").strip()
+            if line:
                 yield _valid_text(line)
 
 

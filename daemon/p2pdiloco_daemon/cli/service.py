@@ -98,7 +98,8 @@ def run_install(arguments: argparse.Namespace) -> int:
     options = _options(role, directory, arguments.options)
     notes = data_directory().absolute() / "service" / ("" if role == NODE else role.name)
     job = Job(Path(sys.executable), notes, directory, options or (), role)
-    manager, was_in_use = _manager(role), is_in_use(directory)
+    manager = _manager(role)
+    was_in_use = is_in_use(directory)
     before = install(manager, job, kept_environment(os.environ))
     lines = ["The service is installed; `p2pdiloco service status` tells how it is doing."]
     if before and before.directory != directory:
@@ -135,7 +136,8 @@ def run_remove(arguments: argparse.Namespace) -> int:
 def run_status(arguments: argparse.Namespace) -> int:
     """Prints the state of the services, and returns 1 if there is none or one is stopped."""
     roles = [arguments.role] if arguments.role else ROLES
-    jobs = [job for role in roles if (job := installed_job(_manager(role)))]
+    installed = [installed_job(_manager(role)) for role in roles]
+    jobs = [job for job in installed if job]
     if not jobs:
         role = roles[0]
         _manager(role).require_usable()
@@ -144,7 +146,8 @@ def run_status(arguments: argparse.Namespace) -> int:
         return 1
     are_running: list[bool] = []
     for job in jobs:
-        print(end="\n" if are_running else "")
+        if are_running:
+            print()  # An empty line separates this service from the one before.
         are_running.append(_show_status(job))
     return 0 if all(are_running) else 1
 
@@ -176,7 +179,8 @@ def _chosen_peer(role: Role | None, chosen: Path) -> tuple[Role, Path]:
     role = role or next(iter(found), NODE)
     if role not in found or (role == NODE and RELAY in found):
         raise UserError(_start_once(role, directory))
-    if ended := why_ended(directory):
+    ended = why_ended(directory)
+    if ended:
         raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
     return role, directory
 
@@ -204,7 +208,8 @@ def _options(role: Role, directory: Path, words: Sequence[str]) -> tuple[str, ..
         )
     if role == RELAY:
         return ()  # A relay remembers its options by itself.
-    if saved := remembered_options(directory):
+    saved = remembered_options(directory)
+    if saved:
         return saved
     raise UserError(_start_once(role, directory))
 
@@ -225,7 +230,8 @@ def _join_options(words: Sequence[str]) -> tuple[str, ...]:
 
     They are checked with the parser of `join`, which exits if it finds a mistake.
     """
-    given, defaults = (join.own_parser().parse_args(each) for each in (words, []))
+    given = join.own_parser().parse_args(words)
+    defaults = join.own_parser().parse_args([])
     if given.invite:
         raise UserError(
             "the service takes no invite, which is a secret; run `p2pdiloco join INVITE` once, "
@@ -246,7 +252,8 @@ def _why_stopped(job: Job) -> str:
     """Returns the end of a sentence that says why the service is not running, and what to do."""
     if not os.path.exists(job.python):
         return f"cannot start, because {job.python} is gone; install it again"
-    if ended := why_ended(job.directory):
+    ended = why_ended(job.directory)
+    if ended:
         return f"has stopped, because {_ENDS[ended]}; {_rejoin(job.directory)}"
     return f"is not running; `p2pdiloco service install{job.role.flag}` starts it again"
 
@@ -262,5 +269,6 @@ def _rows(manager: ServiceManager, job: Job) -> Iterator[tuple[str, str]]:
 
 
 def _show(sentences: Sequence[str], rows: Iterable[tuple[str, str]] = ()) -> None:
-    for line in (*sentences, *(f"{name:<12}{text}" for name, text in rows)):
+    table = [f"{name:<12}{text}" for name, text in rows]
+    for line in (*sentences, *table):
         print(printable(line))

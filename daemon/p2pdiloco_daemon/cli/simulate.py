@@ -23,7 +23,8 @@ from p2pdiloco.simulation.goodput_volunteers import Volunteers, run_volunteers
 from p2pdiloco_daemon.cli.goodput_plot import draw_goodput, require_plot, short
 from p2pdiloco_daemon.cli.options.numbers import positive_number_of
 
-VOLUNTEERS_MIN, VOLUNTEERS_MAX = 2, 4000
+VOLUNTEERS_MIN = 2
+VOLUNTEERS_MAX = 4000
 HOURS_MAX = 1000.0
 
 _CLUSTER_OPTIONS = {

@@ -26,8 +26,10 @@ def run(arguments: argparse.Namespace) -> int:
         log = owned.files.orders()
         earlier = next((each for each in log.orders if isinstance(each.body, Start)), None)
         order = earlier or owned.files.issue(log, owned.owner, Start())
-    if earlier or owned.members().tokens_merged:
-        print(f"the run {name} {'was told to start before' if earlier else 'has started already'}")
+    if earlier:
+        print(f"the run {name} was told to start before")
+    elif owned.members().tokens_merged:
+        print(f"the run {name} has started already")
     else:
         print(f"the run {name} starts with the members that are ready; others can join later")
     owned.spread(order)

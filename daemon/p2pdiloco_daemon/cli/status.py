@@ -44,15 +44,17 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     node, local = _chosen(arguments)
     status = read_status(node.port) if node and node.port is not None else None
-    first_peer = local and _first_peer_status(local)
-    if not (main := status or first_peer):
+    first_peer = _first_peer_status(local) if local else None
+    main = status or first_peer
+    if not main:
         assert local
         # Imported late, because asking a running node needs neither pydantic nor the storage.
         from p2pdiloco_daemon.cli.runs.saved_status import show_saved
 
         return show_saved(local, arguments.json)
     if arguments.json:
-        print(json.dumps(main | {"first_peer": first_peer} if status and first_peer else main))
+        document = main | {"first_peer": first_peer} if status and first_peer else main
+        print(json.dumps(document))
     elif status and first_peer:
         print(*summary(status), "", "The bootstrap peer:", *summary(first_peer), sep="\n")
     else:
@@ -77,18 +79,23 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
     local = run_of(directory)
     if (directory / SPEC_FILE).exists() and not (directory / JOIN_FILE).exists():
         return None, LocalRun(local.peers[:1])
-    first_peers = (peer for peer in local.peers[1:] if not peer.is_node)
     node = find_target(arguments)
-    return node, LocalRun((local.peers[0], *(first_peers if node.port else ())))
+    peers = [local.peers[0]]
+    if node.port:
+        peers += [peer for peer in local.peers[1:] if not peer.is_node]
+    return node, LocalRun(tuple(peers))
 
 
 def _first_peer_status(local: LocalRun) -> JsonObject | None:
     """Returns the status of the run's bootstrap peer, or None unless it runs here and answers."""
-    if not ((peer := local.peer(Need.FIRST_PEER)) and peer.is_running):
+    peer = local.peer(Need.FIRST_PEER)
+    if not (peer and peer.is_running):
         return None
     with suppress(OSError, ValueError, KeyError, TypeError, RecursionError, UserError):
-        url = json.loads((peer.directory / "first-peer" / "members.json").read_bytes())["page_url"]
-        status = read_status(int(str(url).rstrip("/").rpartition(":")[2]))
+        members_file = peer.directory / "first-peer" / "members.json"
+        url = str(json.loads(members_file.read_bytes())["page_url"])
+        port = int(url.rstrip("/").rpartition(":")[2])
+        status = read_status(port)
         if status["run"]["id"] == peer.run_id and status["overview"]:  # The file may be stale.
             return status
     return None
@@ -124,16 +131,20 @@ def _last_round(status: JsonObject) -> str | None:
 
 def _advice(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows with the advice for each problem, and with the work that is in progress."""
-    problems = (each for each in status.get("findings", ()) if each["tone"] in ("warn", "bad"))
-    yield from (("what to do", each["advice"]) for each in problems)
-    yield from (("in progress", f"{p['what']}: {p['words']}") for p in status.get("progress", ()))
+    for finding in status.get("findings", ()):
+        if finding["tone"] in ("warn", "bad"):
+            yield "what to do", finding["advice"]
+    for work in status.get("progress", ()):
+        yield "in progress", f"{work['what']}: {work['words']}"
 
 
 def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows on the node's limits, and on the threads and traffic that it uses."""
-    if not (control := status.get("control")):
+    control = status.get("control")
+    if not control:
         return
-    limits, threads = control["limits"], figures.plural(control["threads"], "thread")
+    limits = control["limits"]
+    threads = figures.plural(control["threads"], "thread")
     flags = (f"--{key.replace('_', '-')} {text}" for key, text in limits.items() if text)
     period = "in the limit's period" if limits["traffic"] else "today"
     yield "limits", " ".join(flags) or "none"
@@ -143,23 +154,32 @@ def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows on the flagged members, the export command and the run's progress."""
-    if defences := status.get("defences"):
-        yield from (("FAULTY", each["words"]) for each in defences["named"])
-    if completion := status.get("completion"):
+    defences = status.get("defences")
+    if defences:
+        for flagged in defences["named"]:
+            yield "FAULTY", flagged["words"]
+    completion = status.get("completion")
+    if completion:
         yield "export with", completion["export_command"]
         yield "progress", completion["words"]
 
 
 def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows on access to the run, refusals, audits and the owner's orders."""
-    if access := status.get("access"):
+    access = status.get("access")
+    if access:
         yield "access", access["words"]
-        yield from (("join --via", address) for address in access["addresses"])
-        yield from (("not admitted", f"{n:,}: {why}") for why, n in access["refusals"].items())
-    yield from (("refused", f"{n:,}: {why}") for why, n in status["refusals"].items())
-    if defences := status.get("defences"):
+        for address in access["addresses"]:
+            yield "join --via", address
+        for reason, count in access["refusals"].items():
+            yield "not admitted", f"{count:,}: {reason}"
+    for reason, count in status["refusals"].items():
+        yield "refused", f"{count:,}: {reason}"
+    defences = status.get("defences")
+    if defences:
         yield "audits", defences["words"]
-    yield from ((f"order {each['number']}", each["words"]) for each in status.get("orders") or ())
+    for order in status.get("orders") or ():
+        yield f"order {order['number']}", order["words"]
 
 
 def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
@@ -168,19 +188,28 @@ def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     members = overview["accounts"] if overview else status["members"]
     paths = {each["peer"]: each["words"] for each in status.get("network", {}).get("paths", ())}
     for member in members[:_MEMBERS_SHOWN]:
-        facts = (
-            name_and_id(member["peer"], member["name"]),
-            member.get("invite_name") and f"invite {member['invite_name']}",
-            f"{member['tokens_merged']:,} {figures.unit_of(status)}s merged"
-            if overview
-            else not member["alive"] and ("away" if member.get("has_left") else "silent"),
-            member.get("is_revoked") and "revoked",
-            not member.get("has_left") and paths.get(member["peer"]),
-        )
-        yield "member", ", ".join(fact for fact in facts if fact)
-    if (total := overview["num_accounts"] if overview else status["num_members"]) > _MEMBERS_SHOWN:
+        yield "member", _describe_member(member, status, paths.get(member["peer"]))
+    total = overview["num_accounts"] if overview else status["num_members"]
+    if total > _MEMBERS_SHOWN:
         yield "", f"and {total - _MEMBERS_SHOWN} more"
-    yield "problem", overview and overview["evaluation"]["problem"]
+    if overview:
+        yield "problem", overview["evaluation"]["problem"]
+
+
+def _describe_member(member: JsonObject, status: JsonObject, path: str | None) -> str:
+    """Returns the text of a member's row. `path` says how this peer is connected to the member."""
+    facts = [name_and_id(member["peer"], member["name"])]
+    if member.get("invite_name"):
+        facts.append(f"invite {member['invite_name']}")
+    if status.get("overview"):
+        facts.append(f"{member['tokens_merged']:,} {figures.unit_of(status)}s merged")
+    elif not member["alive"]:
+        facts.append("away" if member.get("has_left") else "silent")
+    if member.get("is_revoked"):
+        facts.append("revoked")
+    if path and not member.get("has_left"):
+        facts.append(path)
+    return ", ".join(facts)
 
 
 def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
@@ -188,10 +217,12 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
 
     The status of a node of release 0.1.0 has no files or findings, and has the loss only per byte.
     """
-    learner, files, traffic = status["learner"] or {}, status.get("files", {}), status["traffic"]
+    learner = status["learner"] or {}
+    files = status.get("files", {})
     per_byte = None if learner.get("held_out_loss_per_token") else learner.get("held_out_loss")
     unit = figures.unit_of(status)
-    sent, received = decimal(traffic["sent_bytes"]), decimal(traffic["received_bytes"])
+    sent = decimal(status["traffic"]["sent_bytes"])
+    received = decimal(status["traffic"]["received_bytes"])
     is_unexplained = learner.get("state") == LearnerState.RESTARTING and not status.get("findings")
     ledger = (
         "{processed} processed = {merged} merged + {pending} pending + {rejected_total} rejected "
@@ -201,15 +232,17 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         ("run", f"{status['run']['name']} ({status['run']['id']})".lstrip()),
         ("node", f"{status['node_name']} ({status['peer_id']})"),
     ]
-    tokens = f"{unit}s", status["tokens"] and ledger.format_map(status["tokens"])
+    ledger_text = ledger.format_map(status["tokens"]) if status["tokens"] else None
+    tokens = (f"{unit}s", ledger_text)
     if status["state"] == NodeState.PAUSED:
         return [*identity, ("state", status["state"]), tokens, ("page", status["page_url"])]
+    num_others = sum(member["alive"] and not member["is_self"] for member in status["members"])
     return [
         *identity,
         ("state", f"{status['state']}, learner {learner['state']}" if learner else status["state"]),
         ("held out", f"{per_byte:.3f} nats per byte" if per_byte and unit == "token" else None),
         ("last round", _last_round(status)),
-        ("others", f"{sum(m['alive'] and not m['is_self'] for m in status['members'])} alive"),
+        ("others", f"{num_others} alive"),
         ("synchronizer", None if status["disagreement"] else _synchronizer(status)),
         ("pacing", _pacing(status)),
         tokens,

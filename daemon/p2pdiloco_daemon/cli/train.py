@@ -162,7 +162,8 @@ def _train(arguments: argparse.Namespace, get_forkserver: GetForkserver) -> int:
         get_forkserver=get_forkserver,
     )
     export.require_place()
-    if changed := changed_data(arguments.file, draft, arguments.dir):
+    changed = changed_data(arguments.file, draft, arguments.dir)
+    if changed:
         warn(
             f"{changed} has changed since the run began, which keeps the data that it "
             "had; for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ..."
@@ -183,7 +184,9 @@ def _serve(
     get_forkserver: GetForkserver,
 ) -> None:
     """Checks and signs a new run, then runs its bootstrap peer together with the owner's node."""
-    num_members = 1 + max(1, len(arguments.invite), (arguments.wait_for or draft.sync.wait_for) - 1)
+    num_awaited = arguments.wait_for or draft.sync.wait_for
+    num_friends = max(1, len(arguments.invite), num_awaited - 1)
+    num_members = 1 + num_friends
     precision = None if arguments.precision == "auto" else arguments.precision
     hardware = Hardware(device=_device_in(arguments), precision=precision)
     opening = bootstrap.opened_run(arguments, draft, owner, num_members, hardware, get_forkserver)
@@ -195,7 +198,8 @@ def _serve(
             from p2pdiloco_daemon.export.push import require_repository
 
             require_repository(export.repository)
-        spec, directory = options.signed.spec, _reserve_node(options)
+        spec = options.signed.spec
+        directory = _reserve_node(options)
         export.device = _device_of_node(arguments, directory)
         options = replace(options, node_directory=directory, device=export.device)
         # Imported late, because hivemind takes seconds and mistakes should be reported at once.
@@ -253,8 +257,8 @@ def _reserve_node(options: "FirstPeerOptions") -> Path:
     This must happen before the invites are printed. Otherwise a friend's `join` on this machine
     could take the directory first.
     """
-    invites, own = options.owner_files.read().invites, (OWNER_INVITE, DEFAULT_INVITE)
-    friends = {each.key for each in invites if each.name not in own}
+    invites = options.owner_files.read().invites
+    friends = {each.key for each in invites if each.name not in (OWNER_INVITE, DEFAULT_INVITE)}
     return reserve_for_owner(options.signed.run_id, friends)
 
 
@@ -275,14 +279,17 @@ def _invitees(names: list[str], options: "FirstPeerOptions") -> tuple[str, ...]:
     added until there is at least one, and enough for the members that the run waits for.
     """
     names = names or list(options.owner_files.invitees())
-    wanted = min(INVITES_MAX, max(1, options.signed.spec.sync.wait_for - 1))
-    unused = (name for n in range(1, wanted + 1) if (name := f"friend-{n}") not in names)
-    return (*names, *unused)[: max(wanted, len(names))]
+    num_wanted = min(INVITES_MAX, max(1, options.signed.spec.sync.wait_for - 1))
+    num_missing = max(0, num_wanted - len(names))
+    placeholders = [f"friend-{number}" for number in range(1, num_wanted + 1)]
+    unused = [name for name in placeholders if name not in names]
+    return (*names, *unused[:num_missing])
 
 
 def _asked_of_node(arguments: argparse.Namespace) -> list[str]:
     """Returns the options that the owner has given for the node, as arguments of `join`."""
-    _add_node_options(parser := argparse.ArgumentParser(add_help=False))
+    parser = argparse.ArgumentParser(add_help=False)
+    _add_node_options(parser)
     names = [name for name in vars(parser.parse_args([])) if name in KEPT]
     words = [*option_words(arguments, names)]
     words += (f"--forget={name.replace('_', '-')}" for name in names if name in arguments.typed)

@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco_daemon.cli.export import TERSE_FLAG
-from p2pdiloco_daemon.cli.runs.freshness import newest_peer, saved_progress
+from p2pdiloco_daemon.cli.runs.freshness import SavedProgress, newest_peer, saved_progress
 from p2pdiloco_daemon.cli.runs.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.cli.train_spec import numbered
 from p2pdiloco_daemon.export.launch import PUSH
@@ -38,13 +38,21 @@ from p2pdiloco_daemon.system.waiting import first_of
 
 
 class _Note(BaseModel, frozen=True):
-    """The last export. It is noted first, since it may outlive a `train` that is killed."""
+    """A record of which model was exported last, and to which folder.
+
+    The note is written before the export starts, because the export's process may go on and finish
+    after `train` has been killed.
+    """
 
     path: str
+    """The absolute path of the export's folder."""
     merges: tuple[int, int]
-    """The last rollback's number, and the merges in the model."""
+    """The number of the last rollback that the model follows, and the model's number of merges."""
     tokens: int | None = None
-    """Tells apart two lineages of as many merges. Releases up to 0.4.0 did not note them."""
+    """The model's merged tokens, which tell apart two lineages with the same number of merges.
+
+    It is None in a note of release 0.4.0 or earlier.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +92,13 @@ class FinalExport:
         if self.out and note and _is_numbered(Path(note.path), self.out.absolute()):
             self.out = Path(note.path)
         elif self.out and _is_an_export(self.out):
-            self.out, taken = next(filter(_is_free, numbered(self.out.absolute()))), self.out
+            taken = self.out
+            self.out = _first_free(taken.absolute())
             say(f"{taken} holds an earlier model, so this one will be in {self.out}")
         elif self.out:
             require_free_directory(self.out)
-        parent = next(filter(os.path.lexists, (self.out or self.file).absolute().parents))
+        place = (self.out or self.file).absolute()
+        parent = next(folder for folder in place.parents if os.path.lexists(folder))
         try:
             TemporaryDirectory(dir=parent).cleanup()
         except OSError as error:
@@ -103,7 +113,9 @@ class FinalExport:
         With `may_score`, the export evaluates a model that has no stored held-out loss.
         """
         model, closing = await asyncio.to_thread(self._prepare)
-        options = [f"--from={model.source}", *([] if may_score else ["--no-evaluate"])]
+        options = [f"--from={model.source}"]
+        if not may_score:
+            options.append("--no-evaluate")
         if self.device != "auto":
             options.append(f"--device={self.device}")
         if is_brief():
@@ -122,20 +134,23 @@ class FinalExport:
 
         Returns a message about the steps that failed, or an empty string.
         """
-        folders, failed = [model.folder], []
+        folders = [model.folder]
+        failed = []
         if self.gguf:
             folder = await asyncio.to_thread(_place_after, model.folder, f"gguf-{self.gguf}")
             if await _export(folder, [*options, f"--gguf={self.gguf}"], self.get_forkserver()):
                 folders.insert(0, folder)  # The hub keeps the model card that is uploaded last.
             else:
                 failed.append("converted to GGUF")
-        try:
-            for folder in folders if self.repository else ():
-                say(f"uploading {folder} to {self.repository}")
-                say(await call_in_child(PUSH, (folder, str(self.repository), model.num_merges)))
-        except P2PDilocoError as error:
-            say(f"p2pdiloco: {error}", file=sys.stderr)
-            failed.append("uploaded")
+        if self.repository:
+            try:
+                for folder in folders:
+                    say(f"uploading {folder} to {self.repository}")
+                    answer = await call_in_child(PUSH, (folder, self.repository, model.num_merges))
+                    say(answer)
+            except P2PDilocoError as error:
+                say(f"p2pdiloco: {error}", file=sys.stderr)
+                failed.append("uploaded")
         return f"the model is in {model.folder}, but not {' or '.join(failed)}" if failed else ""
 
     def _prepare(self) -> tuple[_Model, str]:
@@ -144,29 +159,37 @@ class FinalExport:
         If this model was exported before, the folder is that of the earlier export. Otherwise a
         free folder is chosen and recorded in the note.
         """
-        source = newest_peer(run := run_of(self.directory))
-        model, note = saved_progress(source, run), read_model(self._note_path, _Note)
-        merges, out = (model.epoch, model.num_merges), self.out
-        is_same = note and note.merges == merges and note.tokens in (None, model.tokens)
-        is_written = note and is_same and not _is_free(Path(note.path))
-        if note and is_written and (out is None or note.path == str(out.absolute())):
-            return _Model(source.directory, Path(note.path), model.num_merges), (
+        run = run_of(self.directory)
+        source = newest_peer(run)
+        model = saved_progress(source, run)
+        note = read_model(self._note_path, _Note)
+        if note and self._is_exported(model, note):
+            closing = (
                 f"this run had ended before, and its model is in {note.path}\n"
                 "for a new run, change an option, such as --lr or --seed"
             )
-        out = next(
-            filter(_is_free, numbered(out or self.file.with_name(f"{self.file.stem}-model")))
-        )
+            return _Model(source.directory, Path(note.path), model.num_merges), closing
+        out = _first_free(self.out or self.file.with_name(f"{self.file.stem}-model"))
+        merges = (model.epoch, model.num_merges)
         with logging_store_errors():
-            write_model(
-                self._note_path, _Note(path=str(out.absolute()), merges=merges, tokens=model.tokens)
-            )
+            new_note = _Note(path=str(out.absolute()), merges=merges, tokens=model.tokens)
+            write_model(self._note_path, new_note)
         again = f"p2pdiloco export DIR --run {run.id[:ID_DIGITS]}"
         closing = f"for Ollama or peft: {again}, with --gguf or --adapter"
         signed = read_signed_spec(self.directory)
         if signed and signed.spec.traits.takes_pictures:
             closing = f"for peft: {again} --adapter"
         return _Model(source.directory, out, model.num_merges), closing
+
+    def _is_exported(self, model: SavedProgress, note: _Note) -> bool:
+        """Returns whether the noted export is of this model, still exists, and is where wanted."""
+        if note.merges != (model.epoch, model.num_merges):
+            return False
+        if note.tokens not in (None, model.tokens):
+            return False
+        if _is_free(Path(note.path)):
+            return False
+        return self.out is None or note.path == str(self.out.absolute())
 
     def _absent(self) -> list[str]:
         """Returns a warning line that other members may hold the final model, or no line.
@@ -210,7 +233,7 @@ async def _call(arguments: list[str], forkserver: Forkserver | None) -> int:
     """Runs `export` in a child and returns its exit code. The last argument is the folder."""
     child = await start_command(arguments, forkserver)
     try:
-        await first_of(child.wait(), _until_score_hangs(child.pid, arguments[-1]))
+        await first_of(child.wait(), _until_evaluation_hangs(child.pid, arguments[-1]))
     finally:
         if child.returncode is None:
             child.kill()  # The next export removes the child's leftover files.
@@ -218,7 +241,7 @@ async def _call(arguments: list[str], forkserver: Forkserver | None) -> int:
     return await child.wait()
 
 
-async def _until_score_hangs(pid: int, directory: str) -> None:
+async def _until_evaluation_hangs(pid: int, directory: str) -> None:
     """Returns only if the export process `pid` hangs after it has written the model.
 
     At that point, an export that has found no stored held-out loss evaluates the model.
@@ -242,7 +265,8 @@ def _is_an_export(directory: Path) -> bool:
 
 def _is_numbered(path: Path, first: Path) -> bool:
     """Returns whether `path` is `first`, or a numbered variant of it such as NAME-2."""
-    return first in (path, path.with_stem(re.sub(r"(?<=.)-\d+$", "", path.stem)))
+    stem_without_number = re.sub(r"(?<=.)-\d+$", "", path.stem)
+    return first in (path, path.with_stem(stem_without_number))
 
 
 def _place_after(model: Path, ending: str) -> Path:
@@ -250,13 +274,18 @@ def _place_after(model: Path, ending: str) -> Path:
 
     It is the first numbered folder that is free, or that holds an export newer than `model`.
     """
-    since = min(path.stat().st_mtime for path in model.iterdir())
-    return next(
-        place
-        for place in numbered(Path(f"{os.path.abspath(model)}-{ending}"))
-        if _is_free(place)
-        or (_is_an_export(place) and (place / "README.md").stat().st_mtime > since)
-    )
+    written_at = min(path.stat().st_mtime for path in model.iterdir())
+
+    def is_newer_export(place: Path) -> bool:
+        return _is_an_export(place) and (place / "README.md").stat().st_mtime > written_at
+
+    places = numbered(Path(f"{os.path.abspath(model)}-{ending}"))
+    return next(place for place in places if _is_free(place) or is_newer_export(place))
+
+
+def _first_free(directory: Path) -> Path:
+    """Returns the first of DIR, DIR-2, DIR-3 and so on that is missing or empty."""
+    return next(place for place in numbered(directory) if _is_free(place))
 
 
 def _is_free(directory: Path) -> bool:

@@ -79,7 +79,9 @@ def _described_file(
             f"{named} fine-tunes a model; give --model and --data for a new run, or resume "
             f"that one: p2pdiloco train {shlex.quote(str(named))}"
         )
-    given = [*options.settings, *(["end.epochs"] if options.epochs else [])]
+    given = list(options.settings)
+    if options.epochs:
+        given.append("end.epochs")
     options = _with_defaults_of_train(options)
     for path in numbered(named or Path(f"{_stem(options)}.toml")):
         if _is_free(path):
@@ -101,7 +103,8 @@ def _tuned_file(file: Path, options: DraftOptions) -> Path:
     settings = options.tuning
     if not settings:
         return file
-    replaced = [*(END_KEYS if options.names_an_end else ()), *excluded_columns(options.columns)]
+    replaced_ends = END_KEYS if options.names_an_end else ()
+    replaced = [*replaced_ends, *excluded_columns(options.columns)]
     given = read_spec_file(file)
     wanted = with_settings(given, dict.fromkeys(replaced) | settings)
     if wanted.data.completion_column not in (None, given.data.completion_column):
@@ -173,7 +176,9 @@ def _why_other(path: Path, options: DraftOptions, named_directory: Path | None) 
     if not owner_key_path(path).exists():
         return None
     directory, _ = directory_for(found, read_owner(path), named_directory)
-    changed = (directory / EXPORTED_FILE).exists() and changed_data(path, found, directory)
+    if not (directory / EXPORTED_FILE).exists():
+        return None
+    changed = changed_data(path, found, directory)
     return f"was trained to its end before {changed} changed" if changed else None
 
 
@@ -231,14 +236,21 @@ def changed_data(file: Path, draft: RunSpec, first_peer: Path) -> Path | None:
     ours = re.compile(rf"\.|{re.escape(file.stem)}(-\d+)?(\.toml$|\.key$|-model)")
     with suppress(OSError):  # The run is not signed yet, or the data is gone.
         signed_at = (first_peer / SIGNED_SPEC_FILE).stat().st_mtime
-        for name in (*draft.data.paths, *draft.data.eval_paths):
-            found = glob(os.path.expanduser(name), root_dir=file.parent, recursive=True) or [name]
-            for root in (file.parent / os.path.expanduser(each) for each in found):
-                for path in root.rglob("*") if root.is_dir() else [root]:
-                    is_ours = any(map(ours.match, path.relative_to(root).parts))
-                    if path.is_file() and path.stat().st_mtime > signed_at and not is_ours:
-                        return path
+        for root in _data_roots(draft, file.parent):
+            paths = root.rglob("*") if root.is_dir() else [root]
+            for path in paths:
+                is_ours = any(ours.match(part) for part in path.relative_to(root).parts)
+                if path.is_file() and path.stat().st_mtime > signed_at and not is_ours:
+                    return path
     return None
+
+
+def _data_roots(draft: RunSpec, base: Path) -> Iterator[Path]:
+    """Yields the files and folders of the draft's data, whose patterns start from `base`."""
+    for name in (*draft.data.paths, *draft.data.eval_paths):
+        matches = glob(os.path.expanduser(name), root_dir=base, recursive=True)
+        for match in matches or [name]:
+            yield base / os.path.expanduser(match)
 
 
 def _stem(options: DraftOptions) -> str:
