@@ -119,7 +119,7 @@ def _add_run_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--no-evaluate",
         action="store_true",
-        help="do not measure the held-out loss, and so keep no best model",
+        help="do not evaluate the merged models, and so keep no best model",
     )
     parser.add_argument(
         "--patience",

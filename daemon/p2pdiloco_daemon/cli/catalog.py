@@ -122,7 +122,7 @@ COMMANDS = {
             "--relay TICKET": "be reached through a machine that runs `p2pdiloco relay`",
             "--no-upnp": "do not ask the router to open a port",
             "--status-port PORT": "the port of the status page (default: 8699)",
-            "--no-evaluate": "do not measure the held-out loss",
+            "--no-evaluate": "do not evaluate the merged models",
             "--dir DIR": "where the peer keeps its key, weights and data",
         },
         example="run.toml --wait-for 2",
@@ -177,7 +177,7 @@ COMMANDS = {
         Role.OWNER,
         "take the run back to an earlier state",
         usual={
-            "--best": "go back to the state with the best held-out score",
+            "--best": "go back to the state with the best held-out loss or reward",
             "--to VERSION": "go back to a state that `p2pdiloco rollback` lists",
             **_RUN,
         },
@@ -278,7 +278,7 @@ COMMANDS = {
         operands="DIR",
         usual={
             "DIR": "where to write it; a new or empty folder",
-            "--best": "write the model with the best held-out score",
+            "--best": "write the model with the best held-out loss or reward",
             "--adapter": "write the LoRA adapter alone (default: merged into the base)",
             **_PUBLISH,
             "--ollama NAME": "give the model to Ollama under this name",

@@ -114,11 +114,15 @@ def run(arguments: argparse.Namespace) -> int:
             target, choices = within(DISK_S, lambda: _read(arguments, invite))
         except TimeoutError:
             raise UserError(
-                f"the node's directory is silent for {DISK_S:.0f} s; see to its drive"
+                f"the drive with the node's directory has not responded for {DISK_S:.0f} s; check "
+                "that it is connected and working"
             ) from None
         if arguments.report:
             if target.is_running and not target.is_paused:
-                raise UserError("the trial could take the node's memory; `p2pdiloco pause` first")
+                raise UserError(
+                    "testing the device could take memory that the running node needs; run "
+                    "`p2pdiloco pause` first"
+                )
             # Appending nothing finds an unwritable file now, and keeps an earlier report intact.
             _write(arguments.report, "", "a")
             examine_device(choices.torch, tell)
@@ -152,7 +156,9 @@ def _write(report: Path, text: str, mode: str = "w") -> None:
     """Writes the device report. Raises UserError rather than overwrite a file of another kind."""
     try:
         if report.is_file() and report.read_bytes()[: len(TITLE)] not in (b"", TITLE.encode()):
-            raise UserError(f"{report} exists and is no report; name another file with --report")
+            raise UserError(
+                f"{report} exists and is not a device report; name another file with --report"
+            )
         with report.open(mode, encoding="utf-8") as file:
             file.write(text)
     except OSError as error:

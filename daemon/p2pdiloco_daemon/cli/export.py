@@ -117,12 +117,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--device",
         default="auto",
-        help="where to measure the held-out loss, as in `join` (default: auto)",
+        help="where to evaluate the model, as in `join` (default: auto)",
     )
     parser.add_argument(
         "--no-evaluate",
         action="store_true",
-        help="do not measure the held-out loss for the model card",
+        help="do not evaluate the model for its model card",
     )
     parser.add_argument(
         "--push",

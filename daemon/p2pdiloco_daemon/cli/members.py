@@ -196,7 +196,7 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
     if total > listing["tokens_merged"]:
         notes.append(f"{listing['tokens_merged']:,} tokens are in every fragment of the model")
     if listing["has_rollback"]:
-        notes.append("after a deep rollback, the members' shares of the tokens are estimates")
+        notes.append("after a rollback, the members' counts of merged tokens may be estimates")
     if listing["members"] and uncredited:
         notes.append(f"{uncredited:,} tokens are credited to nobody: their records are gone")
     refused = listing["strangers_requests_refused"]

@@ -129,7 +129,8 @@ def run_remove(arguments: argparse.Namespace) -> int:
     else:
         print(f"No {role.noun} has a service." if others else "No service is installed.")
     for other in others:
-        print(f"The {other.noun}'s stays; to remove it: p2pdiloco service remove{other.flag}")
+        command = f"p2pdiloco service remove{other.flag}"
+        print(f"The {other.noun}'s service stays; to remove it: {command}")
     return 0
 
 

@@ -125,7 +125,7 @@ class FinalExport:
             failed = await self._pass_on(model, options)
         self.exit_code = 1 if failed else 0
         if failed:
-            closing = f"{failed}; type the same command again to try anew"
+            closing = f"{failed}; type the same command again to retry"
         absent = await asyncio.to_thread(self._absent)
         say("\n".join([closing, *absent]))
 
@@ -206,9 +206,10 @@ class FinalExport:
             if each.tokens_merged or each.last_seen
         )
         line = (
-            f"not seen with this model: {printable(', '.join(names))}. If they trained on "
-            "elsewhere, theirs may be the final model. To fetch it, run `p2pdiloco bootstrap "
-            f"{shlex.quote(str(self.file))}` while one of them runs `join`, and export again"
+            f"these members were not seen with this model: {printable(', '.join(names))}. If they "
+            "went on training elsewhere, theirs may be the final model. To fetch it, run "
+            f"`p2pdiloco bootstrap {shlex.quote(str(self.file))}` while one of them runs `join`, "
+            "and export again"
         )
         return [line] if names else []
 

@@ -233,7 +233,7 @@ def test_status_says_when_there_is_no_node(capsys: pytest.CaptureFixture[str]) -
     ("status", "body", "words"),
     [
         (404, b"", "it answers with HTTP 404"),
-        (200, b"<html>", "something else than JSON"),
+        (200, b"<html>", "something other than JSON"),
         (200, b'{"other": 1}', "its answer is not a node's status"),
     ],
 )
@@ -258,7 +258,7 @@ def test_status_says_when_what_answers_speaks_no_http(
         thread.start()
         told = complaint(capsys, "status", "--port", str(server.getsockname()[1]))
         thread.join()
-    assert "something else than HTTP" in told
+    assert "something other than HTTP" in told
 
 
 def test_a_node_may_listen_on_ipv6() -> None:

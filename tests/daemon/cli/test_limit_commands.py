@@ -73,7 +73,7 @@ def test_a_node_that_cannot_be_reached_is_told(
         assert main(["pause"]) == 2
     assert main(["pause", "--dir", str(node.parent)]) == 2
     assert main(["pause", "--port", str(probe_port("127.0.0.1", 0))]) == 2
-    causes = ("has not noted its port", "there is no node in", "no node answers on port")
+    causes = ("has not recorded its port", "there is no node in", "no node answers on port")
     for cause, line in zip(causes, capsys.readouterr().err.splitlines(), strict=True):
         assert cause in line
 

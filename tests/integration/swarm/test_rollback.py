@@ -75,7 +75,7 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
         for node in (steady, away):
             node.until("merges", lambda s: s["completion"]["tokens_merged"] > best.tokens)
             assert node.get()["tokens"]["adds_up"]
-        assert "after a deep rollback" in owner("members")
+        assert "after a rollback, the members" in owner("members")
 
         owner("finish")
         for node in (steady, away):

@@ -105,8 +105,8 @@ def _add_data_options(parser: argparse._ActionsContainer) -> None:
         action="extend",
         default=[],
         metavar="PATH",
-        help="your validation files for text or chats, in the formats of --data; the loss is "
-        "measured on them, and they are sent to the members (default: about 2 %% of --data is "
+        help="your validation files for text or chats, in the formats of --data; the model is "
+        "evaluated on them, and they are sent to the members (default: about 2 %% of --data is "
         "held out, unless that is small)",
     )
     parser.add_argument(

@@ -156,7 +156,7 @@ def send_request(
             return target, store_request(target.directory, action, fields)
         if time.monotonic() > deadline:
             raise DirectoryInUseError(
-                f"{target} has not noted its port: its disk is full, or it runs an older "
+                f"{target} has not recorded its port: its disk is full, or it runs an older "
                 "p2pdiloco; name the port of its status page with --port"
             )
         time.sleep(RETRY_S)
@@ -254,11 +254,11 @@ def _request(port: int, path: str, body: str | None, timeout_s: float) -> tuple[
             f"or {_NAME_IT}"
         ) from error
     except HTTPException as error:
-        raise _not_a_node(port, "it answers with something else than HTTP") from error
+        raise _not_a_node(port, "it answers with something other than HTTP") from error
     try:
         return code, json.loads(answer)
     except (ValueError, RecursionError) as error:
-        raise _not_a_node(port, "it answers with something else than JSON", code) from error
+        raise _not_a_node(port, "it answers with something other than JSON", code) from error
 
 
 def _exchange(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, bytes]:
