@@ -250,6 +250,28 @@ def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace],
             "copied directory with --dir, or leave out --new-key"
         )
     refuse_relay(arguments.dir)
+    if arguments.pacing_target is not None and is_undelivered(arguments.dir):
+        _require_valid_pacing_target(arguments)
+
+
+def _require_valid_pacing_target(arguments: argparse.Namespace) -> None:
+    """Raises UserError if the directory's run would refuse `--pacing-target`.
+
+    A node that trains checks this by itself. One that only serves the final model does not, but it
+    remembers the option, and would fail with it if the run resumed.
+    """
+    node_dir = joined_run(arguments.dir)
+    signed = node_dir.spec() if node_dir else None
+    if signed is None:
+        return
+    options = NodeOptions(
+        directory=arguments.dir,
+        listen=arguments.listen,
+        device=arguments.device,
+        rollouts=arguments.rollouts,
+        pacing_target_s=arguments.pacing_target,
+    )
+    options.require_suitable(signed.spec)
 
 
 def _claim_directory(

@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import join, node_process
@@ -20,6 +22,7 @@ from p2pdiloco_daemon.node.delivery_lease import grant_lease, has_lease, revoke_
 from p2pdiloco_daemon.node.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 pytestmark = pytest.mark.usefixtures("data")
 
@@ -86,6 +89,19 @@ def test_a_refused_join_leaves_the_server_running(server: Server, words: str, re
         with pytest.raises(UserError, match=refusal):
             run_join(server, word)
     assert has_lease(server.directory)
+
+
+def test_an_invalid_pacing_target_leaves_the_server_running(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paced = RunSpec(name="run", sync=SyncSpec(pacing="calibrated", slack_steps=4))
+    monkeypatch.setattr(NodeDirectory, "spec", lambda _: SimpleNamespace(spec=paced))
+    with pytest.raises(UserError, match="seconds above 0"):
+        run_join(server, "--rollouts", "--pacing-target=-1")
+    with pytest.raises(UserError, match="add --rollouts"):
+        run_join(server, "--pacing-target=0.1")
+    assert has_lease(server.directory)
+    assert run_join(server, "--rollouts", "--pacing-target=0.1") == 0
 
 
 def test_a_damaged_file_of_limits_leaves_the_server_running(server: Server) -> None:
