@@ -458,6 +458,13 @@ def _run_node(
             comes_back = runner.run(run(options, inherited, control))
         if comes_back:
             start_anew()
+        if delivers and is_undelivered(arguments.dir):
+            logger.info(
+                "this node has stopped serving the final model, which its owner may still lack; to "
+                "serve it again: p2pdiloco join --dir %s",
+                shlex.quote(str(arguments.dir.absolute())),
+                extra=ESSENTIAL,
+            )
         has_finished = control.state.record.ended == "finished" and not (delivers or keeps_serving)
         if has_finished and is_undelivered(arguments.dir):
             _serve_on(arguments, inherited, control.state)

@@ -1,5 +1,7 @@
 """A `join` stops the process that serves the final model only if it can take its place."""
 
+import gc
+import logging
 import socket
 import time
 from collections.abc import Iterator
@@ -7,7 +9,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -23,6 +25,7 @@ from p2pdiloco_daemon.node.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.terminal import is_essential
 
 pytestmark = pytest.mark.usefixtures("data")
 
@@ -124,3 +127,25 @@ def test_a_join_that_fails_after_the_takeover_says_how_to_serve_again(
     with pytest.raises(UserError, match="no such device"):
         run_join(server)
     assert f"to serve it again: p2pdiloco join --dir {server.directory}" in caplog.text
+
+
+@pytest.mark.parametrize("is_delivered", [False, True])
+def test_a_join_that_is_stopped_before_the_delivery_says_how_to_serve_again(
+    server: Server,
+    is_delivered: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def serve(*_: object, until: float | None) -> bool:
+        if is_delivered:
+            (server.directory / UNDELIVERED_FILE).unlink()
+        return False
+
+    monkeypatch.setattr(node_process, "_standby", lambda *_: Mock(wait=lambda: Next.RUN))
+    monkeypatch.setattr("p2pdiloco_daemon.node.delivery.run_delivery", AsyncMock(side_effect=serve))
+    monkeypatch.setattr(gc, "freeze", Mock())
+    with caplog.at_level(logging.INFO, node_process.logger.name):
+        assert run_join(server, "--device=cpu") == 0
+    shown = "\n".join(record.getMessage() for record in caplog.records if is_essential(record))
+    advice = f"to serve it again: p2pdiloco join --dir {server.directory}"
+    assert (advice in shown) != is_delivered
