@@ -166,6 +166,11 @@ class SyncSpec(Section):
         def is_final(key: str) -> bool:
             return self.is_final(info, "inner_steps", key)
 
+        if self.pacing != "fixed" and self.inner_steps == 1 and self.is_final(info, "inner_steps"):
+            raise ValueError(
+                f"pacing {self.pacing} puts a merge off within its period, so inner_steps must be "
+                "at least 2, got 1"
+            )
         if self.slack_steps >= self.inner_steps and is_final("slack_steps"):
             raise ValueError(
                 f"slack_steps must be smaller than inner_steps = {self.inner_steps}, "

@@ -144,6 +144,11 @@ def test_a_file_that_is_paced_after_its_run_has_started_still_resolves() -> None
     assert with_defaults(paced, with_defaults(draft({}))) == with_defaults(paced)
 
 
+def test_a_period_too_short_for_pacing_is_blamed_on_the_key_that_was_given() -> None:
+    with pytest.raises(UserError, match="inner_steps must be at least 2"):
+        with_defaults(draft({"sync.pacing": "calibrated", "sync.inner_steps": 1}))
+
+
 @pytest.mark.parametrize("defaults", [None, "0.2", "0.3", "0.4", "0.5"])
 def test_earlier_defaults_still_need_the_window_of_a_paced_run(defaults: str | None) -> None:
     with pytest.raises(UserError, match="slack_steps must be above 0 for pacing calibrated"):
