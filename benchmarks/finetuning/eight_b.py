@@ -101,7 +101,7 @@ def write_checkpoint(folder: Path, num_layers: int) -> None:
 
 
 def make_run(work: Path, num_layers: int) -> None:
-    """Signs the run without its trial step, and starts the bootstrap peer once. Nearly all tokens
+    """Signs the run without its test step, and starts the bootstrap peer once. Nearly all tokens
     of an example are its answer's."""
     write_checkpoint(work / "base", num_layers)
     answers = (" ".join(map(str, range(first, first + 246))) for first in range(100, 300))

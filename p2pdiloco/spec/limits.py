@@ -14,8 +14,8 @@ class LimitsSpec(Section):
     """Contributions that one merge admits; they are listed in its record, whose size is bounded.
     With sync.adaptive, more members than this are merged in two stages."""
     max_step_tokens: int | None = added(None, ge=1, le=1 << 24)
-    """The tokens that count of one step of an attached script, and so the most weight that a
-    member can claim. Left out, it is inner.batch_size times data.sequence_length."""
+    """The most tokens that count for one step of an attached script. This limits the weight that a
+    member can claim. The default is inner.batch_size times data.sequence_length."""
 
 
 class SecuritySpec(Section):

@@ -74,10 +74,12 @@ def _draw_line(axes: "Axes", line: Sequence[Cell], colour: str) -> None:
     axes.plot(chips, percents, color=colour, lw=2)
     intervals = [(c.chips, 100 * c.low, 100 * c.high) for c in line if c.low and c.high]
     if intervals:
-        axes.fill_between(*zip(*intervals, strict=True), color=colour, alpha=0.2, lw=0)
+        band_chips, lows, highs = zip(*intervals, strict=True)
+        axes.fill_between(band_chips, lows, highs, color=colour, alpha=0.2, lw=0)
     points = [(cell.chips, 100 * cell.published) for cell in line if cell.published]
     if points:
-        axes.scatter(*zip(*points, strict=True), s=34, zorder=3, lw=1.4, fc="white", ec=colour)
+        paper_chips, paper_percents = zip(*points, strict=True)
+        axes.scatter(paper_chips, paper_percents, s=34, zorder=3, lw=1.4, fc="white", ec=colour)
 
 
 def _style_axes(axes: "Axes", chips: Sequence[int]) -> None:

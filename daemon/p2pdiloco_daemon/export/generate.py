@@ -115,7 +115,7 @@ class Sampler:
         """Continues `prompt`, with a sliding window beyond the model's context length."""
         ids = self._tokenizer.encode(prompt) or self._tokenizer.encode("\n")
         if not ids:
-            raise UserError(f"the tokenizer makes nothing of {prompt!r:.80}; give another prompt")
+            raise UserError(f"the tokenizer finds no tokens in {prompt!r:.80}; give another one")
         # The new tokens are decoded with the prompt, because some tokenizers drop a leading space.
         new = self._generate(ids, self._num_tokens)
         prompt_length = len(self._decode(ids))

@@ -50,7 +50,9 @@ def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
         if isinstance(part, str):
             content.texts.append((part, True))
         elif isinstance(part, dict):
-            fields = {column_name(key): item for key, item in part.items() if item is not None}
+            fields: dict[str, JsonValue] = {
+                column_name(key): item for key, item in part.items() if item is not None
+            }
             _add_part(content, fields)
         else:
             raise RowError("a message has a part that is neither text nor an object")
