@@ -14,8 +14,14 @@
                                                       says if it is the difference to round R's
     GET  /v1/predictions                              of the learner of a node that gossips
 
+In these paths, {p} is the index of a fragment (one part of the model), and {v} is its version, the
+number of merges behind it. {term} and {attempt} name the election of the round's synchronizer. A
+merge record is the signed commit of a merge, and a snapshot is a fragment's full state.
+
+The `*_path` functions build these paths for clients.
+
 Any answer may also be 404 (not kept here) or 503 (too many requests); bodies honour a Range.
-Stored content needs no authorization: digests protect it.
+Digests protect stored content, and the routes check no membership: `Host.serving` does that first.
 """
 
 import asyncio
@@ -53,6 +59,7 @@ VERSION_MAX = 10**16 - 1
 
 _HEX_DIGEST = "[0-9a-f]{64}"
 _DIGEST = f"{{digest:{_HEX_DIGEST}}}"
+"""A variable part of a route, like the next two, in aiohttp's syntax `{name:regex}`."""
 _FRAGMENT = r"{fragment:\d{1,4}}"
 _VERSION = r"{version:\d{1,16}}"
 
@@ -116,7 +123,11 @@ class GossipSource(Protocol):
 
 
 class ContentSource(Protocol):
-    """The content that every peer serves. A result of None becomes a 404."""
+    """The content that every peer serves. A result of None becomes a 404.
+
+    The exception is `arriving_merge`, which returns a merge that this peer is still downloading. If
+    it returns None, the stored merge is served.
+    """
 
     async def spec(self) -> bytes: ...
     async def records(self, fragment: int, since: int) -> RecordsPage | None: ...
@@ -258,6 +269,7 @@ class _Server:
         assert self.gossip is not None
         path = request.match_info
         text = request.query.get("held")
+        # The route reuses `_VERSION`, so "version" is the round of gossip here.
         mix = MixId(int(path["fragment"]), int(path["version"]), cast(MixPart, path["part"]))
         held = _query_number(text, "held is a round") if text else None
         found = _or_404(await self.gossip.vector_for(PeerId(sender()), mix, held))

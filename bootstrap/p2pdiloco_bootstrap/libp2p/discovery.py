@@ -1,7 +1,14 @@
 """Finds a run's members through signed, expiring DHT records.
 
-Each member keeps one record under one of the run's `NUM_SHARDS` keys, and renews it at half its
-lifetime. A record (see `member_records`) says how to reach a peer; liveness comes from heartbeats.
+Each member keeps one record under one of the run's `NUM_SHARDS` keys (its *shard*, chosen by its
+peer id), and renews it at half its lifetime. A record (see `member_records`) says how to reach a
+peer; liveness comes from heartbeats.
+
+A record also names the member's relays and uplink, from which readers learn each relay's load, and
+its *session*, a random token of the process that wrote it. Sessions reveal a *twin*, a second
+process that uses the same key; see `key_use`.
+
+Records expire by the wall clock, so this module also compares our clock with those of the peers.
 """
 
 import asyncio
@@ -55,6 +62,7 @@ ROLES_MAX = 8
 """The most roles in a record, and the most relays that it names."""
 
 RELAY_ROLE = "relay"
+"""The role of a dedicated relay, a peer that only passes on the connections of others."""
 
 DHT_TIMEOUT_S = 10.0
 """The base timeout of a store, or of a look-up of all shards. They usually take 30 ms.
@@ -93,6 +101,7 @@ class Announcement:
     The record does not name the tunnel's relay, so it cannot lead a node to a foreign server.
     """
     session: Session | None = None
+    """The process that wrote the record, or None if its release names no session."""
 
     def depends_on(self, relay: str) -> bool:
         """Whether the member uses this relay and has no other, and so would be cut off without
@@ -157,7 +166,11 @@ class Discovery:
     async def announce(
         self, roles: Sequence[str] = (), lifetime_s: float = RECORD_LIFETIME_S
     ) -> bool:
-        """Writes or renews our record. Returns False if no node, not even ours, has stored it."""
+        """Writes or renews our record. Returns False if no node, not even ours, has stored it.
+
+        It first reads the stored record of our key. If another session wrote that, ours names that
+        session, and `host.key_use` checks whether it is a twin.
+        """
         self._roles = roles
         key_use = self._host.key_use
         other = await self._record_of_other_session()
@@ -224,7 +237,8 @@ class Discovery:
 
         A members-only run leaves out peers that were never invited, or are revoked. The host
         remembers the members' addresses, so that they can be dialed from now on, and uses the
-        dedicated relays among them.
+        dedicated relays among them. The call also updates the host's `num_dependents` and
+        `relay_loads`.
         """
         members = await self._read(range(NUM_SHARDS))
         host = self._host
@@ -249,6 +263,8 @@ class Discovery:
         addresses."""
         keys = [self._key(shard) for shard in shards]
         async with asyncio.timeout(search_timeout_s(self._host.dht, DHT_TIMEOUT_S)):
+            # No expiry is sufficient, so the search does not stop at the first copy of a shard,
+            # which may lack some members.
             found = await self._host.dht.get_many(keys, sufficient_expiration_time=float("inf"))
         gate = self._host.gate
         listed = _members_in(found.values())
@@ -305,6 +321,7 @@ def credential_in(member: Announcement) -> Credential | None:
 
 
 def _members_in(found: Iterable[Any]) -> Iterable[Announcement]:
+    """Yields the well-formed records in the DHT's answers, of which there is one per shard."""
     for shard in found:
         if shard is None or not isinstance(shard.value, dict):
             continue

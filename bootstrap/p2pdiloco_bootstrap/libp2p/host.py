@@ -1,8 +1,18 @@
 """A libp2p host: p2pd, its tunnel, the DHT, and HTTP over libp2p streams.
 
-`open_host` starts all of it and stops it on exit. A host opens even if no bootstrap peer answers:
-it keeps trying, and `host.bootstraps()` gives the reason for each address. With a gate, it calls
-and serves members only.
+`open_host` starts all of it and stops it on exit. Callers send requests with `host.session()`, and
+answer them with `host.serving(app)`. Background tasks redial lost peers, find relays, and renew our
+*record*, the DHT entry that tells others our addresses.
+
+p2pd is the libp2p daemon, a child process. Peers that cannot dial each other connect in one of two
+ways. A *circuit* passes through another peer of the run, at which the receiver holds a *slot*; a
+*dedicated* relay is a peer that does nothing else. The *tunnel* is a second child process, which
+carries p2pd's connections over QUIC. Tunnels meet at iroh relays, such as the *free* ones that a
+third party runs.
+
+A host opens even if no bootstrap peer answers: it keeps trying, and `host.bootstraps()` gives the
+reason for each address. With a *gate*, which checks certificates, it calls and serves members only.
+The exception is a *visitor*, who holds an invite and only tests the connection; see `visits`.
 """
 
 import asyncio
@@ -64,7 +74,10 @@ log = logging.getLogger(__name__)
 HTTP_PROTOCOL = "/p2pdiloco/http/1"
 PACKED_PROTOCOL = "/p2pdiloco/packed-http/1"
 HTTP_PROTOCOLS = (PACKED_PROTOCOL, HTTP_PROTOCOL)
-"""The protocols for HTTP, with the preferred one first. Earlier releases speak only the last."""
+"""The protocols for HTTP, with the preferred one first. Earlier releases speak only the last.
+
+The packed one compresses headers and control messages; see `packing`.
+"""
 
 PING_TIMEOUT_S = 3.0
 """A connection counts as dead if a ping takes this long, plus a few round trips."""
@@ -161,6 +174,7 @@ class Host:
                 self._admits,
             )
             self._reachability.assumes_public = options.reachability == "public"
+        # The DHT has named no relays yet, so this takes only the given ones.
         self.use_relays(())
 
     @property
@@ -190,7 +204,9 @@ class Host:
         return ours
 
     async def _direct_addresses(self) -> list[str]:
+        """Returns our own addresses, including the one at which a peer has dialed us back."""
         confirmed = self._reachability and self._reachability.confirmed
+        # Only a wildcard expands to two addresses, one for each IP family.
         is_wildcard = len(multiaddrs.listen_addresses(*self._options.listen)) > 1
         local = interfaces.local_interfaces() if is_wildcard else ()
         reported = await self._control.addresses()
@@ -294,8 +310,11 @@ class Host:
         await self._dialer.connect(peer)
 
     def greet(self, peer: str) -> None:
-        """Repeats the handshake with a member, which is how a host without heartbeats gets
-        orders."""
+        """Repeats the handshake with a member, in the background.
+
+        The handshake carries the owner's signed orders, such as revocations. A host that receives
+        no heartbeats learns of new orders in this way.
+        """
         if self._handshakes:
             self._handshakes.greet(peer)
 
@@ -339,7 +358,7 @@ class Host:
                 open_streams = of_strangers
                 streams_max = STRANGERS_CONNECTIONS
             if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= streams_max:
-                stream[1].transport.abort()
+                stream[1].transport.abort()  # `stream` is a reader and a writer.
                 return
             current_sender.set(peer)
             with counted(open_streams, peer):
@@ -453,7 +472,10 @@ class Host:
         return chain(visitors, filter(self.gate.admits, self.gate.certificates))
 
     def _meeting_points(self) -> dict[str, str]:
-        """Returns the TCP address in use of each dedicated relay, or else the bootstrap peer's."""
+        """Returns the TCP address in use of each peer at which the run's tunnels can meet.
+
+        These peers are the connected dedicated relays, or else the first bootstrap peer.
+        """
         first_statuses = self.bootstraps()[:1]
         bootstrap_peers = [status.peer for status in first_statuses if self._admits(status.peer)]
         return {
@@ -464,8 +486,10 @@ class Host:
         }
 
     async def _reach(self, peer: str) -> None:
-        """Dials a bootstrap peer or a relay. If that fails, it is looked up, since it may have
-        moved."""
+        """Dials a bootstrap peer or a relay, or raises ConnectionError.
+
+        A failure also schedules a look-up and a redial, since the peer may have moved.
+        """
         try:
             await self.connect(peer)
         except ConnectionError:
@@ -537,6 +561,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         gate = options.gate
         handshakes = Handshakes(gate, control, options.round_trips) if gate else None
         p2p = await stack.enter_async_context(p2p_client(sockets, handshakes, options.throttle))
+        # p2pd runs a small relay service whatever its flags say; see `relay`.
         if not options.may_relay:
             await stop_relaying(p2p)
         dht = await stack.enter_async_context(dht_node(p2p, identity))

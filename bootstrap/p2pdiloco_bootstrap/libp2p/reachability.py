@@ -1,5 +1,9 @@
 """NAT traversal: reachability checks, relay slots and hole punching.
 
+A host asks its peers whether they can dial it. Until one can, it keeps *slots*: reservations at
+relays, which pass connections on to it. It also tries to replace such relayed connections with
+direct ones. p2pd is the libp2p daemon, and a *dedicated* relay is a peer that only relays.
+
 Relay slots: a host that nobody can dial keeps a slot at each of the run's dedicated relays. If
 there are too few, it adds bootstrap peers, and then any connected peer whose relay has high enough
 limits, which is every member that can be dialed. A relay that dies is replaced within seconds. p2pd
@@ -102,6 +106,11 @@ class Reachability:
         round_trips: RoundTrips,
         is_member: Callable[[str], bool],
     ) -> None:
+        """Prepares the checks for the host whose id is `peer`.
+
+        Without `asks`, no peer is asked to dial us back, so `dialable` stays None and the host
+        keeps its slots.
+        """
         self.dialable: bool | None = None
         """Whether a peer could dial us back, or None while no peer has tried."""
         self.confirmed: str | None = None
@@ -124,6 +133,7 @@ class Reachability:
         self._started_at = asyncio.get_running_loop().time()
         self._has_contact = False
         self._recheck = asyncio.Event()
+        """Set to ask for a dial-back at once, without waiting for the backoff."""
 
     @property
     def needs_relays(self) -> bool:
@@ -157,7 +167,11 @@ class Reachability:
                 tasks.create_task(self._keep_asking(), name="can we be dialed")
 
     async def poll(self) -> None:
-        """Checks our addresses and connections once, and reserves missing slots."""
+        """Checks our addresses and connections once.
+
+        While we need relays, it also renews and reserves slots, and closes the relayed connections
+        that are due for a hole punch. Otherwise it forgets all slots.
+        """
         connected = await self._control.connections()
         direct = {peer: found for peer, found in connected.items() if _direct(found)}
         own_before = self._own_addresses
@@ -193,6 +207,8 @@ class Reachability:
             is_due = self._punches.over(peer, now)
             is_new = not self._punches.count(peer)  # p2pd tries a new connection by itself.
             self._punches.begin(peer, now)
+            # The first pass closes all connections, since they may be older than p2pd's knowledge
+            # of its address.
             if is_due and (is_first or not is_new):
                 log.info("closing the relayed connection to %s for a direct one", short_id(peer))
                 await self._control.disconnect(peer)
@@ -229,6 +245,7 @@ class Reachability:
             seems_public = self.assumes_public and self.dialable is None
             has_enough = len(self._slots) >= RELAYS or seems_public
             if has_enough and relay not in self.relays:
+                # The dedicated relays come first, so no later candidate is one.
                 break
             if await self._reserve(relay, direct[relay]):
                 self._refusals.forgive(PeerId(relay))
@@ -305,6 +322,8 @@ class Reachability:
 
 def dial_request(peer: str, encoded_addresses: Iterable[bytes]) -> bytes:
     """Returns an AutoNAT message of type DIAL, which asks to be dialed at these addresses."""
+    # The numbers are protobuf fields: Message(1: type, 2: Dial(1: PeerInfo(1: id, 2: addrs))). The
+    # type DIAL is 0.
     address_fields = [(2, address) for address in encoded_addresses]
     peer_info = protobuf.pack([(1, base58_decode(peer) or b""), *address_fields])
     dial = protobuf.pack([(1, peer_info)])
@@ -313,6 +332,7 @@ def dial_request(peer: str, encoded_addresses: Iterable[bytes]) -> bytes:
 
 def dial_status(answer: bytes) -> int | None:
     """Returns the status in an AutoNAT message, or None if the message is not a response."""
+    # Field 3 of the message is the DialResponse, whose field 1 is the status.
     response = protobuf.unpack(answer).get(3)
     if not response or not isinstance(response[-1], bytes):
         return None
@@ -321,8 +341,10 @@ def dial_status(answer: bytes) -> int | None:
 
 def dialed_address(answer: bytes) -> str | None:
     """Returns the public TCP address at which a peer says it has dialed us, if there is one."""
+    # Field 3 of the message is the DialResponse, whose field 3 is the address.
     response = protobuf.unpack(protobuf.bytes_in(protobuf.unpack(answer), 3))
     address = multiaddrs.decode(protobuf.bytes_in(response, 3))
+    # The slice lists the protocols after the IP address, as in /ip4/HOST/tcp/PORT.
     is_plain = address and multiaddrs.is_public(address) and address.split("/")[3::2] == ["tcp"]
     return address if is_plain else None
 

@@ -2,6 +2,9 @@
 
 The applications are plain aiohttp ones. `host.py` serves them over libp2p streams, where the sender
 is authenticated; `serving_on_tcp` serves the same on a socket, for tests and benchmarks.
+
+`send_body` writes a response in chunks, at the pace that the node's uplink allows. A *bulk* body,
+one that no round of merging waits for, *yields*: it lets more urgent bodies go first.
 """
 
 import asyncio
@@ -138,7 +141,11 @@ async def send_body(
     traffic: Traffic,
     headers: dict[str, str] | None = None,
 ) -> web.StreamResponse:
-    """Answers with `body`, or the part that a Range header asks for, in chunks."""
+    """Answers with `body`, or the part that a Range header asks for, in chunks.
+
+    `kind`, such as "state", names the counter in `traffic` and decides whether the body is bulk. If
+    the receiver leaves or stalls, the connection is aborted and nothing is raised.
+    """
     source = body if isinstance(body, GrowingBody) else await _open(body)
     try:
         start, stop = _asked_range(request, source.num_bytes)
@@ -213,7 +220,7 @@ def _asked_range(request: web.Request, num_bytes: int) -> tuple[int, int]:
     try:
         asked = request.http_range
     except ValueError:
-        asked = slice(num_bytes, None)
+        asked = slice(num_bytes, None)  # A malformed header becomes an empty range, and so a 416.
     start, stop, _ = asked.indices(num_bytes)
     if "Range" in request.headers and start >= stop:
         raise web.HTTPRequestRangeNotSatisfiable(headers={"Content-Range": f"bytes */{num_bytes}"})

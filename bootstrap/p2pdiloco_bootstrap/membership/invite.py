@@ -4,10 +4,12 @@
 peers to start from, the owner's public key and an expiry; the owner signs it. The checksum adds
 nothing to security: it tells "damaged on the way" (copy it again) from "not made by this owner".
 
-An invite to a members-only run has version 2. Its body also holds a private key and the owner's
-grant for it, from which a joiner makes its certificate. Peers never see the invite.
+An invite to an open run has version 1, and one to a members-only run has version 2. The latter also
+holds a private key and a *grant*, the owner's signature for that key. From these a joiner makes the
+certificate that it shows to peers (see `certificate`), so peers never see the invite.
 
-The body may name the relays at which the run's tunnels meet. Releases up to 0.5.0 ignore them.
+The body may name the relays at which the run's *tunnels* meet, the QUIC endpoints through which
+nodes behind NATs connect. Releases up to 0.5.0 ignore them.
 """
 
 import re
@@ -38,6 +40,7 @@ BOOTSTRAPS_MAX = 16
 """The most addresses in an invite: enough for several peers with a LAN and a public address."""
 
 _MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
+"""Matches `PREFIX`, also in another case, with white space before the colon, or URL-encoded."""
 
 _OPEN_VERSION = 1
 _KEYED_VERSION = 2
@@ -85,7 +88,10 @@ def make_invite(
     key: Identity | None = None,
     relays: Sequence[str] = (),
 ) -> str:
-    """Returns an invite to `run_id`, signed by its owner. A members-only run needs a `key`."""
+    """Returns an invite to `run_id`, signed by its owner. A members-only run needs a `key`.
+
+    `key` is the invite's own key pair. Its private half is written into the invite.
+    """
     if not 1 <= len(bootstraps) <= BOOTSTRAPS_MAX:
         raise ValueError(f"an invite names 1 to {BOOTSTRAPS_MAX} addresses, got {len(bootstraps)}")
     fields = {
@@ -141,6 +147,7 @@ def find_invite(text: str) -> str:
     checksum, so we can safely drop everything around it, and everything inside it that is not
     base64.
     """
+    # Each candidate is the text that follows one occurrence of the prefix.
     _, *candidates = _MENTION.split(tokens.plain(text))
     if not candidates and "p2pdiloco-relay:" in text:
         raise UserError(
@@ -194,6 +201,7 @@ def _with_key(invite: Invite, fields: object) -> Invite:
     """Adds the private key and the grant from the fields of a members-only invite."""
     match fields:
         case {"secret": bytes(secret), "grant": bytes(signature)} if (
+            # The lengths are those of an Ed25519 key and signature.
             len(secret) == 32 and len(signature) == 64 and 0 <= invite.expires_at <= NEVER
         ):
             grant = Grant(Identity.from_secret(secret).public_key, invite.expires_at, signature)

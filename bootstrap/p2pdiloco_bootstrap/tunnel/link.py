@@ -1,7 +1,15 @@
 """One QUIC connection to a peer, which carries each of p2pd's TCP connections as a stream.
 
-A *leg* is the local TCP connection between such a stream and p2pd. Either end may open streams. The
-first byte of a stream says what it is for, since a peer sees no stream before its first byte.
+This runs in the tunnel's process, on the QUIC library iroh. The *host* is the parent process, and
+p2pd is its libp2p daemon. A *leg* is the local TCP connection between a stream and p2pd. To reach
+the peer, p2pd dials the link's *entrance*, a port on loopback. When the peer opens a stream, the
+link dials p2pd.
+
+The first byte of a stream says what it is for, since a peer sees no stream before its first byte. A
+stream either carries a leg, or is a *greeting*, which shows whether the peer has restarted.
+
+Anybody can open a link, so a *stranger*, whom the host has not admitted yet, gets only a few
+streams and bytes.
 """
 
 import asyncio
@@ -81,7 +89,9 @@ class Link:
         self._used_at = self.began_at
         self._direct_at = self.began_at
         self._relay: str | None = ""
+        """The URL of the path's relay, None for a direct path, or "" before any path is known."""
         self._legs: set[str] = set()
+        """The multiaddrs by which p2pd knows this link: the entrance, and each incoming leg."""
         self._num_streams = 0
         self._bytes_read = 0
         self._entrance: socket.socket | None = None
@@ -125,7 +135,8 @@ class Link:
     def entrance(self) -> str:
         """Returns the multiaddr on loopback at which p2pd can dial the peer.
 
-        Each link has a port of its own, because p2pd backs off from an address that has failed.
+        The first call opens the port, and every call counts as a use of the link. Each link has a
+        port of its own, because p2pd backs off from an address that has failed.
         """
         if self._entrance is None:
             self._entrance = socket.create_server(("127.0.0.1", 0))
@@ -210,6 +221,8 @@ class Link:
         host, port = self._target
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as leg:
             leg.setblocking(False)
+            # Binding first gives the leg its address, so the host can be told of it before p2pd
+            # sees the connection.
             leg.bind((host, 0))
             address = _multiaddr_of(leg)
             self._legs.add(address)

@@ -1,5 +1,12 @@
 """The host's side of its tunnel, which starts the child process, talks to it and restarts it.
 
+The *tunnel* carries the connections of p2pd, the libp2p daemon, to peers that TCP cannot reach. Its
+child process keeps a *link*, a QUIC connection, to each such peer. `Tunnel.dial` returns an address
+on loopback at which p2pd can dial that peer, and p2pd's local connection is called a *leg*.
+
+Two tunnels first meet at a relay, which is either a URL that the run names or a *meeting point* on
+one of the run's own machines. They then try to find a direct path.
+
 A host also works without a tunnel, as hosts of earlier releases do. Nothing here therefore ends the
 host. Instead, `Tunnel.problem` says why the tunnel cannot be used at the moment.
 """
@@ -60,7 +67,7 @@ NOT_INSTALLED = (
 
 @dataclass(frozen=True, slots=True)
 class Mirror:
-    """A peer whose tunnel tells ours its outer address."""
+    """A peer whose tunnel tells ours its outer address, which hole punching needs."""
 
     peer: str
     host: str
@@ -87,6 +94,7 @@ class TunnelPath:
     """None for a direct path, and otherwise a URL that the run names or a meeting point's peer
     id."""
     relayed_s: float
+    """The time since the link was last direct, or else since it began."""
     round_trip_ms: int
 
 
@@ -100,8 +108,10 @@ class Tunnel:
         listen: tuple[str, int],
         target: tuple[str, int] | None,
     ) -> None:
-        """Prepares a tunnel that binds the UDP address `listen`, and leads to our p2pd at
-        `target`."""
+        """Prepares a tunnel that binds the UDP address `listen`, and uses the relays at `urls`.
+
+        Incoming connections lead to our p2pd at `target`. If that is None, the tunnel accepts none.
+        """
         self.urls = tuple(urls)
         self.is_installed = importlib.util.find_spec("iroh") is not None
         self.report = Report()
@@ -173,6 +183,7 @@ class Tunnel:
                 if key not in self._dials:
                     self._dials[key] = asyncio.get_running_loop().create_future()
                     self._send(messages.Dial(key))
+                # All who dial this peer share the future, so one timeout must not cancel it.
                 answer = await asyncio.shield(self._dials[key])
         except TimeoutError:
             raise ConnectionError("the tunnel's process does not answer") from None
@@ -207,7 +218,7 @@ class Tunnel:
         """Keeps a child running until it is cancelled."""
         self._tell_of_problem()
         if not self.is_installed:
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # The host takes a return for a failure, so wait for ever.
         num_early_exits = 0
         while True:
             started = _now()
@@ -266,6 +277,7 @@ class Tunnel:
         """Logs the child's stderr, and keeps the last line to explain its exit."""
         while text := (await errors.read(1 << 16)).decode(errors="replace"):
             log.debug("tunnel: %s", text)
+            # Python frames the traceback of an exception group with these characters.
             lines = [line.strip(" |+-") for line in text.splitlines()]
             self._last_words = next(filter(None, reversed(lines)), self._last_words)[:200]
 
@@ -283,9 +295,10 @@ class Tunnel:
                 self._dials.pop(key).set_result(message)
 
     def _take_report(self, report: Report) -> None:
+        """Keeps a report and counts its new traffic. A report also shows that the child works."""
         self._new_sent_bytes += report.sent_bytes - self.report.sent_bytes
         self._new_received_bytes += report.received_bytes - self.report.received_bytes
-        is_first_report = not self.report.port
+        is_first_report = not self.report.port  # The empty report has port 0.
         if is_first_report and self._start.listen_port not in (0, report.port):
             log.warning(
                 "UDP port %d is in use, so the tunnel listens on %d",
