@@ -1,4 +1,11 @@
-"""Joins a run and loads its weights.
+"""Joins a run and loads its weights into a script's model, and later leaves the run.
+
+Rank 0 finds or starts the node, and for the run's owner also the bootstrap peer. It shares with all
+ranks the spec, the *layout* (the names and shapes of the run's tensors) and the *fixed* tensors,
+which are not trained. Each rank checks its model against that layout, and the node then sends the
+weights.
+
+`group.lead(work)` runs `work` on rank 0 alone, and gives its result or error to every rank.
 
 This is the only place where `attach` waits before the loop has ended.
 """
@@ -88,7 +95,10 @@ class Membership:
         self._deadline = time.monotonic() + request.timeout_s
 
     def join(self, model: nn.Module) -> None:
-        """Returns when the model has the run's weights. Raises UserError on every rank."""
+        """Returns when the model has the run's weights. Raises UserError on every rank.
+
+        If the request's `start` file does not exist, a new run is first written from the model.
+        """
         group = self._group
         start = self._request.start
         before = fingerprints(ModuleState(model).values())
@@ -96,7 +106,8 @@ class Membership:
         if start and is_new:
             layout, values = describe(model)
             group.lead(lambda: write_run(start, layout, values))
-            values.clear()
+            values.clear()  # This frees a copy of the model's weights.
+        # `lead` passes on only a number, so rank 0 keeps the bytes here and then shares them.
         found: list[bytes] = []
         group.lead(lambda: found.extend(self._find_run()))
         spec, wanted, fixed = map(group.shared, found or (b"", b"", b""))
@@ -183,7 +194,11 @@ class Membership:
             self.release()
 
     def _find_run(self) -> tuple[bytes, bytes, bytes]:
-        """Returns the spec, the layout and the fixed tensors, for all ranks."""
+        """Connects to the node, and returns the spec, the layout and the fixed tensors as bytes.
+
+        It starts the node if none runs. With `start`, it first finds or starts the bootstrap peer,
+        and shows that peer's invite.
+        """
         request = self._request
         if request.start:
             self._bootstrap_peer = FirstPeer(request.start, request.bootstrap_options)
@@ -205,10 +220,12 @@ class Membership:
         return signed.spec_bytes, layout_of(spec, run_files).model_dump_json().encode(), fixed
 
     def _own_node(self) -> str | None:
+        """Returns the peer id of the script's node, or None if it has no key yet."""
         key = self.link.directory / IDENTITY_FILE if self.link else None
         return Identity.load_or_create(key).peer_id if key and key.exists() else None
 
     def _has_weights(self) -> bool:
+        """Serves the node briefly, and returns whether the weights have arrived."""
         assert self.leader
         self.leader.wait(POLL_S)
         return self.leader.has_model
@@ -232,6 +249,7 @@ class Membership:
         return value
 
     def _device(self) -> str:
+        """Describes the script's devices in words, for the node to show."""
         device = next(iter(self.state.values())).device
         if self._group.size == 1:
             return f"{device} (script)"

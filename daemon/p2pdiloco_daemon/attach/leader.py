@@ -1,4 +1,13 @@
-"""Serves a node's commands at the step boundaries of a script's rank 0."""
+"""Serves a node's commands at the step boundaries of a script's rank 0.
+
+A script that has called `attach` takes the place of the node's learner. To *serve* the node means
+to install the merged fragments that it has sent, and to copy out the fragments that it asks for. A
+fragment is one part of the model, and its values pass through shared memory.
+
+A *session* is one connection to the node. If it breaks, the script trains on alone and tries to
+attach again, and the run's weights then replace the steps in between. When the script's loop has
+ended, it *lingers*: it waits until its last steps are merged.
+"""
 
 import os
 import time
@@ -43,6 +52,7 @@ class Leader:
         self.has_loop_ended = False
         """Whether the steps that are counted next are the last."""
         self.batches_tag = 0
+        """A digest of the script's first batches, or 0. It reveals members with the same data."""
         self._tensors = tensors
         self._link = link
         self._device = device
@@ -52,6 +62,7 @@ class Leader:
         self._step_started = time.perf_counter()
         self._last_step_s = FIRST_STEP_S
         self._stall_s = 0.0
+        """The time that the last call of `after_steps` took from the training."""
         self._num_unmerged = 0
         """The steps that no session counts, because their session was lost or there was none."""
         self._problem: str | None = None
@@ -158,7 +169,10 @@ class Leader:
         return usual_s if steps_s > max(STILL_MIN_S, STILL_STEPS * usual_s) else steps_s
 
     def _serve(self, expected_s: float) -> None:
-        """Answers the node's commands, or tries to attach again if the connection is lost."""
+        """Answers the node's commands, or tries to attach again if the connection is lost.
+
+        `expected_s` is the longest wait for a fragment that the node has announced.
+        """
         if self._session is None:
             if not self.is_finished:
                 self._reattach()
@@ -168,6 +182,7 @@ class Leader:
                 self._session.end_loop()
             self._session.serve(expected_s)
         except EOFError:
+            # Steps are counted for each fragment, so the largest count covers all unmerged ones.
             self._num_unmerged += max(self._session.local.steps)
             self.hang_up(flush=False)
             self._link.note_loss()
@@ -215,9 +230,12 @@ class _Session:
             os.close(attachment.memory_fd)
         self._say = say
         self._was_steered = False
+        """Whether the user has been told that the run scales its learning rates."""
         self._batches_tag = 0
         self._num_last_steps: int | None = None
+        """The steps that were unmerged when the loop ended, or None until it ends."""
         self.linger = messages.Linger(ANSWER_S)
+        """How long to wait for the last merge. The node's answer replaces this default."""
         self.connection = attachment.connection
         self.control = LearnerSocket(attachment.connection)
         self.local = LocalFragments(tensors)
@@ -249,6 +267,7 @@ class _Session:
 
     def serve(self, expected_s: float) -> None:
         self.server.receive(expected_s)
+        # The node stops a script at the run's end, after writing the final model to shared memory.
         if self.server.is_stopping:
             for p, final in enumerate(self._memory.incoming):
                 self.local.overwrite_fragment(p, final)

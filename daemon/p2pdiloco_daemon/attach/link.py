@@ -1,4 +1,12 @@
-"""Finds or starts a script's node, and connects to it without blocking."""
+"""Finds or starts a script's node, and connects to it without blocking.
+
+The node is a `p2pdiloco join --attach` process, which listens on a Unix socket. The script calls
+`NodeLink.poll` until the node welcomes it, and then has an *attachment*: the connection, and the
+shared memory through which weights pass.
+
+If no node runs in the directory, the link starts one, and restarts it when it ends. A *foreign*
+node is one that somebody else has started. The link only connects to such a node.
+"""
 
 import fcntl
 import os
@@ -54,6 +62,8 @@ class NodeLink:
 
     Without a `directory`, the link takes the first of the run's default directories that no other
     script uses.
+
+    The directory stays locked until `release`. `options` are further flags for `p2pdiloco join`.
     """
 
     def __init__(self, invite: str | None, directory: Path | None, options: Sequence[str]) -> None:
@@ -70,9 +80,11 @@ class NodeLink:
         self._options = options
         self.daemon: OwnDaemon | None = None
         self._port = 0
+        """The port that our node was given for its status page, or 0 for any free one."""
         self._connection: socket.socket | None = None
         self._reader: MessageReader[Greeting] = MessageReader(get_args(Greeting))
         self._try_at = self._start_at = 0.0
+        """The earliest times for the next poll, and for the next start of the node."""
         self._num_failures = 0
         self._foreign_since: float | None = None
 
@@ -91,7 +103,7 @@ class NodeLink:
         return None
 
     def note_loss(self) -> None:
-        """Records that the attachment has broken."""
+        """Records that the attachment has broken. A foreign node gets `FOREIGN_S` to come back."""
         self._start_at = time.monotonic() + (0.0 if self.daemon else FOREIGN_S)
 
     def release(self) -> None:
@@ -103,6 +115,7 @@ class NodeLink:
         connection = socket.socket(socket.AF_UNIX)
         connection.setblocking(False)
         with suppress(OSError):
+            # Another user's socket must not get the script's weights.
             if path.stat().st_uid == os.getuid():
                 connection.connect(str(path))
                 self._connection = connection
@@ -113,6 +126,7 @@ class NodeLink:
         return False
 
     def _read_greetings(self) -> Attachment | None:
+        """Reads what the node has sent, and returns the attachment if that includes its welcome."""
         assert self._connection
         try:
             data, fds, _, _ = socket.recv_fds(self._connection, READ_BYTES, 1)
@@ -171,6 +185,7 @@ class NodeLink:
 
         Starting a script joins the run, but restarting its node must not undo `p2pdiloco leave`.
         """
+        # `_start_at` is 0 until a node has ended or an attachment has broken.
         if not self._start_at or load_record(self.directory).ended != "left":
             return False
         self.reason = "the node has left the run; `p2pdiloco join --attach` brings it back"
@@ -203,6 +218,7 @@ def _is_free(port: int) -> bool:
 
 
 def _free_directory(run_id: str) -> tuple[Path, BinaryIO]:
+    """Locks the run's first default directory that neither a script nor `train` has taken."""
     candidates = (path for path in node_directories(run_id) if not is_owners(path))
     return next((path, lock) for path in candidates if (lock := _locked(path)))
 

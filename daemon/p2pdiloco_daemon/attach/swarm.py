@@ -1,4 +1,14 @@
-"""`attach`: makes a training script's loop a learner of a run. See docs/how-to/attach.md."""
+"""`attach`: makes a training script's loop a learner of a run. See docs/how-to/attach.md.
+
+`attach` loads the run's weights and returns a `Swarm`. A hook on all torch optimizers then counts
+the script's steps. Every few steps, rank 0 takes a *turn* at serving the node, which is a separate
+process that talks to the peers: it reports the steps, hands out the weights that the node asks for,
+and installs merged ones. `_group.lead(work)` runs `work` on rank 0, and gives every rank the
+result.
+
+On closing, the script *lingers*: it waits until its last steps are merged. The rest of this module
+warns of weight changes that the run would not merge, and cleans up at exit and after a fork.
+"""
 
 import atexit
 import math
@@ -43,6 +53,7 @@ number of steps, so that the other ranks need no message in between.
 """
 
 _OPEN: "list[Swarm]" = []
+"""The swarms of this process that have not been closed, oldest first."""
 
 
 def attach(
@@ -130,12 +141,14 @@ class Swarm:
         self._group = Group()
         self._membership = Membership(request, self._group)
         self._removals: list[Callable[[], None]] = []
+        """The functions that remove our hooks from the model."""
         self._loss: Tensor | float = math.nan
         self._shown_loss = math.nan
         self._look_at = 0.0
         self._num_steps = self._num_tokens = 0
         """Steps and tokens since the node was last served."""
         self._serve_after = 1
+        """The number of steps between two turns of serving the node."""
         self._steps: OptimizerSteps | None = None
         """Finds the ends of iterations. It is None before attaching and after closing."""
         self._is_stepped_by_hand = self._has_stepped = False
@@ -254,6 +267,7 @@ class Swarm:
             self._removals.append(self._strays.stop)
 
     def _on_updates(self) -> None:
+        """Handles weights that are trained without any step that we can see."""
         self._tokens.count_calls_as_steps()
         self._tell(
             "the model's weights change without a step of a torch optimizer, so nothing is merged; "
@@ -261,6 +275,7 @@ class Swarm:
         )
 
     def _on_jump(self) -> None:
+        """Handles weights that the script has replaced between two steps."""
         self._tell(
             "the script has replaced the model's weights, as load_state_dict does. The run takes "
             "that for training, so it is averaged away or left out; to resume from a checkpoint, "
@@ -268,6 +283,7 @@ class Swarm:
         )
 
     def _on_optimizer(self, optimizer: Optimizer) -> None:
+        """Handles a step of any optimizer in this process, which may belong to another model."""
         if self._steps is None or self.finished:
             return
         if self._unmerged:
@@ -281,6 +297,7 @@ class Swarm:
             self._note_step()
 
     def _count_step(self) -> None:
+        """Counts one iteration of the script's loop, and serves the node if a turn is due."""
         self._num_steps += 1
         self._has_stepped = True
         self._num_tokens += min(self._tokens.take() * self._group.size, self._tokens_max)
@@ -296,6 +313,7 @@ class Swarm:
         self._note_step()
 
     def _note_step(self) -> None:
+        """Records that a step has changed the weights, so that this change causes no warning."""
         self._last_weights.note()
         if self._strays:
             self._strays.note_step()
@@ -319,6 +337,7 @@ class Swarm:
             return 0
         if not adapts(self._membership.spec):  # its rounds wait for a few steps, however short
             return 1
+        # The interval at most doubles, so a few quick steps cannot put the next turn far off.
         return max(1, min(2 * self._num_steps, int(SERVE_PERIOD_S / step_s)))
 
     def _look(self) -> None:
@@ -376,7 +395,7 @@ class Swarm:
         """Closes at exit. Other ranks may be gone, so rank 0 lingers alone if it has the whole
         model."""
         leader = self._membership.leader
-        has_failed = hasattr(sys, "last_value")
+        has_failed = hasattr(sys, "last_value")  # Python sets it after an uncaught exception.
         try:
             if leader and not (has_failed or self.finished or self._membership.is_sharded):
                 leader.go_on_with(self._membership.tensors)

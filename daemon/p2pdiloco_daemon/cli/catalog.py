@@ -39,6 +39,7 @@ USUAL_COMMANDS = frozenset(
 """The commands that `p2pdiloco -h` lists."""
 
 _RUN = {"--run NAME": "which run, if this machine has several"}
+"""This and the following groups of options are shared by the entries of `COMMANDS`."""
 _RUN_FILE = {"FILE": "the run's description, as `p2pdiloco new` wrote it"}
 _DRAFT = {
     "--model MODEL": "the model to fine-tune: a name on the hub, or a folder",

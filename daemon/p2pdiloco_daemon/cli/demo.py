@@ -1,7 +1,15 @@
 """`p2pdiloco demo`: lets several nodes on this machine train one model together.
 
 This module writes the demo's spec and data, and prints the outcome. `p2pdiloco_daemon.demo` runs
-the processes.
+the processes. A *draft* is a run spec that is not signed yet. A directory that already has a spec
+resumes its demo.
+
+Two modules supply RL tasks: `reading` has the questions of `--task rl`, and `orders` has those of
+`--task agent`, which are about a shop's orders. The agent's *warm start* is a short fine-tuning on
+demonstrations, which teaches it to write tool calls before the run begins.
+
+The outcome does not name its task, so the report infers that from the figures that are set: an
+accuracy means vision, and a reward means RL.
 """
 
 import argparse
@@ -237,7 +245,10 @@ def _learnt(outcome: JsonObject) -> list[str]:
 
 
 def _anchors(outcome: JsonObject) -> str:
-    """Returns a phrase that says how closely the models of the surviving nodes agree."""
+    """Returns a phrase that says how closely the models of the surviving nodes agree.
+
+    An *anchor* is a node's copy of the merged weights. Only gossip lets the copies differ.
+    """
     living = sum(node["end"] is None for node in outcome["nodes"])
     if outcome["gossips"]:
         return f"{outcome['disagreement']:.2%} apart on {living} living nodes, which gossip"
@@ -309,7 +320,11 @@ def _with_strategy(draft: RunSpec, strategy: str | None) -> RunSpec:
 
 
 def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
-    """Creates the demo's directory, by default a temporary one, and its spec if it has none."""
+    """Creates the demo's directory, by default a temporary one, and returns it.
+
+    For a new demo it also writes the spec and any generated data, and trains the agent's warm
+    start.
+    """
     directory: Path | None = arguments.dir
     draft = _draft(arguments)
     try:
@@ -324,6 +339,7 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
             raise UserError(f"{work} holds a demo already; --strategy and --task are for a new one")
         if arguments.task == "agent":
             _write_agent_task(arguments, work, display)
+        # Apart from the agent, only the reading task has Python code of its own.
         elif draft and draft.task_code:
             reading.write_reading_task(work)
         if not continues:

@@ -2,6 +2,10 @@
 
 This module works out which node and options to check, and prints the findings and reports. The
 checks themselves are in `p2pdiloco_daemon.doctor`.
+
+The *target* is the node's directory and run. It is checked with the options that `join` would use
+there. With `--report`, the command instead compares the device with the CPU, and writes the result
+to a file.
 """
 
 import argparse
@@ -98,7 +102,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     invite = None if arguments.invite is None else read_invite(arguments.invite)
-    if arguments.device is True:
+    if arguments.device is True:  # `--device` without a name asks for the device report.
         arguments.device = None
         arguments.report = arguments.report or REPORT
     findings: list[Finding] = []
@@ -170,7 +174,8 @@ def _write(report: Path, text: str, mode: str = "w") -> None:
 def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target, JoinChoices]:
     """Returns the node to check, and the options with which `join` would start it.
 
-    These are the options of its last start, except where `doctor` was given others.
+    These are the options of its last start, except where `doctor` was given others. Raises
+    UserError if a stopped node could not listen on its port.
     """
     target = read_target(arguments.dir, invite)
     words = None
@@ -198,6 +203,7 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
         preferences=_preferences(kept),
         is_sharded="shard" in kept,
         attaches="attach" in kept,
+        # The worker is the engine that generates text, or "" if no option asks for one.
         worker=kept.get("rollout-backend", TORCH if "rollouts" in kept else ""),
         tunnel=next((use for use in get_args(TunnelUse) if use == tunnel), "auto"),
         upnp="no-upnp" not in kept,

@@ -2,6 +2,11 @@
 
 This module chooses the peer and the model to export, and tells the user about the result.
 `p2pdiloco_daemon.export.checkpoint` writes the files.
+
+The source is this machine's node or bootstrap peer with the newest saved model. It has up to three
+models: the *newest* merged one, an *average* of recent ones, and, on a bootstrap peer, the *best*
+by held-out loss or reward. The default is the average if there is one, or else the newest. If the
+run has ended with a model that is clearly worse than the best, the best is the default.
 """
 
 import argparse
@@ -228,6 +233,7 @@ def _tell_evaluation(
     if evaluation:
         when = f"at {evaluation.tokens:,} {saved_progress(source, local).unit}s"
         result = scale.with_unit(evaluation.loss) + scale.and_accuracy(evaluation.accuracy)
+        # The scale names what the run is measured by, such as a loss or a reward.
         print(f"{scale.title}: {result}{on_sample(evaluation.sample_share)}, {when}")
         if evaluation.is_average:
             print("it is an average of the merged models up to then")
@@ -259,7 +265,10 @@ def _tell_what_it_needs(directory: Path) -> None:
 
 
 def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None:
-    """Prints a command or a line of Python with which to try this kind of export."""
+    """Prints a command or a line of Python with which to try this kind of export.
+
+    `is_state_dict` means that only a member's own script can build the model.
+    """
     directory: Path = arguments.directory
     if arguments.gguf:
         _tell_how_to_serve(next(directory.absolute().glob("*.gguf")), arguments.gguf)
@@ -364,6 +373,7 @@ def _tell_how_recent(node: Path) -> None:
 
 def _default_run(arguments: argparse.Namespace) -> LocalRun:
     """Chooses the run to export when `--from` is not given."""
+    # An upload must not guess among several running runs, so it counts as a change.
     purpose = Purpose.READ if arguments.push is None else Purpose.CHANGE
     if arguments.best:
         with suppress(NoRunError):  # `_require_model` explains that nodes keep no best model.
@@ -393,6 +403,7 @@ def _falls_back_to_best(source: LocalPeer, local: LocalRun) -> bool:
     if not (beaten and best_path(source.directory).exists()):
         return False
     last = saved_progress(source, local)
+    # `beaten` identifies the worse model, by the last rollback that it follows and its merges.
     is_beaten = last.is_at_end and beaten == (last.epoch, last.num_merges)
     if is_beaten:
         print("an earlier model was clearly better, so it is written; --newest writes the last")
@@ -403,6 +414,7 @@ def _require_model(node: Path, best: bool) -> None:
     """Raises UserError if the directory `node` cannot have the model that is asked for."""
     if best and best_path(node).exists():
         return
+    # Only a member's directory has this file, so the other branches concern a bootstrap peer.
     if (node / JOIN_FILE).exists():
         if best:
             raise UserError("only the bootstrap peer keeps a best model; give --from its --dir")

@@ -1,6 +1,10 @@
 """`p2pdiloco join [INVITE]`: runs a node until the run ends or the user presses Ctrl-C.
 
 This module defines the options, some of which `train` shares. `node_process.py` runs the node.
+
+A node remembers most options from its last start. `action=Typed` adds an option's name to
+`arguments.typed`, so that a value which is given replaces the remembered one even if it equals the
+default.
 """
 
 import argparse
@@ -76,6 +80,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="if the run finishes while its owner is away: serve the final model for at most this "
         f"long, in the background and without a learner; 0 does not (default: {SERVE_HOURS:g})",
     )
+    # A finished node passes this to the process that serves its final model in the background.
     parser.add_argument("--serve-until", type=float, help=argparse.SUPPRESS)
     parser.add_argument(
         "--attach",

@@ -1,6 +1,10 @@
 """`p2pdiloco service install | remove | status`: manages a peer that starts at login.
 
 The peer is a node, a bootstrap peer or a relay, which is called the service's *role*.
+
+A `Job` describes what the service runs, and a *manager* installs it with systemd or launchd. A
+job's `notes` is the folder with the service's log. The service starts the peer with the options of
+its last start, so the peer must have been started by hand once.
 """
 
 import argparse
@@ -241,6 +245,7 @@ def _join_options(words: Sequence[str]) -> tuple[str, ...]:
     if given.dir or given.wanted_run:
         raise UserError(f"put {'--dir' if given.dir else '--run'} before the `--`")
     for name, value in vars(given).items():
+        # A service takes only the options in `KEPT`. "typed" is the parser's note, not an option.
         if name not in (*KEPT, "typed") and value != getattr(defaults, name):
             raise UserError(
                 f"--{name.replace('_', '-')} is not for the service, because the node remembers "

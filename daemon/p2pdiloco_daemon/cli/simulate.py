@@ -2,6 +2,11 @@
 
 Goodput is the share of chip time that goes into finished steps. This module parses the options and
 prints the tables. `p2pdiloco.simulation` does the simulating.
+
+By default it simulates a cluster whose chips fail in groups, called *slices*, and compares three
+methods. A *rigid* data-parallel job stops until a failed slice is replaced, and an *elastic* one
+continues on the remaining slices. *Decoupled* training divides the chips among M learners, which
+run this project's protocol. With `--volunteers`, it simulates home machines that come and go.
 """
 
 import argparse
@@ -201,6 +206,7 @@ def _cell_text(cell: Cell) -> str:
     """Formats a cell's goodput, its confidence interval, the published value and the uptime."""
     text = f"{cell.goodput:.1%}"
     if cell.low is not None and cell.high is not None:
+        # This is half the width of the interval, in percentage points.
         text += f" ± {50 * (cell.high - cell.low):.1f}"
     if cell.published is not None and cell.difference is not None:
         text += f"\n({100 * cell.published:.0f}, {100 * cell.difference:+.1f})"
@@ -265,6 +271,7 @@ def _run_volunteers(arguments: argparse.Namespace) -> int:
     if arguments.plot:
         raise UserError("--plot draws the table of chips; leave it out with --volunteers")
     with Console(stderr=True).status(f"{arguments.volunteers} volunteers"):
+        # The last two arguments are the seed, and whether the rounds are adaptive.
         result = run_volunteers(
             arguments.volunteers, arguments.hours, 0, not arguments.fixed_rounds
         )

@@ -1,4 +1,12 @@
-"""`p2pdiloco status`: prints the state of this machine's node and bootstrap peer."""
+"""`p2pdiloco status`: prints the state of this machine's node and bootstrap peer.
+
+It fetches the JSON document behind each peer's status page, which `status.view.Status` describes,
+and prints a summary as rows of a label and a text. If no peer answers, `saved_status` reads their
+directories instead. In names, `first_peer` is the bootstrap peer.
+
+Only a bootstrap peer's document has the section "overview", its view of the whole run. The function
+`_overview` is unrelated, and returns the main rows of any peer.
+"""
 
 import argparse
 import json
@@ -77,6 +85,7 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
         return default_target(arguments.wanted_run, Need.ANY, Purpose.READ)
     refuse_relay(directory)
     local = run_of(directory)
+    # A directory with a spec, but without the file that `join` writes, is a bootstrap peer's.
     if (directory / SPEC_FILE).exists() and not (directory / JOIN_FILE).exists():
         return None, LocalRun(local.peers[:1])
     node = find_target(arguments)
@@ -165,7 +174,11 @@ def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 
 def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
-    """Yields rows on access to the run, refusals, audits and the owner's orders."""
+    """Yields rows on access to the run, refusals, audits and the owner's orders.
+
+    An audit is a member's recomputation of a merge, and an order is a signed command such as a
+    revocation.
+    """
     access = status.get("access")
     if access:
         yield "access", access["words"]
@@ -243,6 +256,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         ("held out", f"{per_byte:.3f} nats per byte" if per_byte and unit == "token" else None),
         ("last round", _last_round(status)),
         ("others", f"{num_others} alive"),
+        # Only a run that gossips reports a disagreement, and such a run has no synchronizer.
         ("synchronizer", None if status["disagreement"] else _synchronizer(status)),
         ("pacing", _pacing(status)),
         tokens,
@@ -254,6 +268,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
 
 
 def _synchronizer(status: JsonObject) -> str:
+    """Names the node that merges at present, and its term, the number of its lease on that role."""
     known = status["synchronizer"]
     if not known:
         who = "not known yet"

@@ -3,6 +3,13 @@
 The work of `new` and `bootstrap` is done in this process, and `join` and `export` run as its
 children. One forkserver starts all children, so torch and transformers are imported only once.
 `train_spec.py` chooses the spec file, and `train_export.py` exports the model at the end.
+
+A repeated command resumes, because each step finds what an earlier start has left. The command line
+has options for three parties: the spec, the bootstrap peer (`first_peer`), and the owner's own
+node. The last functions here turn the node's options into *words*, the arguments of its `join`.
+
+`arguments.typed` names options that were given even if they equal their defaults, and
+`arguments.forget` names those whose remembered values are to be dropped.
 """
 
 import argparse
@@ -113,6 +120,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     bootstrap.add_peer_options(parser)
     _add_node_options(parser)
     add_supervisor_option(parser)
+    # The code of `bootstrap` reads `no_follow` and `outlast`, which `train` does not offer.
     parser.set_defaults(run=run, typed=frozenset(), no_follow=False, outlast=False)
 
 
@@ -126,7 +134,7 @@ def _add_node_options(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     _require_own_names(arguments.invite)
-    require_valid_variable()
+    require_valid_variable()  # This checks the environment variable that names the relays.
     if arguments.push is not None:
         from p2pdiloco_daemon.export.push import require_account
 
@@ -139,6 +147,7 @@ def _train(arguments: argparse.Namespace, get_forkserver: GetForkserver) -> int:
     """Finds or writes the spec file, trains and exports the model, and returns the exit code.
 
     The code is that of the export, or 130 if the command was stopped before the export.
+    `arguments.file` and `arguments.dir` are set to the chosen file and bootstrap peer's directory.
     """
     arguments.file = spec_file_for(arguments, get_forkserver)
     draft = read_spec_file(arguments.file)
@@ -183,7 +192,10 @@ def _serve(
     export: FinalExport,
     get_forkserver: GetForkserver,
 ) -> None:
-    """Checks and signs a new run, then runs its bootstrap peer together with the owner's node."""
+    """Checks and signs a new run, then runs its bootstrap peer together with the owner's node.
+
+    The `OwnPart` runs that node, and calls `export.write` when the run has ended.
+    """
     num_awaited = arguments.wait_for or draft.sync.wait_for
     num_friends = max(1, len(arguments.invite), num_awaited - 1)
     num_members = 1 + num_friends
@@ -292,6 +304,7 @@ def _asked_of_node(arguments: argparse.Namespace) -> list[str]:
     _add_node_options(parser)
     names = [name for name in vars(parser.parse_args([])) if name in KEPT]
     words = [*option_words(arguments, names)]
+    # `option_words` omits defaults such as "auto", which must still replace a remembered value.
     words += (f"--forget={name.replace('_', '-')}" for name in names if name in arguments.typed)
     words += (f"--{key.replace('_', '-')}={text}" for key, text in given_limits(arguments).items())
     return words

@@ -2,6 +2,10 @@
 
 Each export runs `p2pdiloco export` as a child process. A note in the bootstrap peer's directory
 records the last export, so that repeating the command does not export the same model again.
+
+The model is written to `--out`, or else to NAME-model beside the spec file. An earlier model is
+never overwritten: the new one goes to a numbered folder, such as NAME-model-2. `--gguf` adds a
+second export, and `--push` uploads the folders.
 """
 
 import asyncio
@@ -98,6 +102,7 @@ class FinalExport:
         elif self.out:
             require_free_directory(self.out)
         place = (self.out or self.file).absolute()
+        # The nearest existing parent is tested by making a folder in it.
         parent = next(folder for folder in place.parents if os.path.lexists(folder))
         try:
             TemporaryDirectory(dir=parent).cleanup()
@@ -170,7 +175,7 @@ class FinalExport:
             )
             return _Model(source.directory, Path(note.path), model.num_merges), closing
         out = _first_free(self.out or self.file.with_name(f"{self.file.stem}-model"))
-        merges = (model.epoch, model.num_merges)
+        merges = (model.epoch, model.num_merges)  # This epoch counts rollbacks, not data passes.
         with logging_store_errors():
             new_note = _Note(path=str(out.absolute()), merges=merges, tokens=model.tokens)
             write_model(self._note_path, new_note)
@@ -254,6 +259,7 @@ async def _until_evaluation_hangs(pid: int, directory: str) -> None:
 
 
 def _is_written(directory: str) -> bool:
+    """Returns whether the export has its model card, which it gets before any evaluation."""
     return Path(directory, "README.md").exists()
 
 

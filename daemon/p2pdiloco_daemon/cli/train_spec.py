@@ -2,6 +2,11 @@
 
 The same options lead to the same file, and so resume the same run, even if the owner has edited the
 file's hyperparameters. Different options lead to a different file.
+
+There are two cases. Options that say what to train, such as `--model`, *describe* a run: they are
+turned into a *draft*, an unsigned spec, which is compared with the existing files. Options such as
+`--lr` only *tune* the run in a named file, and lead to a numbered copy of it. In both comparisons,
+an *open* key is one whose value may differ without making it another run.
 """
 
 import argparse
@@ -79,7 +84,7 @@ def _described_file(
             f"{named} fine-tunes a model; give --model and --data for a new run, or resume "
             f"that one: p2pdiloco train {shlex.quote(str(named))}"
         )
-    given = list(options.settings)
+    given = list(options.settings)  # The keys that the owner has set, without the defaults below.
     if options.epochs:
         given.append("end.epochs")
     options = _with_defaults_of_train(options)
@@ -106,6 +111,7 @@ def _tuned_file(file: Path, options: DraftOptions) -> Path:
     replaced_ends = END_KEYS if options.names_an_end else ()
     replaced = [*replaced_ends, *excluded_columns(options.columns)]
     given = read_spec_file(file)
+    # A value of None clears the keys that conflict with the new end or columns.
     wanted = with_settings(given, dict.fromkeys(replaced) | settings)
     if wanted.data.completion_column not in (None, given.data.completion_column):
         wanted = with_settings(wanted, {"data.labelled": True} | settings)
@@ -166,7 +172,10 @@ def _with_defaults_of_train(options: DraftOptions) -> DraftOptions:
 
 
 def _why_other(path: Path, options: DraftOptions, named_directory: Path | None) -> str | None:
-    """Returns why the file cannot be used for these options, or None if it describes their run."""
+    """Returns why the file cannot be used for these options, or None if it describes their run.
+
+    A run that was exported counts as another run if its data has changed since it was signed.
+    """
     found = _spec_in(path)
     if found is None:
         return "is no run's description" if path.exists() else "has a key of that name beside it"
@@ -233,6 +242,8 @@ def changed_data(file: Path, draft: RunSpec, first_peer: Path) -> Path | None:
     `first_peer` is the directory of the run's bootstrap peer. Inside a data folder, hidden files
     and the specs, keys and models that `train` itself writes are ignored.
     """
+    # For NAME.toml this matches hidden files, NAME.toml, NAME.key and NAME-model, also with a
+    # number after NAME.
     ours = re.compile(rf"\.|{re.escape(file.stem)}(-\d+)?(\.toml$|\.key$|-model)")
     with suppress(OSError):  # The run is not signed yet, or the data is gone.
         signed_at = (first_peer / SIGNED_SPEC_FILE).stat().st_mtime

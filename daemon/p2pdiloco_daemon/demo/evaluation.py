@@ -1,5 +1,12 @@
-"""Exports and evaluates the model of a demo's nodes, in a child process because that loads
-torch."""
+"""Exports and evaluates the model of a demo's nodes, in a child process because that loads torch.
+
+The first node's model is exported, and is scored against the initial weights: by held-out loss,
+accuracy or reward, according to the task. The child also reads every node's state from disk, so
+that the demo can check that the nodes agree and that no tokens are unaccounted for.
+
+An *anchor* is the merged value of a fragment, which is one part of the model. `orders` and
+`reading` are the demo's RL tasks for pretrained models. The former is about a shop's orders.
+"""
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -82,6 +89,7 @@ class Findings(BaseModel, frozen=True):
 
 
 EVALUATE = ChildFunction("p2pdiloco_daemon.demo.evaluation", Request, NoneType, Findings)
+"""The child's module, and the types of its request, its progress reports and its result."""
 
 
 async def evaluate(request: Request) -> Findings:
@@ -136,11 +144,13 @@ def _disagreement(nodes: Sequence[Sequence[FragmentState]]) -> float:
 
 
 def _tokens_in_records(directory: Path, num_fragments: int) -> int:
+    """Returns the tokens that a node's merge records count, summed over the fragments."""
     total = 0
     with Store(directory, num_fragments, read_only=True) as store:
         for fragment in range(num_fragments):
             stored = store.load(fragment)
             assert stored, "its state was read before"
+            # Each record holds a running total, so only the newest is needed.
             record = stored.merges[-1].record if stored.merges else stored.record
             total += unpack_record(record).tokens_total if record else 0
     return total
@@ -210,6 +220,7 @@ def _accuracies(task: "Task", models: "Iterable[Module]", checkpoint: Path) -> _
 
 
 def _rewards(task: "Task", models: "Iterable[Module]") -> _Scores:
+    """Returns the mean reward on unseen tasks before and after training, and a sample."""
     from p2pdiloco_daemon.rl.held_out import play_unseen
 
     spec = task.spec

@@ -1,6 +1,13 @@
 """Visits a peer of the run to test the connection, without entering the DHT or sending heartbeats.
 
 In a members-only run the doctor comes as a visitor (see `membership.visits`), so it joins nothing.
+
+A visit has two stages. First, a libp2p handshake is tried at each address that accepts TCP, and
+peers that cannot be dialed directly are tried through the *tunnel*, which connects through NATs by
+QUIC. Then one peer that has answered is asked for the run's spec, is sent timed uploads (*probes*),
+and is asked to dial us back, or else to relay for us.
+
+The doctor starts its own processes of p2pd, the libp2p daemon, and needs no running node.
 """
 
 import asyncio
@@ -103,8 +110,10 @@ async def _visit_with_tunnel(
         working = [each for each in attempts if not each.failure]
         if not working:
             return report
+        # If the tunnel reaches that peer, it is preferred to a connection through another peer.
         good = min(working, key=lambda each: (peers.index(each.peer), not each.is_tunnelled))
         path = tunnel.path_to(good.peer)
+        # Free relays are run by a third party, so no test uploads are sent through them.
         may_probe = not (path and path.relay and is_free_relay(path.relay))
         visiting = _Visit(visitor, control, good, may_probe)
         return await visiting.run(replace(report, peer=good.peer))
@@ -120,6 +129,7 @@ async def _running(path: str, arguments: Sequence[str]) -> AsyncIterator[P2pdCli
 
 
 async def _shake_hands(attempt: Attempt, path: str, slots: asyncio.Semaphore) -> Attempt:
+    """Tries a handshake in a new p2pd with its socket at `path`, unless the TCP dial has failed."""
     if attempt.failure:
         return attempt
     async with slots, _running(path, ["-noListenAddrs=1"]) as control:
@@ -140,6 +150,7 @@ def _why_no_handshake(error: Exception) -> str:
         return f"no answer within {CONNECT_TIMEOUT_S:.0f} s"
     if isinstance(error, WrongPeerError):
         return "another peer answers there"
+    # p2pd puts the address in square brackets before the reason.
     return str(error).rpartition("] ")[2].strip()[:200]
 
 
@@ -215,6 +226,7 @@ class _Visit:
                         return Upload(bytes_per_s=min(best, cap) or None, is_cut_short=True)
                     took_s = await exchange.time_upload(self._peer, size)
                     probe.answered(took_s)
+                    # The cap may end the probe before it has a rate, so each upload counts too.
                     if cap:
                         best = max(best, size / took_s)
             except (ExchangeError, PeerError) as error:

@@ -1,6 +1,14 @@
 """Exports the model in a node's directory as a Hugging Face checkpoint.
 
-Its functions block for a long time, so they must not run on the daemon's event loop.
+The model is stored in *fragments*, each as a snapshot and the merges since then. An export replays
+those merges to get each fragment's *anchor*, its merged weights, and checks them against the signed
+merge records. In this module, `anchors` may also hold an average of recent anchors, or the
+bootstrap peer's best model.
+
+The files are written to a temporary folder, which is then moved into place. The model card gets a
+held-out loss, which is either stored by the bootstrap peer or measured at the end.
+
+These functions block for a long time, so they must not run on the daemon's event loop.
 """
 
 import math
@@ -79,6 +87,7 @@ class Exported:
     held_out: str = _NOT_EVALUATED
     """The held-out loss in words, or the reason why there is none."""
     scale: Scale = field(default_factory=Scale)
+    """What the run is measured by, such as a loss or a reward, and how to word it."""
     digests: tuple[str, ...] = ()
     """Each fragment's state digest, unless an average was written."""
 
@@ -119,11 +128,13 @@ def export_checkpoint(
         exported, anchors = current_model(spec, node_directory, newest=newest)
     task = open_task(spec, files)
     exported = replace(exported, scale=Scale.of_run(spec))
+    # This is a stored result, or the reason for having none, or None if it can be measured.
     held_out = _stored_evaluation(node_directory, exported, anchors) or _why_not_evaluated(task)
     system, system_warnings = _system_message(task)
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
 
         def progress(done_bytes: int, total_bytes: int | None) -> None:
+            # A writer reports its total before the first byte, in time to check the space.
             if total_bytes and not done_bytes:
                 _require_space(folder, directory, total_bytes)
             show(done_bytes, total_bytes)
@@ -184,6 +195,7 @@ def current_model(
         averages=averages,
         tokens=None if spec.sync.gossips else min(tokens),
     )
+    # Without an average of several samples, the values are exactly the newest states.
     if all(each.num_samples == 1 for each in averages):
         exported = replace(exported, digests=tuple(digests))
     return exported, [each.values for each in averaged]
@@ -300,6 +312,7 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
             # The safetensors library makes its files readable by their owner only.
             for weights in unfinished.rglob("*.safetensors"):
                 with suppress(PermissionError):  # FAT and exFAT have no modes
+                    # The folder's mode follows the umask, and the mask drops its execute bits.
                     weights.chmod(unfinished.stat().st_mode & 0o666)
             if parent == directory:
                 for path in sorted(unfinished.iterdir(), key=lambda each: each.stat().st_size):
@@ -424,6 +437,7 @@ def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device
     """Evaluates the model, writes the result into its card, and returns the result in words."""
     try:
         held_out = describe_held_out(task, anchors, device)
+        # The card's line is "- **NAME:** VALUE", and its value is replaced.
         placeholder = f"** {_NOT_EVALUATED}\n".encode()
         text = card.read_bytes().replace(placeholder, f"** {held_out}\n".encode())
         write_whole(card, text, [])

@@ -1,4 +1,9 @@
-"""Generates text with an exported checkpoint: continuations and chat."""
+"""Generates text with an exported checkpoint: continuations, chat, and answers about pictures.
+
+The export is a whole model, or an adapter that is loaded on its base. The model is placed in a
+*room*, a device and a precision in which its weights fit. If memory is short, it is rounded to bf16
+or 4 bits, or runs on the CPU.
+"""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -58,6 +63,9 @@ class Sampler:
 
     Temperature 0 always takes the likeliest token. Of the model's own generation settings, only the
     end tokens are used.
+
+    `answer_about` needs `takes_pictures`, without which a 4-bit model is loaded without its vision
+    tower.
     """
 
     def __init__(
@@ -84,7 +92,7 @@ class Sampler:
             if (directory / "adapter_config.json").exists():
                 advice = "an adapter needs the base that it names; export without --adapter"
             raise UserError(f"{directory} cannot be loaded: {one_line(error)}; {advice}") from error
-        probe_logits(self._model)
+        probe_logits(self._model)  # This raises unless the model is causal and its output finite.
         self._model.eval()
         tokenizer = load_tokenizer(_tokenizer_source(directory))
         defaults = defaults_in(tokenizer)
@@ -93,6 +101,7 @@ class Sampler:
         self._ends = end_tokens_of(self._tokenizer, own or self._model.generation_config)
         sampling: dict[str, object] = {}
         if temperature:
+            # A top_k of 0 turns off the default of transformers, which is the top 50 tokens.
             sampling = {"do_sample": True, "temperature": temperature, "top_k": 0}
         self._model.generation_config = GenerationConfig(
             eos_token_id=self._ends or None, **sampling
@@ -105,6 +114,7 @@ class Sampler:
         """The limit that cut the last text short, in words, or None if the model ended it."""
         positions = getattr(self._model.config.get_text_config(), "max_position_embeddings", None)
         self._length: int = min(self._tokenizer.model_max_length, positions or 1 << 20)
+        """The context length in tokens. 2**20 stands in for a model that names no limit."""
 
     @property
     def chats(self) -> bool:
@@ -184,6 +194,7 @@ class Sampler:
             self._seed = (self._seed + _SEED_STEP) % 2**64
             while len(new) < num_max:
                 window = torch.tensor([(ids + new)[-self._length :]], device=self._model.device)
+                # Once the context is full, the window slides by one token per call.
                 num_free_positions = max(1, self._length - window.shape[1])
                 num_new = min(num_max - len(new), num_free_positions)
                 mask = torch.ones_like(window)
@@ -276,6 +287,7 @@ def weight_bytes(config: PretrainedConfig, room: Room) -> int:
     model = meta_model(config).requires_grad_(False)
     if room.precision != "4bit":
         return int(model.num_parameters() * float_type(room.precision).itemsize)
+    # Linear layers and experts are packed into 4 bits, and the other weights take 2 bytes each.
     linear = sum(each.get_parameter("weight").numel() for each in linear_layers(model).values())
     experts = 0 if is_4bit(config) else num_packable_values(model)
     others = model.num_parameters() - linear - experts

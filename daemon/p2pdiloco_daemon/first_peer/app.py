@@ -3,6 +3,14 @@
 The parts start in this order, and stop in the reverse order:
 
     network -> page and observer, if it follows the merges -> peer API -> members file -> invite
+
+The bootstrap peer (`first_peer` in names) is the owner's peer. It admits members, serves the spec,
+the files and the initial weights (the *genesis*), and passes on the owner's *orders*, signed
+commands such as revocations. It usually also *follows* the merges with an *observer*, a node
+without a learner. Only then does it have a status page and evaluate the model.
+
+The *members file* tells the owner's other commands who has joined. `train` passes a `Companion`,
+which runs the owner's own node and the export.
 """
 
 import asyncio
@@ -47,6 +55,8 @@ Companion = Callable[[FirstPeer, Observer | None, MembersWriter], Coroutine[None
 
 async def run_first_peer(options: FirstPeerOptions, companion: Companion | None = None) -> None:
     """Runs the bootstrap peer until a stop signal. Raises NetworkError if p2pd keeps dying."""
+    # The supervisor is the process that started this peer. Its end stops the peer, except with
+    # `outlasts`, where `_lingering` watches it instead.
     with stop_signals(None if options.outlasts else options.supervisor_fd) as stop:
         await run_until(stop, _serve(options, stop, companion))
 
@@ -54,7 +64,10 @@ async def run_first_peer(options: FirstPeerOptions, companion: Companion | None 
 async def _serve(
     options: FirstPeerOptions, stop: asyncio.Event, companion: Companion | None
 ) -> None:
-    """Builds the parts, and serves until cancelled or until the network has failed for good."""
+    """Builds the parts, and serves until cancelled or until the network has failed for good.
+
+    Setting `stop` makes the caller cancel this. `ended` is set by the network when it gives up.
+    """
     ended = asyncio.Event()
     async with AsyncExitStack() as stack:
         reason = _why_not_following(options)
@@ -71,6 +84,7 @@ async def _serve(
         no_room = observer.no_room if observer else None
         duties += await asyncio.to_thread(evaluation_warnings, options, unscored, no_room)
         addresses = InviteAddresses(peer)
+        # The network runs this work again on each new host, as after a crash of p2pd.
         work = partial(_on_the_network, peer, observer, addresses)
         await stack.enter_async_context(peer.network.working(work))
         if options.outlasts:
@@ -108,7 +122,7 @@ async def _attend(
     """
     members = MembersWriter(peer, observer)
     orders = OrderWatcher(peer, observer)
-    audience = await addresses.first_audience()
+    audience = await addresses.first_audience()  # The audience says who can reach this peer.
     invites = await addresses.invites(audience)
     await members.write()  # The invites must exist by now, to be listed as unused.
     send_event("invite", next(iter(invites.values())))
@@ -196,6 +210,7 @@ async def _open_page(
         running = observer()
         return running.own.news.page_url if running else None
 
+    # `exports` means that this is `train`, whose page forwards OpenAI's API to the owner's node.
     complete = partial(forward, node_url) if peer.options.exports else None
     app = partial(build_app, peer.status.build, complete=complete)
     *preferred, last = peer.options.status_ports

@@ -1,4 +1,15 @@
-"""Drafts the run that the options of `new` or `train` describe."""
+"""Drafts the run that the options of `new` or `train` describe.
+
+A *draft* is a run spec that is not signed yet. It is made in four steps:
+
+    1. The model, the data and the task give a first draft, to which `--set` is applied.
+    2. If the data is a table, the columns to learn from are chosen.
+    3. The draft is *fitted*: its task, lengths and epochs are adapted to a sample of the data.
+    4. A fine-tuning run without an end gets a default number of epochs.
+
+Throughout, `base` is the folder of the spec file, to which the draft's paths are relative. A task's
+*traits* say what it needs: `rolls_out` means RL, and `has_sequences` means tokenized examples.
+"""
 
 import os
 from contextlib import suppress
@@ -66,6 +77,7 @@ def draft_run(
     options = _with_implied(options)
     draft, notes = _described(options, file)
     has_end = bool(draft.end.tokens or draft.end.epochs)
+    # Fitting may set the epochs. Those are used only below, for a default end.
     end = draft.end
     if not os.path.lexists(file):
         draft, column_notes = _with_columns(draft, file.parent, options, must_settle_columns)
@@ -102,7 +114,10 @@ def _with_implied(options: DraftOptions) -> DraftOptions:
 
 
 def _described(options: DraftOptions, file: Path) -> tuple[RunSpec, list[str]]:
-    """Returns the draft and its notes, before columns are chosen and the data is sampled."""
+    """Returns the draft and its notes, before columns are chosen and the data is sampled.
+
+    If `--model` is the output of an earlier training, this may write a merged model beside `file`.
+    """
     start = find_start(options, file.parent)
     if options.is_rl:
         draft = _rl_draft(start.options, file)
@@ -146,6 +161,7 @@ def _with_columns(
     if draft.data.dataset:  # `new` does not wait for a hub that it cannot reach.
         has_rows = must_settle or bool(checkpoint and has_config(checkpoint, base))
     has_table = draft.traits.has_sequences and has_rows
+    # Columns matter if the owner names some, if the task is still open, or if it learns answers.
     if has_table and (keys or not draft.task or draft.traits.marks_answers):
         with suppress(OSError):  # `write_draft` reports a folder that cannot be made.
             base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to it.
@@ -156,6 +172,7 @@ def _with_columns(
     chosen: dict[str, object] = {f"data.{key}": value for key, value in keys.items()}
     if "prompt_column" in keys:
         chosen["data.labelled"] = options.settings.get("data.labelled", True)
+    # A new model without a chat template learns such rows as plain text.
     if "prompt_column" in keys and not (checkpoint or draft.data.chat_template):
         chosen["task"] = draft.task or "text"
     return with_settings(draft, chosen), notes
@@ -179,6 +196,7 @@ def _data_draft(options: DraftOptions, file: Path) -> RunSpec:
         adapter = AdapterSpec()
     if adapter and model is None:
         raise UserError("--adapter needs --model, the pretrained model to adapt")
+    # A reference, as in DPO, is the base below the adapter, with which the loss compares the model.
     if task_traits(task).has_reference and not adapter:
         missing = "--adapter lora" if model else "--model and --adapter lora"
         raise UserError(f"--task {task} needs {missing}")

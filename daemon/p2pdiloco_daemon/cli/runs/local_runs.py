@@ -1,6 +1,10 @@
 """Finds the runs on this machine, and chooses the one that a command refers to.
 
-A command takes the only candidate, or else the only running one, or else the one started last.
+A *peer* here is the directory of a node or of a bootstrap peer (`FIRST_PEER`), running or not. The
+candidates are the runs that have the kind of peer that the command needs, and that match `--run`.
+
+A command takes the only candidate, or else the only running one, or the one started last if none is
+running. If several are running, the command's `Purpose` decides.
 
 This module reads the directories without importing a node's libraries, and verifies nothing. The
 code that opens a directory does the verifying.
@@ -128,6 +132,7 @@ class LocalRun:
 
     @property
     def name(self) -> str:
+        # The peers have the same name or an empty one, so this finds any that is known.
         return max(peer.name for peer in self.peers)
 
     def peer(self, need: Need) -> LocalPeer | None:
@@ -170,6 +175,7 @@ def take_directory(wanted: str | None, need: Need, purpose: Purpose = Purpose.CH
     assert peer
     nodes = [each for each in run.peers if each.is_node]
     if purpose is Purpose.START and len(nodes) > 1:
+        # A stopped node is preferred, and then one that `train` has not reserved for the owner.
         peer = min(nodes, key=lambda node: (node.is_running, is_owners(node.directory)))
     run.announce(peer)
     return peer.directory
@@ -227,6 +233,7 @@ def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
     """
     peers = local_peers()
     needed = [peer for peer in peers if LocalRun((peer,)).peer(need)]
+    # This removes repeated runs and keeps their order.
     keys = dict.fromkeys(_run_key(peer) for peer in needed)
     runs = [LocalRun(tuple(peer for peer in peers if _run_key(peer) == key)) for key in keys]
     if wanted is None:

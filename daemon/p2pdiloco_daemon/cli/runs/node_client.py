@@ -2,6 +2,9 @@
 
 `status`, `pause`, `resume`, `limit` and `leave` use this. A request to a stopped node is stored in
 its directory instead.
+
+The node answers on the port of its status page, which it records in its directory. `STATUS_PORT` is
+that port's default.
 """
 
 import argparse
@@ -99,9 +102,11 @@ def default_target(
 ) -> tuple[Target | None, LocalRun | None]:
     """Returns the chosen run's node, or None if it has none on this machine, and the run itself.
 
-    `wanted` is the value of `--run`. If that is not given, the chosen node is stopped, and a node
-    that was started with `--dir` answers on `STATUS_PORT`, the latter is returned, as in release
-    0.2.0. A line on stderr then says so.
+    `wanted` is the value of `--run`. The choice is printed on stderr.
+
+    There is one fallback, for a node that was started with `--dir`. Without `--run`, if the chosen
+    run has no running node or there is no run at all, a node that answers on `STATUS_PORT` is
+    returned instead.
     """
     try:
         run = choose_run(wanted, need, purpose)
@@ -114,6 +119,7 @@ def default_target(
     target = in_directory(node.directory) if node else None
     is_up = target and target.port
     other = None if is_up else _status_or_none(STATUS_PORT)
+    # A bootstrap peer's page may be on that port too, but its status has no learner.
     if other and other.get("learner"):
         if node and os.path.realpath(str(other.get("directory"))) == str(node.directory):
             target = Target(STATUS_PORT, node.directory)  # A full disk left its port unrecorded.
@@ -152,6 +158,8 @@ def send_request(
         from p2pdiloco_daemon.limits.requests import store_request
 
         assert target.directory
+        # A locked directory means that a node is running there, so we wait for it to record its
+        # port.
         with suppress(DirectoryInUseError):
             return target, store_request(target.directory, action, fields)
         if time.monotonic() > deadline:
