@@ -2,6 +2,11 @@
 
 The schedule is `p2pdiloco.planning.evaluation`. This module gathers the facts for it, and hands its
 jobs to the `Evaluator`.
+
+The usual job adds a *point* to the curve of the merged model's held-out loss. The others evaluate
+the *base* (the model before training) or the final model, prepare the base's part of the final
+result, or answer a *check*. The core asks for a check before it keeps unwitnessed work, which is
+merges that fewer than two invites have signed.
 """
 
 import asyncio
@@ -74,6 +79,7 @@ class EvaluationLoop:
         self._last_point_tokens = 0
         self._last_point_epoch = 0
         self._child_elapsed_s = 0.0
+        """The time in which a child was the executor. Its evaluations may take a share of that."""
         self._child_spent_s = 0.0
         self._was_interrupted = False
 
@@ -124,7 +130,9 @@ class EvaluationLoop:
             self._child_elapsed_s += seconds
 
     async def _costs(self) -> Costs | None:
+        """Returns the executor's use of its time budget, or None if the learner is not ready."""
         if self._executors.uses_child:
+            # A child stops no training, so its time is charged afterwards and not predicted.
             return Costs(self._child_elapsed_s, self._child_spent_s, full_sample_s=0.0)
         return await self._executors.learner_costs()
 
@@ -163,6 +171,7 @@ class EvaluationLoop:
         wanted = []
         if state.awaits_start or state.end.is_drained:
             wanted.append(ScoreOptions(samples=True))
+        # A drained run has merged its last work, so its learner has nothing left to train.
         if state.end.is_drained and scores.on_sample(FULL_SAMPLE).base is None:
             wanted.append(ScoreOptions(base=True))
         return [each for each in wanted if each not in self._tried_preparations]
@@ -175,6 +184,7 @@ class EvaluationLoop:
         state = self._node.state
         beats = [beat for _, beat in state.membership.ready(state.now)]
         has_loaded = any(beat.step_s or beat.is_loaded for beat in beats)
+        # The bootstrap peer is FOLLOWING while it holds the model and the run is not ending.
         return has_loaded and self._node.condition is Condition.FOLLOWING
 
     def _note_speed(self) -> None:
@@ -186,7 +196,8 @@ class EvaluationLoop:
     def _left_s(self) -> float | None:
         """Estimates the run's remaining time, or returns None while no speed is known.
 
-        It uses the speeds that members report, because those are known before the first merge.
+        It uses the speeds that members report, because those are known before the first merge. A
+        run without an end has infinite time left.
         """
         end_tokens = self._node.state.end_tokens
         if not end_tokens:
@@ -267,6 +278,7 @@ class EvaluationLoop:
         work.add_done_callback(lambda _: self._wake_up.set())
         try:
             while not work.done():
+                # Only urgent jobs matter here, and the schedule chooses those without costs.
                 job = next_evaluation(self._facts(costs=None), _now()).job
                 if job and job.is_urgent:
                     raise _Interrupted

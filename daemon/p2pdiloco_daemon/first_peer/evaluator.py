@@ -1,11 +1,17 @@
 """Evaluates the merged model, and records each result in the curves and the best model.
 
 `evaluation_loop.py` decides when to evaluate, and supplies the function that computes the loss.
+The *best model* is the one with the lowest held-out loss so far. If it is clearly better than the
+final model, the scores file tells `export` to use it instead. Evaluated models are also offered to
+`retention.py` as *kept states*, to which the owner can roll the run back.
+
 Results are compared only if they have the same precision and the same part of the held-out sample,
 so a change of either has the best model evaluated again.
 
 In this package a *score* is the result of an evaluation, the *base* is the model before training,
-and `samples` are the answers to held-out prompts before and after training.
+and `samples` are the answers to held-out prompts before and after training. The *comparison* is the
+base's score together with those answers. An *epoch* is the number of the owner's rollback that a
+model follows, and not a pass over the data.
 """
 
 import asyncio
@@ -77,6 +83,7 @@ class Evaluator:
         self._curves = curves
         self._path = directory / SCORES_FILE
         self._scores = read_scores(directory)
+        # The best model and the kept states divide one share of the disk's write budget.
         share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
         self._keeper = BestKeeper(directory, storage, share)
         self._failed_digests: tuple[str, ...] = ()
@@ -100,6 +107,7 @@ class Evaluator:
     def has_new_model(self) -> bool:
         """Whether the held model has yet to be evaluated, and the core knows all of its merges."""
         states = self._unevaluated_states()
+        # During a `change` of lineage, the held fragments may belong to two different models.
         if not states or self._node.state.change or self._node.condition is Condition.FINISHING:
             return False
         if self._average and not self._average.can_add(states):
@@ -150,6 +158,7 @@ class Evaluator:
         scale = self._scale
         if not (best and self._is_finished):
             return None
+        # `beaten` names the model that lost to the best one, which may not be the final model.
         if self._scores.beaten != self._position_of(self._held_states()):
             return None
         best = self._scores.fullest_score(best)
@@ -196,7 +205,10 @@ class Evaluator:
         return None
 
     def tend_best_model(self) -> None:
-        """Drops a best model that has become void, and flushes deferred writes at the run's end."""
+        """Drops a best model that has become void, and flushes deferred writes at the run's end.
+
+        A model is *void* if it may contain a merge that was proved false.
+        """
         self._keeper.drop_if_void(self._node.state)
         if self._is_finished:
             self._storage.disk.save_deferred(ignores_budget=True)
@@ -237,6 +249,7 @@ class Evaluator:
         return self._node.condition is Condition.FINISHED
 
     def _options(self, sample_share: float) -> ScoreOptions:
+        """Returns the options of an evaluation now, which is urgent once the run has finished."""
         is_final = self._is_finished
         return ScoreOptions(is_urgent=is_final, is_final=is_final, sample_share=sample_share)
 
@@ -265,10 +278,12 @@ class Evaluator:
         return states if lacks_answers or not self._is_evaluated(states) else []
 
     def _is_evaluated(self, states: Sequence[FragmentState]) -> bool:
+        """Whether the newest result is that of these states, and there is a best model."""
         newest = self._scores.newest
         return bool(self.best and newest and newest.digests == _digests(states))
 
     def _take_base(self, base: Measured) -> None:
+        """Records and logs the base's result, or reports a loss that is not finite."""
         if not math.isfinite(base.loss):
             self._report_comparison_failure(f"its loss is {base.loss}")
             return
@@ -304,6 +319,7 @@ class Evaluator:
             assert measured
             await self._make_comparable(measured.precision, score)
             if not math.isfinite(measured.loss):
+                # A diverged model gets no point on the curve, but the best one may replace it.
                 self._diverged_epoch = epoch
                 self._compare_with_best(states, self.best, measured)
                 raise UserError(f"its loss is {measured.loss}")
@@ -355,7 +371,11 @@ class Evaluator:
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
     async def _evaluate_result(self, states: Sequence[FragmentState], score: Score) -> None:
-        """Evaluates the base, the final model and the curve's best model on the full sample."""
+        """Evaluates the base, the final model and the curve's best model on the full sample.
+
+        It stores the results and the final model's answers as the run's result. The final model
+        becomes the best one unless the earlier best also beats it on the full sample.
+        """
         newest = self._scores.newest
         assert newest
         anchors, _ = await self._anchors_of(states)
@@ -443,6 +463,7 @@ class Evaluator:
             self._compared_digests = _digests(states)
             self._report_comparison_failure(reason)
         else:
+            # A lack of memory is not logged while an earlier problem is still shown.
             is_news = not (self.problem and isinstance(error, NotEnoughMemory))
             self._failed_digests = _digests(states)
             self.problem = f"the evaluation failed: {reason}"

@@ -3,6 +3,10 @@
 The observer holds the newest model as any member does. This module adds the work that only the
 bootstrap peer does with that model: it evaluates it, keeps states for a rollback, counts each
 member's tokens, writes the curves, and tells the owner the result.
+
+The owner steers the run with signed *orders*. Two of them matter here: an *amendment* changes the
+learning rates or the run's length, and a *rollback* returns the model to a kept state. With early
+stopping, the observer itself orders the run to finish.
 """
 
 import asyncio
@@ -77,13 +81,19 @@ class ObserverContent(NodeContent):
         self._genesis = genesis
 
     async def records(self, fragment: int, since: int) -> RecordsPage | None:
+        """Returns the fragment's merge records, and the snapshots from which a peer can start.
+
+        A register is what the core knows of one fragment, and its chain is that fragment's records.
+        An epoch is the number of the rollback under which a merge was made.
+        """
         chain = self._node.state.registers[fragment].chain if self._knows(fragment) else None
         if chain is None:
             return await self._genesis.records(fragment, since)
         head = chain.head
         if head is None or head.epoch == self._node.state.epoch:
             return await super().records(fragment, since)
-        # The owner has ordered a rollback, and no merge has followed it yet.
+        # The owner has ordered a rollback, and no merge has followed it yet. The page then always
+        # includes the head's record, and offers the kept state as the snapshot of that version.
         page = await super().records(fragment, min(since, head.version - 1))
         if page and await self._kept_part(fragment, head.state_digest):
             return replace(page, snapshots=((head.version, head.state_digest),))
@@ -127,6 +137,7 @@ class Observer:
         self._curves = curves
         self._tally = Tally(options.directory)
         self._retention = None
+        # States are kept only in a run that counts members by invite and checks unwitnessed work.
         if shell.node.state.config.by_invite:
             self._retention = CheckpointRetention(
                 options.owner_files, shell.node.state, shell.storage
@@ -145,6 +156,7 @@ class Observer:
         threads = usable_cores() if options.supervisor_fd is None else 1
         spec = options.signed.spec
         self.workload = _choose_workload(peer, shell, curves)
+        # A learner computes only losses, so the reward of an RL run is evaluated in a child.
         node_directory = options.node_directory if self.workload.evaluates_loss else None
         self._learner = OwnLearner(spec, options.directory, node_directory, threads, options.device)
         self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
@@ -176,7 +188,10 @@ class Observer:
             await self._retention.keep_before(orders)
 
     async def update_registry(self) -> None:
-        """Updates the registry from the core's view, and logs who has come or gone."""
+        """Updates the registry of members from the core's view, and logs who has come or gone.
+
+        It also adds new merges to the tally of each member's tokens, and saves that.
+        """
         node = self.shell.node
         storage = self.shell.storage
         registry = self._peer.registry
@@ -200,6 +215,7 @@ class Observer:
             "the end": self._tell_of_end(),
             "missing members": self._tell_of_wait(),
         }
+        # Only a peer that no other process supervises shows a progress line.
         if self._peer.options.supervisor_fd is None:
             background["progress"] = show_progress(
                 self._peer.status.build, lambda: self.own.news.words
@@ -214,6 +230,7 @@ class Observer:
         background |= self.workload.background_tasks()
         learner = self._learner
         if self.workload.evaluates_loss and not self.why_unscored:
+            # `exports` stands for `train`, which is about to start the owner's node.
             background["own learner"] = learner.watch(self.concluded, self._peer.options.exports)
         if not self.why_unscored:
             background["evaluation"] = self._evaluations.run()
@@ -268,7 +285,7 @@ class Observer:
                     await asyncio.to_thread(options.issue, Finish())
                     evaluations = plural(num_since_best, "evaluation")
                     logger.warning("stopping early: no new best in %s", evaluations)
-                    await asyncio.Event().wait()
+                    await asyncio.Event().wait()  # for ever, so that no second order follows
 
     async def _tell_of_wait(self) -> None:
         """Logs which missing members the end of the run is waiting for.
@@ -303,6 +320,7 @@ class Observer:
             tokens = node.strategy.tokens_merged
             is_evaluated = evaluator.is_up_to_date
             is_finished = self.shell.finished.is_set()
+            # The result waits for the final evaluation, unless this peer evaluates nothing.
             is_over = is_finished and (is_evaluated or self.why_unscored)
             if is_finished and not is_over and tokens != evaluating_at_tokens:
                 evaluating_at_tokens = tokens

@@ -3,6 +3,11 @@
 That learner already holds the model, so the machine needs no memory for a second copy. Its side of
 the exchange is `learner/lending.py`. Without the learner, evaluations run in a child process; see
 `scoring.py`.
+
+`OwnLearner.watch` follows the heartbeats of that node on a Unix socket, and keeps its `Presence`
+current. `OwnLearner.examine` chooses the learner or a child by that presence, and waits while the
+node is expected. Here the *base* is the model before training, and a *check* is an evaluation of
+merges that no second invite has witnessed.
 """
 
 import asyncio
@@ -91,7 +96,9 @@ class OwnLearner:
         self._node_directory = node_directory
         self._device = device
         self._rests_until = 0.0
+        """No child is started before this time; see `REST_S`."""
         self._is_busy = False
+        """Whether the learner's time budget is too low for an evaluation on the full sample."""
         self._check_s = 0.0
         self._supports_parts = True
         """Whether the node can evaluate a part of the sample. Nodes of 0.5.0 or earlier cannot."""
@@ -154,12 +161,13 @@ class OwnLearner:
                     beats = await asyncio.get_running_loop().sock_recv(node, 4096)
                 num_silent = 0
             except TimeoutError:
-                beats = FAILING
+                beats = FAILING  # This counts only once the silence has lasted.
                 num_silent += 1
                 if num_silent < SILENT_LOOKS_MAX:
                     continue
             if not beats:
                 return
+            # Each heartbeat is one byte, and the newest counts. Any other byte means STARTING.
             presence = _PRESENCE_BY_BEAT.get(beats[-1:], Presence.EXPECTED)
             if presence is Presence.FAILING and presence is not self.presence:
                 logger.warning("%s", presence.value)
@@ -174,7 +182,7 @@ class OwnLearner:
         for _ in range(FINAL_RETRIES if wanted.is_final else 0):
             with suppress(ConnectionError):
                 return await self._evaluate_once(anchors, wanted)
-            await asyncio.sleep(2 * BEAT_S)
+            await asyncio.sleep(2 * BEAT_S)  # `watch` can update `presence` meanwhile.
         return await self._evaluate_once(anchors, wanted)
 
     async def _evaluate_once(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
@@ -236,7 +244,10 @@ class OwnLearner:
         return found
 
     async def _evaluate_base(self, found: Findings) -> Measured:
-        """Evaluates the base comparably to `found`, or reuses an earlier result that is so."""
+        """Evaluates the base on the same part of the sample as `found`.
+
+        A result on the full sample is cached, and is reused if `found` has the same precision.
+        """
         if found.sample_share < FULL_SAMPLE:
             return await self._score(await self._base_anchors(), found.sample_share)
         score = self._full_base_score
@@ -253,6 +264,7 @@ class OwnLearner:
         return answers
 
     async def _score(self, anchors: Sequence[Vector], sample_share: float) -> Measured:
+        """Has the learner compute a loss. On the full sample, it also notes the time taken."""
         if sample_share < FULL_SAMPLE:
             request = Request.SCORE_PART + SAMPLE_SHARE.pack(sample_share)
             return (await self._ask(request, anchors)).measured

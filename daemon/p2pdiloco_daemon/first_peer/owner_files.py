@@ -2,6 +2,10 @@
 
 The owner's commands use these files while the bootstrap peer runs, and the peer picks up new orders
 from them. Writers take turns through a lock file. All calls block.
+
+An *order* is a signed and numbered decision of the owner, such as a revocation or a rollback. In a
+run that is not open to anybody, each invite has a key, and all who join with it count as one
+member. A *standing* invite keeps its key in a file, so that it can be printed again.
 """
 
 import fcntl
@@ -139,7 +143,10 @@ class OwnerFiles:
     def invite(
         self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str
     ) -> tuple[str, InviteEntry | None]:
-        """Returns a new invite, and its entry unless the run is open to anybody."""
+        """Returns a new invite, and its entry unless the run is open to anybody.
+
+        The invite's key is not saved, so this invite cannot be printed again.
+        """
         key = Identity.generate() if self.signed.spec.security.members_only else None
         with self.locked():
             entry = self._record(key, name, expires_at) if key else None
@@ -148,7 +155,7 @@ class OwnerFiles:
     def default_invite(
         self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str = DEFAULT_INVITE
     ) -> str:
-        """Returns the standing invite of `name`.
+        """Returns the standing invite of `name`, and records it in `owner.json`.
 
         It has the same key each time, so that one revocation closes all copies. After a revocation
         it gets a new key.
@@ -220,7 +227,11 @@ class OwnerFiles:
 
 
 def lock_after_commands(directory: Path) -> BinaryIO:
-    """Locks the directory, after waiting for any command that stands in for the bootstrap peer."""
+    """Locks the directory for a starting bootstrap peer, and returns the open lock file.
+
+    While the peer is down, an owner's command locks the directory to deliver an order in its place.
+    This waits for such a command, which would otherwise make the start fail.
+    """
     path = directory / FOLDER / _LOCK
     with _flocked(path) if os.path.exists(path) else nullcontext():
         return lock_directory(directory)
@@ -228,11 +239,13 @@ def lock_after_commands(directory: Path) -> BinaryIO:
 
 def is_closed(orders: OrderLog, invite: str) -> bool:
     """Whether the invite with this public key is revoked, and admits no more newcomers."""
+    # The empty peer id stands for a newcomer, whom no revocation bans or spares by name.
     return orders.revocation_of("", invite) is not None
 
 
 @contextmanager
 def _flocked(path: Path) -> Iterator[None]:
+    """Holds an exclusive lock on the file during the block, and warns if it has to wait."""
     with disk_access(path):
         file = path.open("ab")
     with file:

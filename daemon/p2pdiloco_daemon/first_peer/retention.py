@@ -1,10 +1,15 @@
 """Decides which earlier states of the model the bootstrap peer keeps for a rollback.
 
-It keeps three kinds of state, which differ in what happens when the write budget is spent:
+A *state* here is the whole model at one moment. An *amendment* is the owner's order that changes
+the learning rates or the run's length, and the *write budget* limits the bytes written in a day.
+
+The peer keeps three kinds of state, which differ in what happens when that budget is spent:
 
 - The state with the best evaluation result waits in memory until it can be written.
 - The state before each amendment is written anyway, and overdraws the budget.
-- Other states are skipped. They are thinned so that older ones lie further apart.
+- Other states are skipped.
+
+When there are too many states, they are *thinned*, so that older ones lie further apart.
 """
 
 import asyncio
@@ -69,6 +74,7 @@ class CheckpointRetention:
         self._node = node
         self._storage = storage
         self._disk = KeptStates(kept_folder(files.directory), storage.store.scratch)
+        # This lets the peer API serve a kept state to the members after a rollback.
         storage.kept = self._disk
         self._num_bytes = sum(map(storage.replica.state_bytes, range(len(node.registers))))
         storage.disk.set_budget(KEPT, KEPT_SHARE, self._num_bytes)
@@ -79,6 +85,7 @@ class CheckpointRetention:
         self._has_score = False
         """Whether an evaluated state has been offered in this period."""
         with logging_store_errors():
+            # This removes what a crash has left of incomplete states.
             self._disk.keep_only(self._written)
 
     @property
@@ -90,6 +97,7 @@ class CheckpointRetention:
         """Returns the current model, or None unless it is whole and the core knows its merges."""
         checkpoint = checkpoint_of(self._storage.replica, self._node.registers) or ()
         heads = [records[-1] for _, records in checkpoint if records]
+        # During a rollback or a change of lineage, the fragments belong to different models.
         is_mixed = self._node.going_back or self._node.change
         if is_mixed or len(heads) < len(self._node.registers):
             return None
@@ -106,6 +114,7 @@ class CheckpointRetention:
         kept = candidate.kept.model_copy(update={"loss": loss})
         self._has_score |= loss is not None
         same = [each for each in self._written if each.version == kept.version]
+        # A version that is already kept is offered again only to give it its first loss.
         if same and (loss is None or same[0].loss is not None):
             return
         disk = self._storage.disk
@@ -137,13 +146,17 @@ class CheckpointRetention:
         for _ in range(WHOLE_TRIES):
             candidate = self.candidate()
             if candidate:
-                self._storage.disk.try_spend(KEPT, is_forced=True)
+                self._storage.disk.try_spend(KEPT, is_forced=True)  # only charges the budget
                 break
             await asyncio.sleep(WHOLE_POLL_S)
         self._storage.disk.save(KEPT, self._write_before, min(numbers), candidate)
 
     async def reset_scores(self, best: ScoredModel | None) -> None:
-        """Gives the best model's state its new loss, and clears the losses of all other states."""
+        """Gives the best model's state its new loss, and clears the losses of all other states.
+
+        The evaluator calls this when its precision or sample has changed, because the old losses
+        cannot be compared with new ones.
+        """
 
         def describe() -> None:
             for kept in self._disk.listed():
@@ -229,8 +242,11 @@ class CheckpointRetention:
         return num
 
     def _rollback_versions(self, epoch: int) -> list[int]:
-        """Returns the target version of the newest rollback after this epoch, as a list of 0 or
-        1."""
+        """Returns the target version of a rollback that is still ahead, as a list of 0 or 1.
+
+        `epoch` is the number of the rollback that the model already follows, or 0. Of the rollbacks
+        that were ordered since, only the newest counts.
+        """
         with suppress(UserError):  # `OrderWatcher` reports a damaged file.
             later = (order.body for order in self._files.issued() if order.number > epoch)
             return [body.version for body in later if isinstance(body, Rollback)][-1:]
@@ -254,6 +270,7 @@ def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) 
     fixed = [each for each in states if each is best or each.version in named]
     marked = [each for each in states if each.before_order and now - each.taken_at <= REACH_S]
     spared = _spaced(marked, max(2, num // 2), fixed)
+    # The second pass drops spared states too, if the first could not get down to `num`.
     return _spaced(_spaced(states, num, [*fixed, *spared]), num, fixed)
 
 
@@ -264,6 +281,7 @@ def _spaced(states: Sequence[KeptState], num: int, fixed: Sequence[KeptState]) -
         droppable = [i for i, each in enumerate(kept) if each not in fixed]
         if not droppable:
             break
+        # Adding `PERIOD_S` keeps every age above 0, because `_gap_without` divides by ages.
         ages_s = [max(0.0, kept[-1].taken_at - each.taken_at) + PERIOD_S for each in kept]
         del kept[min(droppable, key=partial(_gap_without, ages_s))]
     return kept

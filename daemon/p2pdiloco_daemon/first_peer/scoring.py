@@ -2,6 +2,10 @@
 
 The bootstrap peer loads no model itself. `examine` starts the child, which runs `_score_here`. This
 is the way to evaluate whenever the owner's learner is not available; see `own_learner.py`.
+
+To *score* is to evaluate. A model is passed as its *anchors*, which are the merged weights of each
+fragment, and the *base* is the model before training. The module also tells whether a run can be
+evaluated at all, and whether this machine has the memory for it.
 """
 
 import asyncio
@@ -95,6 +99,7 @@ class Findings(NamedTuple):
     """The results of one evaluation. Whatever was not asked for, or not reached, stays empty."""
 
     merged: Measured | None = None
+    """The result of the given anchors."""
     base: Measured | None = None
     samples: tuple[Sample, ...] = ()
     problem: str | None = None
@@ -117,6 +122,7 @@ class ScoreRequest(NamedTuple):
 
 
 SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findings, Findings)
+"""The child's entry point. It sends `Findings` both as progress and as its result."""
 
 
 def why_unscored(spec: RunSpec) -> str | None:
@@ -181,6 +187,7 @@ async def examine(
             error_type = ScorerHangs if isinstance(error, ChildHung) else UserError
             raise error_type(str(error)) from error
         return found._replace(problem=str(error))
+    # A child that returns normally reports only one problem: that the model does not fit.
     if findings.problem:
         raise NotEnoughMemory(findings.problem)
     return findings
@@ -204,6 +211,7 @@ async def weights_file(
 def samples_of(before: Answers, after: Answers) -> tuple[Sample, ...]:
     """Pairs each prompt's answer before training with its answer after training."""
     pairs = zip(before, after, strict=True)
+    # Each entry is a prompt, followed by the fields of an `Answer`.
     return tuple(Sample(old[0], Answer(*old[1:]), Answer(*new[1:])) for old, new in pairs)
 
 
@@ -250,6 +258,7 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
     if request.is_dry:
         return Findings()
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
+    # An RL run is evaluated by its reward, and `_evaluate_reward` loads its own model.
     model = None if signed.spec.traits.rolls_out else load_to_score(task, room)
 
     def evaluate(anchors: Sequence[Vector]) -> Measured:
@@ -260,6 +269,7 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
 
     found = Findings(sample_share=request.wanted.sample_share)
     report(found)
+    # The findings so far are sent again as heartbeats, which the parent's watchdog waits for.
     with heartbeats(lambda: report(found)):
         if request.has_anchors:
             sizes = [fragment.size for fragment in fragments_of(signed.spec)]
