@@ -1,4 +1,10 @@
-"""Selects the devices that a learner trains on, and explains why a GPU cannot be used."""
+"""Selects the devices that a learner trains on, and explains why a GPU cannot be used.
+
+`choose_device` interprets `--device`, which names one device or is `auto`. `choose_devices`
+interprets `--devices`, which gives the learner one process (a *rank*) on each of several devices.
+Both refuse a GPU that torch lists but has no kernels for. A GPU that torch does not list at all is
+reported by `idle_gpus`.
+"""
 
 import asyncio
 import logging
@@ -55,6 +61,7 @@ def _roomiest(gpus: Sequence[str]) -> str:
 
     An integrated GPU is chosen only if there is no other, because it reports host RAM as its own.
     """
+    # Each GPU is listed with its index, except that of a Mac, which is only `mps`.
     cards = [name for name in gpus if ":" in name]
     if not cards:
         return gpus[-1]
@@ -64,7 +71,7 @@ def _roomiest(gpus: Sequence[str]) -> str:
     if len(candidates) > 1:
         free = asyncio.run(_free_bytes(candidates))
         chosen = candidates[free.index(max(free))]
-    return chosen.removesuffix(":0")
+    return chosen.removesuffix(":0")  # a name without an index means the first GPU
 
 
 def _is_integrated(card: str) -> bool:
@@ -93,6 +100,7 @@ def idle_gpus() -> tuple[str, ...]:
     """Returns the reason for each GPU of this machine that torch cannot use."""
     if available_devices() != ["cpu"]:
         return tuple(unusable_gpus().values())
+    # torch sees no GPU at all, so the system is asked which makers' cards it has.
     return tuple(map(_why_unseen, card_makers()))
 
 
@@ -128,6 +136,7 @@ def _why_unusable(index: int) -> str | None:
         built_for = torch.cuda.get_arch_list()
     except RuntimeError as error:
         return f"does not start ({one_line(error)})"
+    # A ROCm build also calls its GPUs `cuda`, but names their architectures, such as gfx1030.
     if torch.version.hip:
         kind = card.gcnArchName.partition(":")[0]
         if kind in built_for:
@@ -166,6 +175,8 @@ def _has_code(built_for: Sequence[str], capability: int) -> bool:
 
     Machine code (`sm_80`) runs on later GPUs of the same major version, and PTX (`compute_80`) on
     all later GPUs (CUDA Programming Guide, "Binary Compatibility" and "PTX Compatibility").
+
+    `capability` is written as in those names, so 86 stands for 8.6.
     """
     for name in built_for:
         code = re.fullmatch(r"(sm|compute)_(\d+)[a-z]?", name)
@@ -209,12 +220,14 @@ def first_device(wanted: str) -> str:
 
 def _named_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
     """Parses `--devices`, which is `all`, a count or a list of devices. Raises ValueError."""
+    # Commas or spaces separate the devices, but spaces around a colon do not.
     words = re.sub(r"\s*:\s*", ":", wanted).replace(",", " ").split()
     if not words or len(words) > RANKS_MAX:
         raise ValueError(f"expected 1 to {RANKS_MAX} devices, such as cuda:0,cuda:1")
     if words == ["all"]:
         return _first_gpus(max(1, num_gpus), num_gpus)
     text = " ".join(words)
+    # A lone number is a count of GPUs. In a list, even in `1,`, a number is an index.
     if "," not in wanted and re.fullmatch("[0-9]{1,4}", text):
         count = int(text)
         if count == 0 or (count == 1 and num_gpus > 1):
@@ -230,6 +243,7 @@ def _first_gpus(count: int, num_gpus: int) -> tuple[str, ...]:
 
 
 def _device_name(word: str) -> str:
+    """Returns `cuda:N` for `cuda`, `cuda:N` or `N`, and `cpu` for `cpu`. Raises ValueError."""
     gpu = re.fullmatch("cuda|(?:cuda:)?([0-9]{1,4})", word)
     if gpu:
         index = int(gpu[1] or 0)

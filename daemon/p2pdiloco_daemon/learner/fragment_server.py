@@ -2,6 +2,11 @@
 
 Both the learner process and an attached script use it. At each step boundary it installs the
 fragments that have arrived, and then takes the snapshots that were requested.
+
+To *install* a fragment is to replace its local values with those in its `incoming` vector in shared
+memory. A *snapshot* copies the local values to the fragment's `outgoing` vector, from which the
+daemon makes its contribution. A run that gossips also ends rounds (`EndRound`) and adds changes to
+the local values (`Blend`). The server also knows whether the daemon lets the learner step.
 """
 
 from collections.abc import Callable
@@ -47,15 +52,19 @@ class FragmentServer:
         self._clock = clock
         num_fragments = len(memory.incoming)
         self._versions: list[int | None] = [None] * num_fragments
+        """The version from which each fragment is trained, or None before its first install."""
         self._serials = [0] * num_fragments
+        """The number of each fragment's last install; see `messages.Install.serial`."""
         self._arrivals: dict[int, messages.Install] = {}
         self._expected: set[int] = set()
+        """The fragments whose install the daemon has announced, but not yet sent."""
         self._is_eager = False
         self._endings: dict[int, messages.EndRound] = {}
         self._held: set[int] = set()
         """The fragments that block training from their snapshot until their next install."""
         self._requests: dict[int, TakeSnapshot] = {}
         self._unreleased: set[int] = set()
+        """The fragments whose `outgoing` vector the daemon has yet to read."""
 
     @property
     def has_model(self) -> bool:
@@ -115,6 +124,7 @@ class FragmentServer:
         for p, incoming in enumerate(self._memory.incoming):
             own = np.empty_like(incoming)
             local.read_fragment(p, own)
+            # A rebase that keeps nothing overwrites the values, but lets us keep the counters.
             local.rebase_fragment(p, incoming, 0.0, local.steps[p], local.tokens[p])
             incoming[:] = own
 
@@ -156,7 +166,10 @@ class FragmentServer:
                 self._on_command(command)
 
     def _install_arrivals(self) -> None:
-        """Installs the fragments that have arrived, and reports each with `Installed`."""
+        """Installs the fragments that have arrived, and reports each with `Installed`.
+
+        An install with `keep` adds that share of the local values, and so keeps recent training.
+        """
         for p, arrival in sorted(self._arrivals.items()):
             steps = self._local.steps[p]
             tokens = self._local.tokens[p]

@@ -3,6 +3,12 @@
 `Learner` starts the process, restarts it when it dies or hangs, and turns its messages into events.
 `delivery` moves the fragments. A new process has no weights, so the daemon installs every fragment
 after each `Ready`. The process exits whenever the daemon does (see `learner.process`).
+
+The learner trains on its own, and handles commands only between two steps. To *install* a fragment
+is to give the learner new weights for it, usually after a merge. A *snapshot* is a copy of the
+learner's local values of a fragment, from which the node makes its contribution. Other commands set
+the learning rates, assign data, or ask for an evaluation. Most methods return at once, and their
+docstrings name the event that answers.
 """
 
 import asyncio
@@ -67,7 +73,7 @@ FAILING_HANGS = 2
 then stops waiting for it."""
 FAILING_DEATHS = 6
 """A learner also counts as failing after this many deaths since its last evaluation. A few deaths
-are normal while it searches for a fit."""
+are normal while it searches for a *fit*: a precision and micro-batch size within its memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +153,7 @@ class LearnerOptions:
     forkserver: Forkserver | None = None
     preferences: Preferences = field(default_factory=Preferences)
     budget_bytes: int = UNLIMITED
+    """See `messages.Start` for this field and the next two."""
     write_limit: int | None = None
     worker: str = ""
     eval_every_steps: int = 100
@@ -189,8 +196,10 @@ class Learner(Supervisor[Command, Message]):
         self._starts: dict[int, Weights] = {}
         """The weights of each fragment's newest install. The storage holds them anyway."""
         self._last_snapshots: dict[int, Snapshot] = {}
+        """The newest snapshot of each fragment that an eager learner sent; see `last_snapshot`."""
         self._is_eager = False
         self._serials = [0] * len(self.sizes)
+        """Counts each fragment's installs. A snapshot with an older count is out of date."""
         self._last_request = 0
         self._paused = False
         self._num_hangs = 0
@@ -227,8 +236,9 @@ class Learner(Supervisor[Command, Message]):
     ) -> bool:
         """Installs a fragment, but keeps a share of what the learner has trained meanwhile.
 
-        The new values are start + keep * (local - offered). Without an `offered` snapshot, the
-        weights of the last install take its place. Returns False if the learner is not running.
+        The new values are start + keep * (local - offered), where `offered` is the snapshot that
+        this node offered for the merge. Without one, the weights of the last install take its
+        place. Returns False if the learner is not running.
         """
         serial = self._serials[fragment] + 1
         waiting = self._transfers.pending.get(fragment)
@@ -310,6 +320,8 @@ class Learner(Supervisor[Command, Message]):
             self._last_snapshots.pop(p, None)
         if isinstance(command, Install):
             self._starts[p] = weights
+            # An install may have to wait until the learner has read the previous one. An eager
+            # learner (see `last_snapshot`) is told so, and waits for it before its next step.
             if self._is_eager and p in child.installing and p not in self._transfers.pending:
                 child.send(messages.ExpectInstall(p))
         self._transfers.put(Delivery(command, weights, kept_since))
@@ -432,6 +444,7 @@ class Learner(Supervisor[Command, Message]):
         if child.process.returncode == OUT_OF_MEMORY_CODE:
             self._num_oom_kills += 1
             return replace(child.death(), may_lack_memory=True)
+        # A SIGKILL that we did not send is the OOM killer's if the kernel's count has risen.
         was_killed = child.process.returncode == -signal.SIGKILL and not child.was_killed_here
         if was_killed and await asyncio.to_thread(count_oom_kills) > self._system_oom_kills:
             self._num_oom_kills += 1
@@ -442,10 +455,12 @@ class Learner(Supervisor[Command, Message]):
     def _report_crash(self, death: Death, restart_in_s: float) -> None:
         self._num_deaths += 1
         if self._hung_in:
+            # A single hang while loading or warming up is enough to count as failing.
             self._num_hangs += FAILING_HANGS if self._hung_in in STARTING else 1
         self._on_event(Died(death.reason, restart_in_s, death=death))
 
     def _on_exit(self, reason: str) -> None:
+        """Forgets the transfers, installs and snapshots of the process that has ended."""
         self._transfers.clear()
         self._starts.clear()
         self._last_snapshots.clear()
@@ -521,7 +536,8 @@ class Learner(Supervisor[Command, Message]):
     def _note(self, message: Message) -> None:
         """Updates the learner's health, and the precision in which it evaluates.
 
-        Only a LoRA run keeps its base below float32.
+        Only an adapter's run holds its frozen base below float32, so any other run evaluates in
+        float32 whatever its fit.
         """
         match message:
             case messages.Alive():
@@ -529,6 +545,7 @@ class Learner(Supervisor[Command, Message]):
                 if activity is Activity.WARMING_UP and self._options.device != "cpu":
                     activity = Activity.WARMING_UP_GPU
                 self._watchdog.progress(activity)
+            # An evaluation at step 0 does not show that the learner can train.
             case messages.Evaluated() if message.step:
                 self._forget_failures()
             case IncomingScored() if message.was_scored:

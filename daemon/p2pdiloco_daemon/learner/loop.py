@@ -1,6 +1,11 @@
 """The learner's main loop, which takes inner steps and handles commands between them.
 
-It waits only while the daemon holds it back, a fragment is missing, or its feed has no batch.
+Between two steps it exchanges fragments with the daemon (see `fragment_server.py`), evaluates if it
+was asked to, and sometimes saves the *inner checkpoint*: the optimizer's state and the position in
+the data, but no weights. The time for exchanges and saves is reported as a *stall*.
+
+The loop waits only while the daemon holds it back, a fragment is missing, or its feed has no batch.
+The last happens only in an RL run, whose episodes come from the daemon.
 """
 
 import json
@@ -36,7 +41,12 @@ CHECKPOINT_SHARE_MAX = 0.02
 
 
 class LearnerProcess:
-    """Runs the main loop and saves inner checkpoints. It evaluates only on request."""
+    """Runs the main loop and saves inner checkpoints. It evaluates only on request.
+
+    `queued` is a clock of the time that this thread has waited for a core. `configure` applies the
+    daemon's `LearnerSettings` to the trainer. `write_limit` is the user's budget for disk writes in
+    bytes per day, if there is one.
+    """
 
     def __init__(
         self,
@@ -71,6 +81,7 @@ class LearnerProcess:
         budgeted_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE, write_limit)
         self._checkpoint_period_s = max(CHECKPOINT_PERIOD_S, budgeted_s)
         self._next_checkpoint = math.inf
+        """When the next save is due. No periodic save is made before the first step."""
         self._steps = Stopwatch(clock, queued)
         self._stalls = Stopwatch(clock, queued)
 
@@ -89,7 +100,7 @@ class LearnerProcess:
                 stepped = self._may_step()
                 if stepped:
                     self._step()
-        except EOFError:
+        except EOFError:  # the daemon is gone
             pass
         with suppress(EOFError):
             if self._server.has_model:
@@ -200,6 +211,7 @@ class LearnerProcess:
         score = None if command.wants_answers else self._evaluator.score(command.sample_share)
         self._server.swap_with_incoming()
         if answers is not None:
+            # A request for answers computes no loss, so NaN stands in for it.
             return messages.IncomingScored(math.nan, was_scored=True, answers=json.dumps(answers))
         if score is None:
             return messages.IncomingScored(math.nan, was_scored=False)

@@ -4,6 +4,15 @@
 shared memory, where each has an `incoming` vector (to the learner) and an `outgoing` vector (from
 it). One message says when a vector may be read, and another when it may be written again. Nothing
 else guards that memory.
+
+In the usual run, the daemon sends `Start`, and the learner answers `Ready`. The daemon then sends
+an `Install` for each fragment, and the learner trains and reports `StepsDone`. For each merge, the
+daemon asks for the local values with `TakeSnapshot`, and returns the result with another `Install`.
+
+Some messages serve one kind of run. `EndRound` and `Blend` are for gossip. `Learn`, `Idle` and
+`ShareProcessed` are for RL, where a *share* is the episodes that this learner gets of one step.
+`Advise`, `Linger`, `BatchesSeen` and `LoopEnded` are for an *attached script*, which is a user's
+own training loop in place of the learner process.
 """
 
 import math
@@ -27,6 +36,7 @@ UNREQUESTED = 0
 """The request id of the snapshots that a learner sends unasked after `SetEager`."""
 
 UNLIMITED = (1 << 63) - 1
+"""Stands for no limit on bytes or tokens. It is the largest signed 64-bit integer."""
 
 Answers = list[tuple[str, str, bool]]
 """Tuples of a prompt, the model's answer, and whether a limit cut that answer short."""
@@ -54,6 +64,7 @@ class Start:
     directory: str
     """The directory of the inner checkpoint."""
     node_key: str
+    """The node's peer id, which selects the order in which it reads the data."""
     device: str
     threads: int
     preferences: str = "{}"
@@ -86,6 +97,7 @@ class Install:
     """The share of its work that the learner keeps. The local values become `incoming` + keep *
     local. The same share of the steps and tokens beyond the offered ones carries over."""
     offered_steps: int = 0
+    """The steps in the snapshot that was offered for the merge; `offered_tokens` likewise."""
     offered_tokens: int = 0
     counts_all: bool = False
     """Whether those steps and tokens carry over in full, because the outer step makes up for the
@@ -265,7 +277,8 @@ class Ready:
     step: int
     """The number of inner steps restored from the inner checkpoint."""
     overhead_s: float = 0.0
-    """The fixed cost of an update, in a run that divides its batch."""
+    """The fixed cost of an optimizer's update, from which the core chooses the learner's batch in a
+    run that lets members divide it. Infinity makes the learner take whole batches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,6 +392,7 @@ class IncomingScored:
     loss: float
     """The loss in nats per token."""
     was_scored: bool
+    """Whether there is a result: the loss, or the answers if those were requested."""
     accuracy: float = math.nan
     answers: str = ""
     """`Answers` as JSON."""
@@ -428,6 +442,7 @@ class Routed:
     step: int
     steps: int
     num_layers: int
+    """The number of layers with experts, including any that `packed_counts` leaves out."""
     packed_counts: bytes
 
     @classmethod

@@ -2,6 +2,11 @@
 
 Its arguments are CONTROL_FD MEMORY_FD, and the first message that it receives is `Start`. It exits
 on `Stop`, or when the control socket closes.
+
+The process chooses its *fit* (precision, micro-batch size and gradient checkpointing), builds the
+model and the trainer, and reports `Ready`. With several devices it forks one process for each
+further device. These processes are the *ranks*, and only rank 0 talks to the daemon. Special exit
+codes tell the daemon of an fp16 overflow or a lack of memory, so that the next learner avoids it.
 """
 
 import math
@@ -68,6 +73,7 @@ class _Rank:
     trainer: LocalModel
     why_fit: str
     checkpoint_problem: str | None
+    """Why the inner checkpoint could not be loaded, if that failed."""
     compiled: CompiledLayers | None
     overhead_s: float = math.inf
     """The fixed cost of an update. It is infinite with several ranks, because they have divided the
@@ -76,6 +82,7 @@ class _Rank:
 
 def main(control_fd: int, memory_fd: int) -> None:
     """Runs one learner, and returns when it is told to stop or the daemon is gone."""
+    # Ctrl-C is left to the daemon, which then stops the learner in an orderly way.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for fd in (control_fd, memory_fd):
         os.set_inheritable(fd, False)
@@ -138,10 +145,12 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
 def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
     """Tunes the kernels, and returns the fixed cost of an update if the run divides its batch.
 
+    In such a run, members may take smaller batches than the spec's, and choose them by that cost.
     These first passes are short, so the watchdog notices a hang soon.
     """
     is_divided = task.spec.inner.batch_steps > 1
     if not isinstance(trainer, InnerLoop):
+        # This trainer's cost cannot be measured. Infinity makes it take whole batches.
         return math.inf if is_divided else 0.0
     beat = partial(control.post, messages.Alive(Activity.WARMING_UP.name))
     beat()
@@ -158,6 +167,7 @@ def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
 def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     """Runs a learner on several devices, with this process as rank 0."""
     devices = [start.device, *start.more_devices.split(",")]
+    # The ranks inherit this empty file, and find each other through it.
     store_fd = open_memory_file(0)
 
     def join(rank: int) -> tuple[_Rank, Group]:
@@ -234,7 +244,11 @@ def _lead(
     evaluator: Evaluator,
     on_settings: Callable[[messages.LearnerSettings], None],
 ) -> None:
-    """Reports `Ready` and runs the main loop, in the one process that talks to the daemon."""
+    """Reports `Ready` and runs the main loop, in the one process that talks to the daemon.
+
+    `local` is this process's own rank. `trainer` and `evaluator` act for the whole learner, so with
+    several devices they are the group of all ranks.
+    """
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(local.spec)])
     if local.checkpoint_problem:
         control.post(messages.CheckpointFailed(local.checkpoint_problem))

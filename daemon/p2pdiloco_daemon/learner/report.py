@@ -1,4 +1,10 @@
-"""Accumulates the learner's events into the figures and curves that the status shows."""
+"""Accumulates the learner's events into the figures and curves that the status shows.
+
+`LearnerReport` covers every learner: its state, its losses, its use of time and its failures. It
+also logs the learner's warnings and its *fit* (precision, micro-batch size and checkpointing).
+`ShareReport` adds the rewards of an RL run, in which a *share* is the episodes that one learner
+gets of a step. Both extend the status section that they fill, whose fields `status/` defines.
+"""
 
 import logging
 from collections import defaultdict, deque
@@ -60,6 +66,7 @@ class ShareReport(view.Learning):
         self.failed += total("failed")
         self.steps_unlearnt = 0 if total("learnt_from") else self.steps_unlearnt + 1
 
+        # A failed episode has no reward, so each share is weighted by its other episodes.
         sized = [(share, share.num_episodes - share.num_failed) for share in shares]
         scored = [(scores_of(share), size) for share, size in sized]
         num_scored = total("episodes") - total("failed")
@@ -121,12 +128,14 @@ class LearnerReport(view.Learner):
     save_error: SaveFailure | None = None
     """Why the last save of the inner checkpoint failed. It is cleared by a successful save."""
     _has_save_failed: bool = False
+    """Whether the save that is under way has failed."""
     losses: Curve = field(default_factory=Curve)
     held_out: Curve = field(default_factory=Curve)
     held_out_per_token: Curve = field(default_factory=Curve)
     accuracies: Curve = field(default_factory=Curve)
     experts: view.Experts | None = None
     why_detached: str = ""
+    """Why no script is attached, on a node whose learner is a user's script."""
     shares: ShareReport = field(default_factory=ShareReport)
 
     def take(self, event: learners.LearnerEvent, now: float) -> None:
@@ -164,6 +173,10 @@ class LearnerReport(view.Learner):
                 self._take_result(event)
 
     def _take_saving(self, event: messages.Saving | messages.CheckpointFailed) -> None:
+        """Updates `saving` and `save_error`.
+
+        A save sends `Saving(True)`, then `CheckpointFailed` if it fails, and then `Saving(False)`.
+        """
         if isinstance(event, messages.Saving):
             if self.saving and not self._has_save_failed:
                 self.save_error = None
@@ -186,6 +199,8 @@ class LearnerReport(view.Learner):
         self.compute_queued_s += event.step_queued_s
         self.stall_s += event.stall_s
         self.stall_queued_s += event.stall_queued_s
+        # A stall is time between steps. Time spent waiting for a core is left out of the share,
+        # because other programs cause it.
         stall_s = self.stall_s - self.stall_queued_s
         total_s = self.compute_s - self.compute_queued_s + stall_s
         self.stall_share = stall_s / total_s if total_s > 0 else 0.0
@@ -194,6 +209,7 @@ class LearnerReport(view.Learner):
             self.losses.add(event.step, event.loss)
 
     def _take_result(self, event: learners.LearnerEvent) -> None:
+        """Handles the events that leave the learner's state as it is, and logs some of them."""
         match event:
             case messages.Evaluated():
                 self.held_out_loss = event.loss
