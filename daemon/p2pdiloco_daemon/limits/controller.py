@@ -1,5 +1,14 @@
 """Enforces a node's limits: applies requests, reads sensors, and stops the node when necessary.
 
+The user may limit threads, memory, upload rate, traffic, disk writes, hours and battery use, and
+may pause the node or leave the run. The controller keeps these settings in a `Record` on disk,
+whose `standing` holds a manual pause and the user's overrides. Once a second it decides whether the
+node may run. It stops nothing itself, but sets `must_stop`, for which the node waits.
+
+A node that has stopped for a pause or a restart goes on as the *standby*, a process without torch
+that only serves the page. There it may also wait for an *obstacle* to go away: a full disk, too
+little free memory, or a port in use.
+
 The wall clock is read again at every poll, so a suspend or a change of the time or time zone needs
 no special handling.
 """
@@ -86,17 +95,21 @@ class Controller:
         self._machine = machine
         self._spare_threads = spare_threads(machine.num_cores) if spare else 1
         self._begun_with: tuple[int | None, ...] | None = None
+        """The `_start_settings` with which the node has started, or None while it is in standby."""
         self._power = None if state.is_on_battery is None else Power(state.is_on_battery)
         self._link: Link | None = None
         self._counted_bytes = 0
         self._usage_saved_at = time.monotonic()
         self._estimated_bytes: int | None = None
+        """The estimate that `allows_memory` has accepted. Memory is watched only once it is set."""
         self._num_overruns = 0
         self._problem: str | None = None
+        """Why the settings or the traffic count are not on disk, if that matters to the user."""
         self._obstacle: Pause | None = None
         self._changed = asyncio.Condition()
         self._take_power(self._read_power())
         self.status = self._status()
+        # A first start fails at an obstacle. After a pause or restart, nobody may be watching.
         self._waits_for_obstacles = is_restart or self.status.pause is not None
 
     @property
@@ -224,7 +237,7 @@ class Controller:
     async def _keep_looking(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
-            time.tzset()
+            time.tzset()  # picks up a change of the time zone
             async with self._changed:
                 if not self.limits.runs_on_battery:
                     self._take_power(await asyncio.to_thread(self._read_power))
@@ -238,6 +251,7 @@ class Controller:
         self._count_traffic()
         record = self.state.record
         situation = self._situation()
+        # A timed pause or an override that has run out is dropped.
         self._keep(replace(record, standing=lapsed(record.standing, situation)))
         await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
         self._obstacle = await self._find_obstacle(situation)
@@ -252,7 +266,7 @@ class Controller:
         """Returns why a node in standby cannot start, although its limits would let it."""
         if self._begun_with or self.has_left or not self._waits_for_obstacles:
             return None
-        if decide(self.limits, self.state.record.standing, situation):
+        if decide(self.limits, self.state.record.standing, situation):  # paused anyway
             return None
         failure = self.state.failed_start
         pause = failure.pause_at(time.monotonic()) if failure else None
@@ -264,6 +278,7 @@ class Controller:
         self.must_stop = True
 
     def _needs_restart(self, limits: Limits) -> bool:
+        """Whether these limits change the threads, memory or writes of a node that has started."""
         return self._begun_with not in (None, _start_settings(limits))
 
     async def _save_before_restart(self, record: Record) -> None:
@@ -293,6 +308,7 @@ class Controller:
             self.state.is_record_saved = False
 
     def _note_need(self, num_bytes: int) -> None:
+        """Records the memory that the node needs, which pauses it while its limit is lower."""
         record = self.state.record
         self._keep(replace(record, standing=replace(record.standing, needed_bytes=num_bytes)))
 
@@ -311,6 +327,7 @@ class Controller:
             self.state.is_usage_saved = False
 
     def _read_power(self) -> bool | None:
+        """Returns whether the machine is on battery, or None if the node may run on battery."""
         return None if self.limits.runs_on_battery else bool(sensors.is_on_battery())
 
     def _take_power(self, reading: bool | None) -> None:
@@ -324,7 +341,8 @@ class Controller:
     def _take_memory(self, used_bytes: int) -> None:
         """Handles a memory reading. Repeated overruns restart the node in its smallest fit.
 
-        If the node already runs in its smallest fit, it pauses.
+        That fit is the learner's settings that use the least memory. If the node already runs in
+        it, the node pauses.
         """
         assert self.limits.memory_bytes
         self._num_overruns = self._num_overruns + 1 if used_bytes > self.limits.memory_bytes else 0

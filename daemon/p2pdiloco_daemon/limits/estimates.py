@@ -2,6 +2,14 @@
 
 The estimates follow from the spec alone, so a node knows before it downloads anything.
 `benchmarks/finetuning/real_size.py` compares them with real nodes.
+
+`estimate_memory` and `disk_bytes` give the least that a node needs. `plan_write_cache` then decides
+how spare memory is used to avoid disk writes. Without it, large buffers are *paged* to scratch
+files, and every merge is written, even beyond the daily write budget.
+
+A fragment's *state* is its weights, with the outer momentum if the run stores one. A *payload* is
+an encoded contribution or merge, and a *width* is a number of bytes per parameter. A *rank* is the
+learner's process on one device, and a *fit* is its precision, micro-batch size and checkpointing.
 """
 
 import math
@@ -73,6 +81,7 @@ SPARSE_PAYLOADS_HELD = 3
 SPARSE_LOG_STATES = 2.0
 """The log of sparse merges grows to this many states before it is pruned."""
 SNAPSHOTS_HELD = 2
+"""The snapshots of each fragment that may wait in memory for the write budget."""
 MERGES_HELD = 2 * ROLLBACK_MAX
 """The merges of each fragment that may wait in memory for the write budget. If merges are small,
 more of them are held, up to half the size of a state."""
@@ -97,8 +106,11 @@ class MemoryEstimate:
     """The estimate for a 16-bit base, if these figures are for the node's fallback to 4 bits."""
 
     def given(self, gpu_bytes: float = math.inf, host_bytes: float = math.inf) -> "MemoryEstimate":
-        """Returns the unquantized estimate if it fits this much free memory, or else
-        this estimate."""
+        """Returns the estimate that applies on a machine with this much free memory.
+
+        That is the unquantized estimate if it fits, and otherwise this one. Without arguments, it
+        is always the unquantized one.
+        """
         plain = self.unquantized or self
         share = max(plain.gpu_bytes / max(1, gpu_bytes), plain.host_bytes / max(1, host_bytes))
         return plain if share <= USABLE_SHARE else self
@@ -166,6 +178,7 @@ def _deferred_bytes(spec: RunSpec) -> int:
     payload = _payload_bytes(spec, num_values)
     merges = 0 if spec.sync.gossips else max(MERGES_HELD * payload, state // 2)
     audits = _audit_input_bytes(payload) if spec.security.robust else 0
+    # `saved_bytes` counts the remaining snapshot, together with the average.
     return (SNAPSHOTS_HELD - 1) * state + saved_bytes(spec) + merges + audits
 
 
@@ -187,6 +200,7 @@ def estimate_memory(
     traits = hopeful_traits(devices[0])  # so that no node is refused that could train
     fit = smallest_fit(spec, preferences, traits)
     rank = learner_bytes(spec, fit, traits)
+    # `beside` is a worker's memory on the first device, and `other` what stays on the host.
     beside = 0
     other = DAEMON_FIXED_BYTES + daemon_bytes(spec) + len(devices) * LEARNER_FIXED_BYTES
     other += len(devices) * host_embedding_bytes(spec, fit.precision, traits)
@@ -202,6 +216,7 @@ def estimate_memory(
         else:
             other += worker_bytes(spec, fit.precision, CPU, worker or TORCH)
     num_on_host = len(devices) if traits.shares_host_memory else 0
+    # If the smallest fit relies on 4 bits, the estimate without them is attached for `given`.
     plain = preferences.model_copy(update={"may_quantize": False})
     unquantized = None
     if smallest_fit(spec, plain, traits) != fit:
@@ -250,6 +265,8 @@ def daemon_bytes(spec: RunSpec) -> int:
     in_flight = sizes[: _num_in_flight(spec)]
     num_held = SPARSE_PAYLOADS_HELD if _has_error_buffers(spec) else 0
     has_reference = workload_needs(spec).has_reference_policy
+    # The terms are, in order: states and error buffers, transfers to and from the learner, learner
+    # snapshots, open rounds, a dense last merge, held payloads, gossip, and RL's older policy.
     return (
         sum(num_bytes for num_bytes in _buffers(spec) if not _is_paged(spec, num_bytes))
         + sum(sizes[: spec.sync.overlap_steps]) * TRANSFER_BYTES_PER_PARAMETER
@@ -277,6 +294,7 @@ def disk_bytes(spec: RunSpec) -> int:
     audits = _audit_bytes(spec, sum(sizes)) if spec.security.robust else 0
     if _keeps_average(spec):
         states += (sum(sizes) + 2 * max(sizes)) * VECTOR_BYTES_PER_PARAMETER
+    # The last term is the inner checkpoint.
     return states + merges + errors + audits + 2 * sum(sizes) * MOMENTS_BYTES_PER_PARAMETER
 
 
@@ -307,11 +325,13 @@ def scorer_bytes(spec: RunSpec) -> int:
     """Returns the memory of the bootstrap peer's evaluator: a learner that does not train."""
     assert spec.genesis
     learner = learner_bytes(spec, Fit(stored_precision(spec), 1, gradient_checkpointing=True))
+    # Of what training needs for each parameter, an evaluation holds only the weight.
     spared_per_parameter = trained_bytes_per_parameter(spec) - VECTOR_BYTES_PER_PARAMETER
     return SCORER_FIXED_BYTES + learner - spared_per_parameter * spec.genesis.num_parameters
 
 
 def _has_error_buffers(spec: RunSpec) -> bool:
+    """Whether merges are sparse, so that a node stores what its contributions have left out."""
     return spec.sync.wire == "sparse" and not spec.sync.gossips
 
 
@@ -321,6 +341,7 @@ def _state_width(spec: RunSpec) -> int:
 
 
 def _keeps_average(spec: RunSpec) -> bool:
+    """Whether a node stores a running average of recent models, as only an endless run does."""
     return is_averaged(spec) and spec.end_tokens is None
 
 
@@ -345,6 +366,7 @@ def _buffer_widths(spec: RunSpec) -> list[int]:
 def _num_in_flight(spec: RunSpec) -> int:
     """Returns the most fragments that are being merged at the same time."""
     sync = spec.sync
+    # An adaptive period lasts at least `SYNCS_PER_PERIOD_MIN` times as long as one merge.
     on_slow_links = math.ceil(sync.num_fragments / SYNCS_PER_PERIOD_MIN) if sync.adaptive else 0
     return max(sync.overlap_steps, on_slow_links)
 

@@ -1,6 +1,10 @@
 """Checks that this machine has the memory and disk space that `estimates.py` predicts.
 
 A failed check raises ShortageError, a UserError that states what is needed and what is free.
+
+To *join* is to run a member's node, and to *follow* is to run a bootstrap peer, which tracks the
+merges without training. For both, the module also sizes the *write cache*, the spare memory with
+which a node avoids disk writes. It is also the child process that measures a GPU's free memory.
 """
 
 import asyncio
@@ -74,8 +78,8 @@ def memory_to_join(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
 def memory_to_admit(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
     """Estimates the memory that a node must have to be allowed to start.
 
-    Before protocol 6, the worker is counted as in release 0.2.0, so that an upgrade locks no member
-    out.
+    That is normally `memory_to_join`. In a run from before protocol 6, the rollout worker is
+    counted as in release 0.2.0, so that an upgrade locks no member out.
     """
     if spec.features.counts_worker_memory:
         return memory_to_join(spec, options)
@@ -88,9 +92,11 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
     gpus = (each for each in _devices(options) if not best_traits(each).shares_host_memory)
     cards = {gpu: await free_gpu_bytes(gpu) for gpu in gpus}
-    free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES  # which it has taken
+    # The estimates include the daemon's fixed memory, which this process has already taken.
+    free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES
     gpu_room = min(cards.values(), default=math.inf)
     host_room = math.inf if cards else free
+    # Less memory than `needs` refuses the node, while less than `whole` only gets a warning.
     needs = memory_to_admit(spec, options).given(gpu_room, host_room)
     whole = memory_to_join(spec, options).given(gpu_room, host_room)
     advice = _advice(spec, options)
@@ -116,6 +122,7 @@ def write_cache_to_join(
     assert spec.genesis
     needs = memory_to_join(spec, options)
     wanted = options.preferences
+    # The fit is the learner's precision and batching. With unlimited memory it is the fastest.
     fastest = plan_fit(spec, Device(sys.maxsize, cpu_threads=threads), wanted)
     room = learner_bytes(spec, fastest) - learner_bytes(spec, smallest_fit(spec, wanted))
     room *= needs.num_ranks_on_host
@@ -167,6 +174,10 @@ def _require(
 
 
 def _require_host_memory(needed: int, free: int, advice: str = "", how: str = "") -> str:
+    """Like `_require`, but only warns where the system can make room, as macOS does.
+
+    `how` is a qualifier for the message, such as " with a 4-bit base".
+    """
     if free < needed and system_makes_room(needed):
         logger.warning("only %s of memory are free, so other programs may slow down", decimal(free))
         return f"this run needs about {decimal(needed)} of memory{how}"
@@ -194,6 +205,7 @@ def _require_disk(spec: RunSpec, directory: Path) -> str | None:
 
 
 def _devices(options: NodeOptions) -> tuple[str, ...]:
+    """Returns the learner's devices. A node has none if a user's script is its learner."""
     return () if options.attaches else (options.device, *options.more_devices)
 
 
