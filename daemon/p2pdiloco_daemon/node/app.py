@@ -5,6 +5,11 @@
 `context.py` builds the page and the network, and `assembly.py` the replica, the core and the shell.
 Once the node has the spec, it chooses a `Workload`, which takes part in the later steps. The parts
 are torn down in reverse order. None of them imports this module.
+
+`run_node` gets the run's spec, checks that this machine can take part, and calls `_train`, which
+builds the rest. The *replica* is the node's copy of the merged model. The *core* is the state
+machine of the protocol, and the *shell* does its I/O. A *workload* is what RL or serving adds to
+plain training.
 """
 
 import asyncio
@@ -93,6 +98,7 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
         ):
             signed = await _until_stopped(find_spec(context), context.stop)
             if signed:
+                # The gate checks peers' certificates. A node without a certificate has no gate.
                 if signed.spec.security.members_only and context.gate is None:
                     raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 options.require_suitable(signed.spec)
@@ -100,6 +106,8 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                 trained = what_is_trained(signed.spec)
                 logger.info("the run %s trains %s", signed.spec.name, trained, extra=ESSENTIAL)
                 needs = memory_to_admit(signed.spec, options)
+                # The user's limit must hold the smaller of the 4-bit and 16-bit estimates. If it
+                # does not, the controller pauses the node.
                 if await control.allows_memory(min(needs.host_bytes, needs.given().host_bytes)):
                     await require_resources_to_join(signed.spec, options)
                     await _train(context, signed)
@@ -157,6 +165,7 @@ async def _provision(
         status.provision,
         workload.prepare,
     )
+    # The manifest lists the run's files. A run of protocol 1 has none.
     if spec.manifest:
         status.sentence = "Getting the files that the first step needs."
         await prepare_while_serving(provisioner, network, run_id, context.traffic, storage)
@@ -170,6 +179,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     control = context.control
     options = context.options
     context.status.idle_gpus = options.idle_gpus
+    # A node that has broken its memory limit before gets no memory for a write cache.
     limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
     cache = await asyncio.to_thread(
         write_cache_to_join, signed.spec, options, limit, control.threads
@@ -229,7 +239,10 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
 def _background_tasks(
     context: NodeContext, run: RunContext, learner: Learner
 ) -> dict[str, Coroutine[None, None, None]]:
-    """Returns, by name, the work that runs beside the core until the node leaves."""
+    """Returns, by name, the work that runs beside the core until the node leaves.
+
+    To *settle* is to stop training at the user's request, and to let the last merges arrive.
+    """
     background = run.node.background_tasks() | {
         "uplink": (
             report_uplink_capacity(run.shell, context.exchange, context.traffic, context.network)
@@ -241,6 +254,7 @@ def _background_tasks(
         "the end": _until_finished(context, run, learner),
         "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
     }
+    # A supervised node, such as that of `train`, sends its losses to its supervisor instead.
     tell_progress = show_progress if context.options.supervisor_fd is None else send_losses
     background["progress"] = tell_progress(context.status.build)
     if context.scripts is None:  # An attached script cannot be paused.
@@ -248,6 +262,7 @@ def _background_tasks(
     if run.provisioner.shards:
         background["fetching shards"] = run.provisioner.shards.run()
     background |= run.workload.background_tasks()
+    # With slack, a merge may be put off while this machine is busy, so its load is measured.
     if run.signed.spec.sync.slack_steps:
         background["measuring"] = measure_machine(
             context.served,
@@ -330,7 +345,10 @@ def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
 
 
 def _budget(context: NodeContext, run: RunContext) -> int:
-    """Returns the bytes of host memory that the node's limit leaves for learner and workload."""
+    """Returns the bytes of host memory that the node's limit leaves for learner and workload.
+
+    A budget of 0 makes the learner take the settings that use the least memory.
+    """
     limit = context.control.limits.memory_bytes
     if limit is None:
         return UNLIMITED

@@ -1,5 +1,9 @@
 """Builds the status of a node, whether it is paused, starting or running.
 
+The status is what the page, the JSON and the metrics show. This module builds the sections that
+need no running core, and `reporter.py` adds the others. Both collect `Facts`, which are plain
+observations. From those, `diagnose` derives the node's state, its sentence and its findings.
+
 A paused node imports this module, so it must not import torch.
 """
 
@@ -41,6 +45,7 @@ _UNREADABLE = (
     AttributeError,
     OverflowError,
 )
+"""The errors that reading a damaged or malformed ledger can raise."""
 _IDLE = (Cause.FINISHED, Cause.SETTLED, Cause.NO_SCRIPT, Cause.NEEDS_CONSENT, Cause.LEARNER_DEAD)
 """The causes for which a node has no work, and needs no awake machine, until a person acts."""
 _APP_VERSION = version("p2pdiloco")
@@ -93,9 +98,10 @@ class StatusBuilder:
     peer_id: str
     node_name: str | None = None
     is_observer: bool = False
+    """Whether this node is the bootstrap peer, which does not train."""
     spec: RunSpec | None = None
     ledger: Ledger = field(default_factory=lambda: Ledger(0))
-    """The ledger that was saved on disk, which is shown until `attach` is called."""
+    """The saved account of this node's tokens, which is shown until `attach` is called."""
     now: Callable[[], float] = time.monotonic
     page_url: str | None = None
     sentence: str = "Starting."
@@ -107,7 +113,9 @@ class StatusBuilder:
     provision: ProvisionReport = field(default_factory=ProvisionReport)
     isolation: Isolation = field(default_factory=Isolation)
     has_network: bool = True
+    """Whether any network interface leads off this machine, as far as is known."""
     idle_gpus: tuple[str, ...] = ()
+    """Why each of this machine's GPUs is not used, if the node has fallen back to the CPU."""
 
     def __post_init__(self) -> None:
         self._started = self.now()
@@ -134,6 +142,7 @@ class StatusBuilder:
         status = self._base()
         if self._core:
             status = self._core.add_sections(status, self._started)
+        # The counter takes the steps since this daemon started, not the learner's restored total.
         steps = replace(status.learner, step=self._core.steps_taken if self._core else 0)
         totals = totals_of(replace(status, learner=steps))
         return replace(status, counters=self._counters.take(totals))
@@ -217,13 +226,15 @@ class StatusBuilder:
         )
         facts = self._core.add_facts(facts) if self._core else facts
         if facts.stops_in_s is not None and facts.condition is Condition.TRAINING:
-            # The node trains only with nodes of its own machine.
+            # `stops_in_s` says that the node is cut off. If the core still has others to train
+            # with, they are nodes of this same machine.
             return replace(facts, condition=Condition.ISOLATED)
         return facts
 
     def _tokens(self) -> view.TokenLedger:
         unit = self.spec.traits.unit if self.spec else "token"
         totals = self._core.tokens if self._core else self.ledger.totals()
+        # The ledger counts a token once for each fragment, since fragments are merged separately.
         return view.snapshot(view.TokenLedger, totals, unit=f"{unit}-fragments")
 
 
