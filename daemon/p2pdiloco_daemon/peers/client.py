@@ -1,5 +1,9 @@
 """The HTTP client of the peer API, whose server is `p2pdiloco_bootstrap.http.peer_api`.
 
+`Exchange` sends the protocol's messages, and fetches specs, merge records and contributions. Large
+bodies, such as a fragment's state, come in chunks from several *donors*, the peers that hold them.
+The client also counts the traffic, and times messages and probes for the estimate of the uplink.
+
 Every request has limits for connecting, for silence and for size, so every call ends. A peer that
 violates the protocol causes a PeerError. A peer that is dead, slow or busy, or that lacks what was
 asked for, causes an `ExchangeError`. That is an OSError, and the caller may try again or ask
@@ -164,7 +168,8 @@ class Exchange:
     async def send(self, peer: str, message: bytes) -> None:
         """Sends a message, and returns when it is in the peer's inbox.
 
-        The time that this takes is reported to the uplink as a sample of its delay.
+        The time that this takes is reported to the uplink's rate control as a sample of its delay.
+        A message that times out is reported too, with the timeout as its delay.
         """
         if len(message) > MESSAGE_BYTES_MAX:
             raise ValueError(f"a message has at most {MESSAGE_BYTES_MAX} bytes, got {len(message)}")
@@ -196,6 +201,7 @@ class Exchange:
         """
         now = asyncio.get_running_loop().time
         timeout = aiohttp.ClientTimeout(total=UPLOAD_TIMEOUT_S)
+        # The peer must repeat the random last bytes, so it cannot answer before they arrive.
         tail = secrets.token_bytes(min(num_bytes, RECEIPT_BYTES))
         filler = io.BytesIO(tail.rjust(num_bytes))
         started = now()
@@ -219,7 +225,11 @@ class Exchange:
     async def pull_contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int, max_bytes: int
     ) -> Contribution:
-        """Returns the peer's outer gradient for that round, of at most `max_bytes`."""
+        """Returns the peer's outer gradient for one round, of at most `max_bytes`.
+
+        The round is named by the fragment, the version that it makes, and the `term` and `attempt`
+        of its synchronizer's election.
+        """
         path = contribution_path(fragment, version, term, attempt)
         data, headers = await self._get_with_retries(peer, path, max_bytes)
         steps, tokens = (_counter(headers, name) for name in (STEPS_HEADER, TOKENS_HEADER))
@@ -228,7 +238,11 @@ class Exchange:
     async def pull_vector(
         self, peer: str, part: str, fragment: int, round_: int, held: int | None, max_bytes: int
     ) -> MixVector:
-        """Returns the peer's gossip vector, or its difference to that of round `held`."""
+        """Returns the peer's gossip vector, or its difference to that of round `held`.
+
+        `held` is the round of the peer's vector that we already have, if any. The peer says in a
+        header whether it has sent a difference.
+        """
         query = {} if held is None else {"held": str(held)}
         path = mix_path(part, fragment, round_)
         data, headers = await self._get(peer, path, max_bytes, IDLE_TIMEOUT_S, query)
@@ -238,7 +252,7 @@ class Exchange:
         return MixVector(held if named else None, bytes(data))
 
     async def predictions(self, peer: str) -> bytes:
-        """Returns the predictions of the peer's learner on the probe, unchecked."""
+        """Returns the peer's predictions on a fixed held-out batch, unchecked."""
         return bytes(await self.get(peer, "/v1/predictions", PREDICTIONS_BYTES))
 
     async def get(
@@ -326,7 +340,7 @@ class Exchange:
                         f"sent {str(got)[:60]}"
                     )
                 await self._receive(donor, response, chunk.place, _kind(chunk.path), chunk.progress)
-        except Busy:
+        except Busy:  # This is a `Refused` too, but a busy donor is worth another try.
             raise
         except Refused as error:  # The donor lacks the body, so asking it again is of no use.
             raise PeerError(str(error)) from error
@@ -469,6 +483,7 @@ def _counter(headers: Mapping[str, str], name: str) -> int:
     Raises PeerError if it is missing or invalid.
     """
     text = headers.get(name, "")
+    # `isdigit` alone accepts other scripts' digits. `_COUNTER_MAX` has 16 digits.
     if text.isascii() and text.isdigit() and len(text) <= 16 and int(text) <= _COUNTER_MAX:
         return int(text)
     raise PeerError(f"expected a counter in the header {name}, got {text[:40]!r}")

@@ -1,8 +1,9 @@
 """Downloads one body from several donors at once, chunk by chunk.
 
-Each donor has two chunks in flight, which hides its latency. If a donor fails, its chunk goes back
-to the others. If nothing else is left to do while a slow donor still holds a chunk, a faster donor
-is asked for that chunk too.
+A *donor* is a peer that holds the body. Each donor has two chunks in flight, which hides its
+latency. If a donor fails, its chunk goes back to the others. If nothing else is left to do while a
+slow donor still holds a chunk, a faster donor is asked for that chunk too. Each request also takes
+a *slot* of a semaphore, through which several downloads can share one limit.
 
 The chunks are collected in a `Download`, which outlives the fetch. After all donors have failed,
 the next fetch therefore asks only for the rest. This module knows nothing of HTTP, and gets the
@@ -61,6 +62,7 @@ class DonorSlots:
     """
 
     def __init__(self) -> None:
+        # The references are weak, so a donor is forgotten once no fetch uses it.
         self._in_use: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     def of(self, donor: str) -> asyncio.Semaphore:
@@ -80,11 +82,12 @@ class Download:
         assert num_bytes > num_zeros
         self.data = bytearray(num_bytes) if buffer is None else buffer
         self.num_bytes_wanted = num_bytes - num_zeros
-        self.num_chunks = -(-self.num_bytes_wanted // CHUNK_BYTES)
+        self.num_chunks = -(-self.num_bytes_wanted // CHUNK_BYTES)  # rounded up
         self.slots: asyncio.Semaphore | None = None
         """Slots to use instead of the shared ones, so that others do not queue behind a long
         download."""
         self.donor_slots: DonorSlots | None = None
+        """A limit for each donor that this download shares with others, if there is one."""
         self.donors: dict[int, str] = {}
         """By chunk, the donor that has sent it."""
         self.begun: dict[int, int] = {}
@@ -170,6 +173,7 @@ class _ChunkScheduler:
         self._pending = deque(c for c in range(body.num_chunks) if c not in body.donors)
         self._under_way: dict[int, _UnderWay] = {}
         self._reserve = deque(dict.fromkeys(donors))
+        # A single donor cannot crowd out another one of this fetch, so it is not limited.
         self._donor_slots = body.donor_slots if len(self._reserve) > 1 else None
         self._failures: Counter[str] = Counter()
         self._reasons: dict[str, str] = {}
@@ -210,7 +214,7 @@ class _ChunkScheduler:
             elif not arrived:
                 await asyncio.sleep(RETRY_PAUSE_S)
         for worker in self._workers:
-            # The chunks that they are still fetching have already arrived.
+            # The body is whole, so what the other workers are still fetching is not needed.
             if worker is not asyncio.current_task():
                 worker.cancel()
 
@@ -269,7 +273,7 @@ class _ChunkScheduler:
             return False
         self._failures[donor] = 0
         self._typical_s[donor] = self._now() - started_at
-        if chunk not in self._body.donors:
+        if chunk not in self._body.donors:  # Another donor may have been faster.
             self._body.data[span] = received
             self._body.donors[chunk] = donor
             self._body.begun.pop(chunk, None)
@@ -279,6 +283,7 @@ class _ChunkScheduler:
         return True
 
     def _note_failure(self, donor: str, error: Exception) -> None:
+        """Counts a donor's failure. A single PeerError is enough to give the donor up."""
         self._reasons[donor] = str(error)
         hopeless = isinstance(error, PeerError)
         self._failures[donor] = FAILURES_MAX if hopeless else self._failures[donor] + 1

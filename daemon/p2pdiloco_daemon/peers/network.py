@@ -1,10 +1,14 @@
 """Keeps the node on the network, by starting a new host whenever its p2pd exits or hangs.
 
-Training continues meanwhile. To its peers, the node looks partitioned for a few seconds, and the
-protocol repeats what matters. `node/app.py` supplies the `work` that runs on each host.
+p2pd is the libp2p daemon, a child process, and a *host* is one run of it with its connections.
+Training continues during a restart. To its peers, the node looks partitioned for a few seconds, and
+the protocol repeats what matters. `node/app.py` supplies the `work` that runs on each host.
 
 p2pd can neither cap what it relays nor stop relaying. It is therefore also replaced when an upload
 or traffic limit begins or ends.
+
+`Network` also answers the status's questions about the current host, and reacts to a *twin*, which
+is another process with this node's key. Of two members with one key, the later one stops.
 """
 
 import asyncio
@@ -110,7 +114,10 @@ class Network:
     """The node's connection to its peers. `session` stays valid when the host is replaced."""
 
     def __init__(self, options: Callable[[], HostOptions], traffic: Traffic | None = None) -> None:
-        """Prepares a network that `keep` runs. Without `traffic`, nothing is counted or capped."""
+        """Prepares a network that `keep` runs. Without `traffic`, nothing is counted or capped.
+
+        `options` is called anew for each host.
+        """
         self._traffic = traffic
         self._throttle = traffic.throttle if traffic else None
         self._is_traffic_limited = False
@@ -123,14 +130,17 @@ class Network:
         leaves the run. A bootstrap peer or a relay has none, and stays, because others depend on
         it."""
         self._must_give_way = False
+        """Whether this node must stop, because its twin started first."""
         self._told_twin: bytes | None = None
         self._outage: str | None = None
         self.last_error: str | None = None
         self._options = options
         self._current: _HostSession | None = None
         self._gate: Gate | None = None
+        """Checks the peers' certificates, and knows who has refused ours. An open run has none."""
         self._work: Work | None = None
         self._opened = asyncio.Event()
+        """Set once the first host is up. From then on, a failed start is tried again."""
         self._is_closing = False
         """Ends `keep`, whose cancellation a library may swallow while a host starts or ends."""
 
@@ -160,6 +170,7 @@ class Network:
     def cap_upload(self, bytes_per_s: float | None) -> None:
         """Caps everything that the node sends from now on. None lifts the cap."""
         assert self._traffic, "this network was made without a Traffic"
+        # `not >=` also refuses NaN.
         if bytes_per_s is not None and not bytes_per_s >= UPLOAD_CAP_MIN:
             raise ValueError(f"a cap is at least {UPLOAD_CAP_MIN:.0f} bytes/s, got {bytes_per_s}")
         self._traffic.throttle.set_cap(bytes_per_s)
@@ -276,7 +287,7 @@ class Network:
                     f"{KEY_IN_USE}. The node there started first, so this one has stopped. "
                     f"{self.new_key_advice}"
                 )
-            if reason is None or self._is_closing:
+            if reason is None or self._is_closing:  # The node has ended the host on purpose.
                 continue
             delay_s = deaths.one_more(reason, loop.time() - started)
             self.restarts += 1
@@ -358,6 +369,7 @@ class Network:
         return await self._current.host.open_stream(peer)
 
     def _on_silence(self, peer: str) -> None:
+        """Has a peer dialled again after a stream to it has ended without a byte."""
         if self._current:
             self._current.host.seek(peer)
 
