@@ -1,4 +1,13 @@
-"""The report of the preflight check: the models of its JSON, and its rendering as text."""
+"""The report of the preflight check: the models of its JSON, and its rendering as text.
+
+The preflight check builds a run and takes a test step before the owner signs it. `assessment.py`
+fills in the `Report`, partly with the `*_of` functions here. `check --json` prints it as it is, and
+`Report.lines` gives the text, whose sections the private functions below render.
+
+Besides facts about the model and the data, the report predicts what a node needs, what merges cost
+on several uplinks, and the *outlook*: whether a group of members would finish sooner than one of
+them alone.
+"""
 
 import json
 from collections.abc import Iterable
@@ -50,6 +59,7 @@ class DataFacts(BaseModel):
     num_held_out: int
     num_tokens: int
     num_targets: int
+    """The tokens on which the loss is computed."""
     num_shards: int
     sample: str
     """The first example, as the model sees it."""
@@ -62,6 +72,7 @@ class DataFacts(BaseModel):
     validation_files: DataReport | None = None
     """The report on the files of `data.eval_paths`, from which the held-out examples then come."""
     num_validation: int = 0
+    """The examples in those files, of which only a sample may be held out."""
     num_copies: int = 0
     """The examples that are left out because they repeat a held-out one."""
     classes: dict[str, int] = {}
@@ -152,10 +163,14 @@ class Method(BaseModel):
     optimizer: str
     codec: str
     density: float | None
+    """The share of the values that a sparse codec sends, or None for another codec."""
     merge_rule: str
     adaptive: bool
+    """Whether the rounds adapt to the members' links and step times."""
     keep_in_flight: float
+    """The share that a learner keeps of what it has trained while a merge was under way."""
     autoscales: bool = False
+    """Whether the batch, the learning rates and the outer step follow the size of the swarm."""
     strategy: str = "quorum"
     mixing: Mixing | None = None
 
@@ -167,6 +182,7 @@ class EndFacts(BaseModel):
     epoch_tokens: int | None
     """The target tokens in the training data, where that is known."""
     takes_orders: bool
+    """Whether members obey the owner's orders, such as `finish`. If not, the run has no end."""
 
 
 class GgufFacts(BaseModel):
@@ -192,17 +208,21 @@ class Report(BaseModel):
     name: str
     task: str
     sharing: str
+    """Who gets to see the data, as a sentence."""
     model: ModelFacts
     data: DataFacts | None
     images: ImageFacts | None = None
     code: CodeFacts | None = None
+    """What the test of the owner's own reward code has found, if an RL run has such code."""
     step: StepFacts | None
     """The test step, or None if this machine cannot hold the model. Without a test step, the costs
     of merges are estimated for gaming GPUs."""
     node: NodeNeeds
     machines: list[Admission] = []
+    """For each typical kind of machine, whether it could join the run."""
     inner_steps: int
     merges: list[MergeCost]
+    """The cost of merging every fragment once, on each of several uplinks."""
     relayed_merge: MergeCost | None = None
     """The cost of merges if all traffic passes through a relay with an uplink of `RELAY_MBIT`."""
     method: Method
@@ -256,6 +276,7 @@ class Report(BaseModel):
         return self._fixed_merge_lines(members)
 
     def _adaptive_merge_lines(self, members: str) -> list[str]:
+        # Adaptive rounds may lengthen the period between merges, except in an RL run.
         bound = "exactly" if task_traits(self.task).rolls_out else "at least"
         head = f"{bound} {self.inner_steps} steps apart; with {members}:"
         rows = [(f"{each.uplink_mbit} Mbit/s", _adaptive_words(each)) for each in self.merges]
@@ -431,6 +452,7 @@ def _outlook_lines(prospects: list[Prospect]) -> list[str]:
 
 
 def _forecast_line(forecast: Forecast) -> str:
+    """Renders the speed-ups of one group size by uplink, and where training alone is better."""
     factors = forecast.speed_ups
     listing = ", ".join(f"{rounded_down(factor)} at {mbit}" for mbit, factor in factors.items())
     verdict = f"speed-up {listing} Mbit/s"
@@ -511,6 +533,7 @@ def _text_lines(data: DataFacts) -> list[str]:
 
 
 def _held_out_lines(data: DataFacts) -> list[str]:
+    """Says where the held-out examples come from, unless there is nothing unusual to tell."""
     if not data.num_held_out:
         return [f"{ALL_TRAINED}; --eval-data (data.eval_paths) names files to measure it on"]
     if data.validation_files is None:

@@ -1,4 +1,13 @@
-"""The steps of building a run that do not depend on its task."""
+"""The steps of building a run that do not depend on its task.
+
+`build.py` calls them to turn a *draft*, the spec as the owner wrote it, into one that can be
+signed. That adds the *genesis*, which describes the initial weights, and in it the *manifest*,
+which lists the files that members download.
+
+The steps check that this machine has *room* (a device with enough memory), write the initial
+weights, and add what the run keeps of its checkpoint: the files that an export needs, and for an
+adapter the frozen *base* model.
+"""
 
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -95,7 +104,12 @@ def finish_files(
     footprint: Footprint,
     is_kept: bool,
 ) -> Manifest:
-    """Adds what the run keeps of its checkpoint to the run's files, and returns the manifest."""
+    """Adds what the run keeps of its checkpoint to the run's files, and returns the manifest.
+
+    It also writes the *lessons*, which are what an export must know of the examples, such as their
+    system message, and adds warnings to `inputs`. `is_kept` says whether the run will be served
+    from these files, and is not only checked.
+    """
     draft = inputs.draft
     checkpoint = inputs.model.checkpoint
     if checkpoint:
@@ -104,6 +118,7 @@ def finish_files(
     if examples:
         if draft.data.source != "own":  # the owner's sample is private
             has_questions = bool(inputs.report.columns_with("input", "chat"))
+            # `has_rows` says that the examples are conversations which were written as plain text.
             has_rows = has_questions and not task_traits(task).marks_answers
             lessons = lessons_of(examples, inputs.tokenizer, draft.data.system, has_rows=has_rows)
             lessons.write(files)
@@ -134,6 +149,7 @@ def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> R
 
 
 def _built_in_epoch_tokens(draft: RunSpec) -> int:
+    """Returns the tokens in one pass over a text that has no shards, such as the built-in one."""
     length = draft.data.sequence_length
     stream = TextStream(open_text(draft.data), length, draft.seed, "")
     return length * stream.windows_per_epoch
@@ -173,6 +189,7 @@ def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTr
             found += [Path(source.name) for source in validation.sources]
         return {path.resolve() for path in found}
 
+    # The checkpoint's tokenizer files are left out if the run uses another tokenizer.
     with_tokenizer = not draft.traits.has_sequences or inputs.tokenizer.name_or_path == checkpoint
     keep_origin(
         checkpoint,
@@ -203,6 +220,7 @@ def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | 
                 target.hardlink_to(source)
         if not target.exists():
             shutil.copyfile(source, target)
+    # In the hub's cache, a checkpoint's folder is named after its revision.
     return HubSource(repository=checkpoint, revision=folder.name) if is_on_hub else None
 
 

@@ -2,6 +2,12 @@
 
 It builds the run, rebuilds the model from the run's files, checks that the logits are unchanged,
 and takes a test step.
+
+A *draft* is the spec before it is signed, and a *room* is a device with the precision in which it
+holds the weights. There are two cases. If the whole model was loaded on the CPU for the build,
+`Built.original` has its logits. An adapter on a language model is built without the values of
+its frozen base, so the base is first loaded here, and its logits without the adapter are the
+reference. If no device can hold that base, the run may still be signed, with a warning.
 """
 
 import gc
@@ -94,13 +100,14 @@ def try_draft(request: TrialRequest) -> report.Checked:
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
         keep_unsigned_keys(request.draft, request.directory)
         gc.collect()  # frees the original model before the copy is built
+        # The tests use the spec as a member would parse it from the signed bytes.
         spec = spec_from_bytes(canonical_bytes(built.spec))
         code = inputs.workload.try_task(spec, files)
         tried = _try_model(spec, built, inputs, request)
         gguf = try_gguf(open_task(spec, files)) if spec.traits.has_sequences else None
     if segments:
         shutil.rmtree(segments, ignore_errors=True)
-    if spec.data.source == "own":
+    if spec.data.source == "own":  # the owner's data was only a private sample
         shutil.rmtree(files.data, ignore_errors=True)
     if tried and has_foreseeable_end(spec):
         _forecast_evaluations(spec, built, request.directory, tried.step)
@@ -139,6 +146,7 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialReques
     except NotFiniteError as error:
         if wanted == "fp16":
             raise UserError(_NOT_FINITE_IN_FP16) from error
+        # Another try helps only if fp16 was the device's choice, and not the owner's.
         if wanted not in (None, "4bit") or traits_of(room.device).precision != "fp16":
             raise
     free_unused_memory(room.device)
@@ -180,6 +188,8 @@ def _try_in_room(
         with without_adapter(model):
             expected = task.probe(model)
     balancing_weight = balancing_coefficient(model)
+    # An adapter that resumes an earlier one changes the logits, so the comparison uses those from
+    # before its weights are set.
     untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
     set_weights(model, spec, genesis_anchors(directory, spec))
     logits = task.probe(model) if untrained is None else untrained
@@ -187,6 +197,7 @@ def _try_in_room(
     task.require_faithful(model)
     step = _take_test_step(built, workload, task.files, model, room, precision)
     if workload.generates:
+        # A generation engine gets its own model unless this one is held in float32.
         held = precision if precision in HALVES else room.precision
         if held != "float32":
             del model  # there is no room for two models
@@ -213,6 +224,7 @@ def _room_for_base(spec: RunSpec, device: str, wanted: Precision | None) -> Room
         return learner_bytes(spec, fit, traits_of(room.device))
 
     if wanted:
+        # A room calls any 16-bit type bf16.
         return find_room(["bf16" if wanted in HALVES else wanted], needed_bytes, device)
     room = find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes, device)
     # Converting the weights on each use would slow the timed step, so float32 is preferred.
@@ -272,6 +284,7 @@ class _CountingStream:
     cursor = 0
 
     def __init__(self, length: int) -> None:
+        # The row has at most 256 tokens, whose low ids suit even a tiny vocabulary.
         self._tokens = np.arange(min(length, 256), dtype=np.int64) % 32
 
     def next_batch(self, batch_size: int) -> np.ndarray:
@@ -299,6 +312,8 @@ def _take_test_step(
         batch_size = min(batch_size, TRIAL_IMAGES if built.images else 1)
     test_inner = inner.model_copy(update={"batch_size": batch_size})
     spec = built.spec.model_copy(update={"inner": test_inner})
+    # Gradient checkpointing is forced if the weights are held below float32, and the step runs on
+    # the CPU or computes in float32.
     is_lean = room.precision != "float32" and (on_cpu or precision == "float32")
     wanted = Preferences(precision=precision, gradient_checkpointing=True if is_lean else None)
     device = measure_device(spec, room.device, threads=1)
@@ -307,6 +322,7 @@ def _take_test_step(
     fit = plan_fit(built.spec, device, wanted)
     task = open_task(spec, files)
     trainer: LocalModel
+    # Dummy tokens stand in for an RL run's rollouts, and for data that only members have.
     if not workload.has_examples or (spec.manifest and not built.data):
         stream = _CountingStream(spec.data.sequence_length)
         trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), room.device, fit=fit)
@@ -316,6 +332,7 @@ def _take_test_step(
         head_of(model)  # its first call runs a pass, which must not be timed as part of the step
     clock = time.process_time if on_cpu else time.perf_counter
     overhead_s = 0.0
+    # With `critical_steps`, members choose their batch by the fixed cost of an update.
     if inner.critical_steps and isinstance(trainer, InnerLoop):
         prefix_tokens = task.prefix_tokens() if built.data else 0
         overhead_s = trainer.measure_overhead_s(clock, prefix_tokens)
@@ -343,7 +360,7 @@ def _timed_steps(
         started = clock()
         may_overflow = trainer.loss_scale > 1
         result = trainer.step()
-        if result.tokens:
+        if result.tokens:  # a skipped step counts no tokens
             losses.append(result.loss)
         elif not may_overflow:
             raise NotFiniteError(
