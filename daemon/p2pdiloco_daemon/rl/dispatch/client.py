@@ -1,5 +1,9 @@
 """The client for the rollout workers of other nodes. `routes.py` is the server.
 
+In an RL run, the elected dispatcher has the members' workers generate the episodes. A *turn* is one
+answer of the model, and a *trajectory* is all turns of one episode. A `RemoteWorker` can play a
+turn, report its load, and return the last result that it *holds* of a trajectory.
+
 All turns sent to a peer share one websocket, opened on demand and closed when idle. A dead, slow or
 busy peer raises `ExchangeError`, and a protocol violation PeerError. A refused turn raises the same
 error as on a local worker.
@@ -111,6 +115,7 @@ class RemoteWorker(Worker):
             raise error_class(response.reason)
         asked = (turn.step, turn.trajectory)
         held = response.held.turn
+        # The worker now holds this turn if the trajectory has ended, and otherwise the next one.
         if (held.step, held.trajectory) != asked or not turn.turn <= held.turn <= turn.turn + 1:
             raise PeerError(f"{self.peer} was asked for {turn}, answered {held}")
         return response.played
@@ -142,7 +147,7 @@ class _Connection:
         self._traffic = traffic
         self._last_id = 0
         self._outgoing: asyncio.Queue[Request] = asyncio.Queue()
-        """Holds at most two messages per turn."""
+        """The queue needs no bound, since a turn adds at most an `Ask` and a `Withdraw`."""
         self._waiting: dict[int, asyncio.Future[Response]] = {}
 
     async def ask(self, turn: TurnId, history: bytes) -> Response:
@@ -156,6 +161,7 @@ class _Connection:
         try:
             return await future
         finally:
+            # A request that is still listed was cancelled, so the peer can stop generating.
             if self._waiting.pop(number, None):
                 self._outgoing.put_nowait(Withdraw(number))
 
@@ -167,6 +173,7 @@ class _Connection:
             try:
                 reason = await self._pump(socket)
             finally:
+                # The callers are told first, because closing the socket may take a while.
                 self._fail_pending(reason)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wire.CLOSE_TIMEOUT_S):
@@ -206,6 +213,7 @@ class _Connection:
             self._traffic.up[wire.TRAFFIC_KIND] += len(data)
 
     async def _receive(self, socket: aiohttp.ClientWebSocketResponse) -> ExchangeError | PeerError:
+        """Passes each response to its caller, and returns why the connection has ended."""
         while True:
             try:
                 message = await socket.receive(timeout=IDLE_S)
@@ -221,11 +229,13 @@ class _Connection:
                 response = wire.unpack(wire.RESPONSE, message.data)
             except PeerError as error:
                 return error
+            # Nobody waits for the response to a withdrawn turn, so it is dropped.
             future = self._waiting.pop(response.id, None)
             if future is not None and not future.done():
                 future.set_result(response)
 
     def _fail_pending(self, reason: ExchangeError | PeerError) -> None:
+        """Marks the connection as closed, and fails its requests. It may be called again."""
         self.is_open = False
         for future in self._waiting.values():
             if not future.done():

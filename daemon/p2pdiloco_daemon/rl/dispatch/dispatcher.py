@@ -1,5 +1,9 @@
 """Dispatches the rollouts of an RL run while this node is elected.
 
+Each version of the model has one *step*. Its dispatcher has the members' workers generate episodes,
+one *turn* (an answer of the model) at a time. It then sends each learner its *share* of them, and
+the merge of what they learn makes the next version.
+
     wait --elected--> roll out --all have ended--> share --next version--> wait
                            ^----a forged turn-----|
 
@@ -7,6 +11,10 @@ The core elects a dispatcher for each version. If the dispatcher or the lineage 
 all state here is dropped: the successor asks workers what they hold and members what they accepted.
 Two nodes that both believe they are elected only duplicate work, since members accept shares by
 their own view of the election (`SwarmView.may_dispatch`).
+
+A member that finds an invalid token in its share disputes it. The dispatcher then replays that
+share, and redoes the step once if a worker has indeed forged a turn. A node that is not elected
+watches the dispatcher instead, and has the core elect another if it stays idle.
 """
 
 import asyncio
@@ -61,7 +69,11 @@ class Dispatcher:
         inner_steps: int,
         checker: Checker,
     ) -> None:
-        """Creates an idle dispatcher. `step_of` builds a version's step, and runs in a thread."""
+        """Creates an idle dispatcher.
+
+        `step_of` builds a version's step, and runs in a thread. `rules` are the settings for
+        placing turns on workers. `receiver` takes this node's own share.
+        """
         self._swarm = swarm
         self._worker_of = worker_of
         self._receiver = receiver
@@ -120,6 +132,7 @@ class Dispatcher:
         now = asyncio.get_running_loop().time()
         has_share = self._receiver.groups(swarm.version) is not None
         is_waiting = swarm.me in swarm.learners() and not has_share
+        # Each request restarts the timeout. None holds it off while this node needs no share.
         signs = self._num_requests if is_waiting else None
         if self._timeout.is_over(swarm.version, swarm.dispatcher, signs, now):
             swarm.skip_synchronizer(
@@ -129,6 +142,7 @@ class Dispatcher:
     def _own_step(self) -> tuple[int, str | None] | None:
         """Returns the version and state digest to dispatch for, if this node is elected."""
         swarm = self._swarm
+        # The version is negative while this node has no model.
         is_mine = swarm.version >= 0 and swarm.dispatcher == swarm.me
         return (swarm.version, swarm.head) if is_mine else None
 
@@ -139,6 +153,7 @@ class Dispatcher:
             is_redo = self._redone_version == version
             while self._own_step() == (version, head) and not task.done():
                 await asyncio.wait((task,), timeout=POLL_S)
+                # `_recheck` has found a forged turn, so this try ends, and `run` starts another.
                 if not is_redo and self._redone_version == version:
                     break
         finally:
@@ -148,7 +163,7 @@ class Dispatcher:
             self._rollout = None
             self._sender = None
         if task.done() and not task.cancelled():
-            task.result()
+            task.result()  # raises the step's error, if it had one
 
     async def _step(self, version: int) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -157,6 +172,7 @@ class Dispatcher:
             pings.cancel()
 
     async def _dispatch(self, version: int) -> None:
+        """Generates a step's episodes, and then offers the shares until it is cancelled."""
         step = await asyncio.to_thread(self._step_of, version)
         checker = (
             self._checker.replaying_all() if self._redone_version == version else self._checker
@@ -177,7 +193,11 @@ class Dispatcher:
         await self._sender.run()
 
     async def _pass_over(self, step: Step) -> dict[int, list[bytes]]:
-        """Returns one failed episode per group, because only a merge leads to new tasks."""
+        """Returns one failed episode per group, for a step in which no trajectory has ended.
+
+        The learners still need shares, because only a merge leads to the next step and its new
+        tasks.
+        """
         self._swarm.note(
             f"step {step.number} brought nothing to learn from, and is skipped: its prompts"
             " leave no room within data.sequence_length, or the task's code or the workers failed"
@@ -201,7 +221,11 @@ class Dispatcher:
             await request_load(self._worker_of(worker))
 
     async def _recheck(self, rollout: StepRollout, peer: PeerId, episodes: Sequence[bytes]) -> None:
-        """Replays a whole share in which the peer reported an invalid token."""
+        """Replays a whole share in which the peer reported an invalid token.
+
+        If an episode is invalid, the step is marked to be redone. Otherwise the peer has raised a
+        false alarm, and its disputes are ignored for a while.
+        """
         version = rollout.step.number
         now = asyncio.get_running_loop().time()
         if self._redone_version == version or not self._false_alarms.over(peer, now):

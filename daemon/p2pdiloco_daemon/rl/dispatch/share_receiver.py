@@ -1,5 +1,10 @@
 """Receives and verifies this node's share of a step, for the learner.
 
+In an RL run, each version of the model has one *step*, whose episodes an elected *dispatcher*
+collects. A *share* is the part of them that one learner trains on. Each episode has a *trajectory*
+number, and a *group* is the trajectories with the same prompt. An episode's *transcript* can be
+checked without the model, whereas a *replay* recomputes its tokens with the model.
+
     POST /v1/rollouts/share/{step}   {"episodes": [...]} in msgpack -> 204 accepted, now or before;
                                      409 refused; 422 invalid token: recheck; 503 retry; 413
     GET  /v1/rollouts/share/{step}   {"groups": [...]} in msgpack: the accepted groups; 404
@@ -13,7 +18,8 @@ blamed on it.
 
 Nobody is blamed for an episode that the environment does not confirm here (but see `arbiter.py`).
 The same holds for an episode that only just fails a tolerant replay, since it may have passed with
-the sender's rounding. The learner gets placeholders for these episodes.
+the sender's rounding. The learner gets placeholders for these episodes, which count as failed. To
+*blame* a peer is to make the core avoid it for a while, and elect another dispatcher.
 """
 
 import asyncio
@@ -69,10 +75,12 @@ class Share:
     step: int
     head: str | None
     parts: list[tuple[bytes, ...]] = field(default_factory=list)
+    """The packed episodes of each accepted upload, since a share may arrive in several."""
     trajectories: set[int] = field(default_factory=set)
 
 
 _Judged = tuple[bytes, Verdict]
+"""A packed episode and the verdict on it."""
 
 
 class _WireShare(BaseModel):
@@ -142,8 +150,9 @@ class ShareReceiver:
             if share is self._share and not new:
                 return
             unusable: Mapping[int, Verdict] = {}
-            if peer != self._swarm.me:
+            if peer != self._swarm.me:  # Our own dispatcher has checked its episodes already.
                 unusable = await self._verify(peer, share, new)
+                # The version or the election may have changed during the checks.
                 self._require_dispatcher(peer, step)
             if unusable:
                 self._swarm.note(
@@ -163,6 +172,7 @@ class ShareReceiver:
         share = self._share
         if share is None or share.step != step:
             return None
+        # `head` identifies our present state, so it says nothing about an earlier step's share.
         is_past = step != self._swarm.version
         return share if is_past or share.head == self._swarm.head else None
 
@@ -193,6 +203,7 @@ class ShareReceiver:
         if defect is None:
             return refused
         text = f"an episode in the share of {short_id(peer)} is not true: {defect.refusal}"
+        # The sender replays only a sample, so its first invalid token in a step is not blamed.
         if not is_token or self._doubted == (peer, step):
             raise PeerError(text)
         self._doubted = (peer, step)
@@ -213,10 +224,11 @@ class ShareReceiver:
         judged = self._verified[1]
         refused = {}
         for trajectory, data in episodes.items():
+            # A placeholder stands for a lost episode, and has nothing to check.
             if trajectory < EPISODES_MAX and data == pack(placeholder(step, trajectory)):
                 continue
             known, verdict = judged.get(trajectory, (None, Verdict()))
-            if known != data:
+            if known != data:  # These bytes have not been judged yet.
                 self._require_dispatcher(peer, step)
                 verdict = await checker.judge(
                     peer, step, data, replays=False, ended=True, is_generator=False
@@ -242,7 +254,7 @@ class ShareReceiver:
         peer = PeerId(sender())
         step = int(request.match_info["step"])
         try:
-            self._require_dispatcher(peer, step)
+            self._require_dispatcher(peer, step)  # before a large body is read
             await self._receive(peer, step, request)
         except NotYet as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from error
@@ -294,7 +306,7 @@ def unpack_groups(body: bytes | bytearray) -> list[int]:
 
 
 def _is_proven(verdict: Verdict) -> bool:
-    """Returns whether an honest dispatcher's check finds the defect too."""
+    """Returns whether the defect is certain, so that an honest dispatcher would find it too."""
     return verdict.is_invalid and not verdict.is_borderline
 
 
