@@ -1,13 +1,21 @@
 """Generates one step's episodes on the workers that `Placement` chooses.
 
+In an RL run, one node per step is the *dispatcher*, and runs this module. A *turn* is one answer of
+the model. A *trajectory* is all turns on one task, and an *episode* is its record of tokens. A
+turn's *history* is the packed episode before it. `Placement` does no I/O: it takes events, and says
+which worker gets which turn. This module sends those requests, and polls the workers.
+
 The step begins with what the workers already hold (`takeover.py`). One task then owns the
 placement, and each placed turn runs as a task that ends by posting an event.
 
-A result counts only if it answers the request, extends its history and has a valid transcript. A
-random sample is also replayed. A worker that fails these checks is suspended, and its turns of this
-step are regenerated. A turn whose transcript cannot be confirmed here ends its episode as failed.
+A peer's result counts only if it answers the request, extends its history and has a valid
+*transcript*, which means that the environment gives the same prompt, replies and reward here. A
+random sample is also *replayed*: our own model recomputes its tokens. A worker that fails these
+checks is suspended, and its turns of this step are regenerated. A turn whose transcript cannot be
+confirmed here ends its episode as failed.
 
-Unless the run is exact, a turn that is generated twice may differ. The first result counts.
+Unless `rl.verification` is "exact", rounding may change a turn that is generated twice. The first
+result counts.
 """
 
 import asyncio
@@ -142,10 +150,12 @@ class StepRollout:
         """Rejects the worker responsible for a finished episode that proved invalid."""
         episode = unpack(data)
         givers = self.buffer.givers(episode.trajectory)
+        # The buffer names the worker that sent each turn, its *giver*.
         if len(givers) == len(episode.answers):  # Otherwise it is revoked already.
             self._reject(_at_fault(episode, givers, verdict), verdict.refusal)
 
     def stage_counts(self) -> dict[str, int]:
+        """Returns the number of trajectories in each stage, for the status page."""
         counts = Counter({TrajectoryStage.WAITING: self.step.num_trajectories})
         if self._placement:
             counts = Counter(trajectory.stage for trajectory in self._placement.trajectories)
@@ -191,6 +201,7 @@ class StepRollout:
                 self._turns[worker, turn] = play
                 play.add_done_callback(partial(self._forget, (worker, turn)))
             case Withdraw(worker, turn, reason, is_overdue):
+                # The worker is not to blame if the turn waits for our checks or the owner's code.
                 if is_overdue and ((worker, turn) in self._verifying or self._is_at_work(worker)):
                     return
                 if pending := self._turns.get((worker, turn)):
@@ -212,6 +223,7 @@ class StepRollout:
         That code takes one answer at a time, so an overdue turn may merely be waiting for it.
         """
         silent_s = self._now() - self._answered_at.get(worker, float("-inf"))
+        # The checker has an arbiter only in a run with the owner's code.
         return self._checker.arbiter is not None and silent_s < self._rules.turn_s_min
 
     def _start(
@@ -266,6 +278,7 @@ class StepRollout:
             self._on_load(worker, status)
 
     def _on_load(self, worker: PeerId, status: WorkerLoad) -> None:
+        """Makes a worker available if it has the step's weights, whose version is the step."""
         if is_installing(status, self.step) and worker not in self._present:
             return
         if status.version != self.step.number:
@@ -282,11 +295,13 @@ class StepRollout:
             return
         self._present.discard(worker)
         for (owner, _turn), play in list(self._turns.items()):
+            # A turn's own task may be the caller, and must run to its end.
             if owner == worker and play is not asyncio.current_task():
                 play.cancel()
         self._inbox.put_nowait(WorkerLost(worker, reason))
 
     def _failed(self, worker: PeerId, reason: str) -> None:
+        """Backs off from a worker whose request has failed, and moves its turns to others."""
         pause_s = self._reputation.failed(worker, reason, self._now())
         logger.info("%s gets no turns for %.0f s: %s", short_id(worker), pause_s, reason)
         self._lost(worker, reason)
@@ -322,13 +337,14 @@ class StepRollout:
     # ---------------------------------------------------------------- turns
 
     async def _run_turn(self, worker: PeerId, turn: TurnId, history: bytes) -> None:
+        """Requests and verifies one turn. The outcome reaches the placement as events."""
         try:
             result, num_reused = await self._request_with_retries(worker, turn, history)
-        except PeerError as error:
+        except PeerError as error:  # The reply breaks the protocol.
             self._reject(worker, str(error))
         except TurnRefused as error:
             self._on_refusal(worker, turn, str(error))
-        except Expected as error:
+        except Expected as error:  # The request has failed, as on a lost connection.
             self._failed(worker, describe_error(error))
         else:
             self._answered_at[worker] = self._now()
@@ -376,6 +392,7 @@ class StepRollout:
     async def _play(
         self, worker: PeerId, turn: TurnId, history: bytes, sent: bytes
     ) -> tuple[Grown, int]:
+        """Sends one request with the history `sent`, and checks its result against `history`."""
         played = await self._worker_of(worker).play(turn, sent)
         self._verifying.add((worker, turn))
         return await asyncio.to_thread(parse_result, history, played, turn), played.num_reused
@@ -385,7 +402,7 @@ class StepRollout:
     ) -> None:
         """Verifies a turn's result, stores it if it is valid, and tells the placement."""
         givers = [*self.buffer.givers(turn.trajectory), worker]
-        verdict = Verdict()
+        verdict = Verdict()  # An empty verdict accepts. Our own worker's turns are not judged.
         if self.buffer.history(turn) != history:
             self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
             return
@@ -397,6 +414,7 @@ class StepRollout:
             self._inbox.put_nowait(TurnFailed(worker, turn, verdict.refusal))
             if verdict.is_invalid:
                 self._reject(_at_fault(result.episode, givers, verdict), verdict.refusal)
+        # The trajectory may have moved on while the result was being judged.
         elif self.buffer.history(turn) == history and self.buffer.take(result, worker):
             answer = result.episode.answers[-1]
             new_tokens = answer.end - answer.start
@@ -421,6 +439,7 @@ class StepRollout:
             )
             if verdict.is_unchecked:
                 result = await asyncio.to_thread(result.as_failed)
+                # The third argument lists the episodes to replay: this one, or none.
                 [verdict] = await checker.verdicts(step, [result.data], [0] * replays, ended=True)
         return result, verdict
 
@@ -431,7 +450,7 @@ def _at_fault(episode: Episode, givers: Sequence[PeerId | None], verdict: Verdic
     That is None for a turn that was taken over, because its holder may have received it from
     another worker.
     """
-    if verdict.position < 0:
+    if verdict.position < 0:  # The verdict names no token, so the newest turn is blamed.
         return givers[-1]
     return givers[bisect_right([answer.start for answer in episode.answers[1:]], verdict.position)]
 

@@ -1,6 +1,11 @@
-"""The request bodies of OpenAI's API, and their commands to the worker.
+"""Validates the request bodies of OpenAI's API, and turns them into commands to the worker.
 
-Null means the default. Parameters that are not supported are in `neutral`.
+A request asks for `n` *choices*, or answers, to each of its prompts. Each choice becomes one
+`Question` to the rollout worker. Sizes are checked here, but only the worker has the tokenizer, and
+so only it can tell whether a prompt fits the model's context.
+
+Null means the default. A parameter that is not supported is dropped if its value would change
+nothing, and is refused otherwise. `neutral.py` lists those values.
 """
 
 import json
@@ -104,6 +109,7 @@ class GenerationRequest(_Object):
     seed: int | None = Field(default=None, ge=-(1 << 63), lt=1 << 63)
     """None picks a random seed, which the response reports."""
     trajectory: str = Field(default="", max_length=256)
+    """A name that, together with `seed`, selects the random numbers of the sampling."""
     fit: bool = False
     """Whether a limit that exceeds the context or `LOGPROBS_MAX` is lowered, not refused."""
     stop: Annotated[list[StopText], Field(max_length=STOPS_MAX)] = Field(
@@ -161,11 +167,15 @@ class GenerationRequest(_Object):
         return f"{'.'.join(map(str, first['loc']))}: {message}", name
 
     def questions(self, seed: int) -> list[Question]:
-        """Returns a worker request for each choice. The choices of a prompt differ in their
-        noise."""
+        """Returns a worker request for each choice, prompt by prompt.
+
+        The choices of a prompt share the seed. Their different `trajectory` names give them
+        different random numbers.
+        """
         common = Question(
             seed=seed,
             temperature=self.temperature,
+            # A `top_p` of 0 means the likeliest token alone, and is sent as a `top_k` of 1.
             top_k=max(0, self.top_k) if self.top_p else 1,
             top_p=self.top_p or 1.0,
             stops=json.dumps(self.stop),
@@ -185,9 +195,11 @@ class GenerationRequest(_Object):
         if self.best_of not in (1, self.n):
             raise ValueError("best_of: expected 1 or n, as choices are not ranked")
         questions = self.questions(seed=0)
+        # One question stands for all `n` choices of its prompt.
         sizes = [question.num_bytes for question in questions[:: self.n]]
         if max(sizes) > QUESTION_BYTES_MAX:
             raise ValueError("the prompt is too large, with any tools and schema; shorten them")
+        # One request may take half of the room that the worker has for all requests.
         if sum(sizes) * self.n > QUESTIONS_BYTES_MAX // 2:
             raise ValueError(
                 "the prompts times n are too large, with any tools and schema; send several "
@@ -221,6 +233,7 @@ class CompletionRequest(GenerationRequest):
 
     @property
     def prompts(self) -> list[str | list[int]]:
+        """The prompts, each a text or token ids. A flat list of ids is a single prompt."""
         if isinstance(self.prompt, str):
             return [self.prompt]
         tokens = [each for each in self.prompt if isinstance(each, int)]
@@ -285,6 +298,7 @@ class _Message(_Object):
     @field_validator("role", mode="before")
     @classmethod
     def _known_to_templates(cls, role: object) -> object:
+        # "developer" is OpenAI's newer name for the role "system".
         return "system" if role == "developer" else role
 
     @field_validator("tool_calls")
@@ -360,6 +374,7 @@ class ChatRequest(GenerationRequest):
         return "" if self.tool_choice == "required" else None
 
     def _chat(self) -> str:
+        """Returns the conversation as the JSON of `Submit.chat`, which the worker renders."""
         chat = self.model_dump(include={"messages", "tools"}, exclude_none=True)
         if self.tool_choice == "none":
             chat["tools"] = []
@@ -394,6 +409,7 @@ def _fitted(questions: list[Question]) -> list[Question]:
 
 
 def _num_logprobs_max(question: Question) -> int:
+    """Returns the most log-probabilities that the answer can have, alternatives included."""
     num_generated = question.num_tokens_max if question.spells_tokens else 0
     return (_num_echoed_max(question) + num_generated) * (1 + question.num_alternatives)
 

@@ -1,10 +1,13 @@
 """Serves the model in training through OpenAI's API.
 
 It has completions, chats and the list of models. docs/how-to/serving.md lists the parameters and
-the extensions.
+the extensions. `Completions` answers with this node's rollout worker, the child process that
+generates text. The bootstrap peer has no worker, so `forward` passes its requests to the node on
+the same machine.
 
     200    the answer, or with `stream` a stream of server-sent events, ended by `[DONE]`
     400    invalid request     413   too large     415   not JSON
+    404    this node runs no worker
     408    the body timed out
     429    too many requests   503   the worker is starting; both come with `Retry-After`
 
@@ -68,6 +71,10 @@ class Completions:
     """Handles all routes of `api_routes`, both on the status page's port and for peers."""
 
     def __init__(self, *, expects_worker: bool = True) -> None:
+        """Creates the handler, which has no worker until `rollouts` is set.
+
+        With `expects_worker`, requests get status 503 until then, and otherwise 404.
+        """
         self.rollouts: Rollouts | None = None
         """None until the node knows its run."""
         self.model = ""
@@ -84,6 +91,7 @@ class Completions:
         return self.rollouts
 
     def _models(self, request: web.Request) -> JsonObject:
+        """Returns the list of models, or the one model if the path names any."""
         worker = self._worker()
         if worker.chats is None:
             raise Unanswered(503, _STARTING)
@@ -114,7 +122,8 @@ class Completions:
             except RolloutsBusy as error:
                 status = 429 if isinstance(error, RolloutsFull) else 503
                 raise Unanswered(status, str(error)) from error
-            # A refusal is always the first event, and must be known before a stream starts.
+            # A request that the worker rejects is refused in its first event. That event is awaited
+            # here, because the HTTP status cannot change once a stream has started.
             begun = [(await _next(request, answer), answer) for answer in answers]
             if body.stream:
                 return await _stream(request, reply, begun)
@@ -147,6 +156,7 @@ async def _forward(request: web.Request, node_url: str | None) -> web.StreamResp
 
 
 async def _relay(request: web.Request, url: str, body: bytes | None) -> web.StreamResponse:
+    """Sends the request to `url`, and streams the node's response back to the client."""
     response = web.StreamResponse()
     headers = _passed_on(request.headers)
     ask = partial(aiohttp.request, allow_redirects=False, timeout=FORWARD_TIMEOUT)
@@ -169,6 +179,7 @@ def _passed_on(headers: Mapping[str, str]) -> dict[str, str]:
 async def _or_error(
     request: web.Request, answering: Awaitable[web.StreamResponse]
 ) -> web.StreamResponse:
+    """Awaits a handler, and turns `Unanswered` and `ClientGone` into responses."""
     try:
         return await answering
     except Unanswered as error:
@@ -176,6 +187,7 @@ async def _or_error(
     except ClientGone:
         if request.transport is not None:  # It may be connected but not reading.
             request.transport.abort()
+        # aiohttp needs a response, although no client reads it. 499 is nginx's status for this.
         return web.Response(status=499, reason="Client Closed Request")
 
 
@@ -203,7 +215,10 @@ async def _body(request: web.Request) -> bytes:
 async def _stream(
     request: web.Request, reply: Reply, begun: Sequence[tuple[Part | Finished, Answer]]
 ) -> web.StreamResponse:
-    """Sends the reply as server-sent events. Choices are generated together, but sent in order."""
+    """Sends the reply as server-sent events. Choices are generated together, but sent in order.
+
+    `begun` has each choice's first event, and the queue of its further events.
+    """
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
     await response.prepare(request)
     try:

@@ -1,5 +1,9 @@
 """Starts, calls and restarts the process that runs a task's code.
 
+An RL run may carry a Python file of its owner's, which defines rewards, tools or an environment.
+That file runs only in a child process (`child.py`), which answers each line of JSON with one line.
+A timeout or a crash ends the process, and the caller then calls `start` again. All calls block.
+
 The limits on time and memory guard against mistakes. They are not a sandbox: the code can do
 whatever the user can.
 """
@@ -44,6 +48,7 @@ class Code:
 
     path: Path
     digest: str
+    """The SHA-256 that the file must have. The process refuses to run any other content."""
     name: str
     """The file's name in messages."""
     timeout_s: float
@@ -51,19 +56,24 @@ class Code:
     scratch: Path
     """The folder in which each process gets a working directory."""
     shows_prints: bool = False
+    """Whether the code's output goes to our stderr, instead of being discarded."""
 
 
 class Reply(BaseModel):
-    """Any reply of the process."""
+    """Any reply of the process. Each kind of request fills only some of the fields."""
 
     reply: str | list[Message] | None = None
+    """The prompt, or the environment's reply to an answer. For "describe", it is a summary."""
     reward: float | None = None
     rewards: list[str] = []
+    """Names of reward functions or, beside `reward`, their separate scores as text."""
     has_environment: bool = False
     tools: list[JsonValue] = []
     error: str | None = None
     line: int | None = None
+    """The line of the owner's file at which `error` arose."""
     is_fatal: bool = False
+    """Whether the process must not be used again, as after it has run out of memory."""
 
 
 class CodeProcess:
@@ -116,6 +126,7 @@ class CodeProcess:
         return reply
 
     def failure(self, cause: str, line: int | None = None) -> EnvironmentFailed:
+        """Returns, for the caller to raise, an error that names the file and the line."""
         place = f"{self.code.name}, line {line}" if line else self.code.name
         return EnvironmentFailed(shown(f"{place}: {cause}"))
 
@@ -140,6 +151,7 @@ class _Child:
             code.scratch.mkdir(parents=True, exist_ok=True)
             home = tempfile.mkdtemp(dir=code.scratch)
             stack.callback(shutil.rmtree, home, ignore_errors=True)
+            # The process writes its stack to this file when it times out or crashes.
             self._trace = stack.enter_context(tempfile.TemporaryFile(dir=code.scratch))
             ours, theirs = socket.socketpair()
             self._channel = stack.enter_context(ours)
@@ -177,9 +189,11 @@ class _Child:
             raise ValueError("its reply cannot be read") from None
 
     def cause(self, error: Exception, limit: str) -> str:
-        """Explains an error of `ask`."""
+        """Explains an error of `ask`. `limit` is the time limit in words."""
         if isinstance(error, ValueError):
             return str(error)
+        # The process's own timer ends it by SIGALRM. A process that is silent but still alive
+        # counts as timed out too.
         status = -signal.SIGALRM
         if not isinstance(error, TimeoutError):
             with suppress(subprocess.TimeoutExpired):
@@ -194,6 +208,7 @@ class _Child:
         with suppress(OSError, ValueError):
             trace = os.pread(self._trace.fileno(), _READ_BYTES, 0).decode(errors="replace")
             ending = re.escape(f"{self._path.parent.name}/{self._path.name}")
+            # faulthandler writes `File "PATH", line N` for each frame, the innermost first.
             if found := re.search(rf'{ending}", line (\d+)', trace):
                 return int(found[1])
         return None
@@ -207,7 +222,7 @@ class _Child:
 
 
 def _spawn(code: Code, home: str, channel_fd: int, trace_fd: int) -> subprocess.Popen[bytes]:
-    output = 2 if code.shows_prints else subprocess.DEVNULL
+    output = 2 if code.shows_prints else subprocess.DEVNULL  # Descriptor 2 is our stderr.
     arguments = map(str, (channel_fd, trace_fd, code.memory_mb))
     return subprocess.Popen(
         bound_command("p2pdiloco_daemon.rl.user_code.child", *arguments),
@@ -217,7 +232,7 @@ def _spawn(code: Code, home: str, channel_fd: int, trace_fd: int) -> subprocess.
         pass_fds=(channel_fd, trace_fd),
         cwd=home,
         env=_environment(home),
-        process_group=0,
+        process_group=0,  # In a group of its own, it can be killed with all that it starts.
     )
 
 

@@ -1,5 +1,10 @@
 """The `Task` of a run that has its own code, as the daemon and the rollout worker see it.
 
+A `Task` gives one *dialogue* for each seed: a prompt, and an environment that replies to the
+model's answers until it ends with a reward. `OwnTask` takes the prompts from the run's *rows*,
+which are the records of the owner's data, unless the code's environment makes them. Replies and
+rewards come from the owner's Python file, which runs in a `CodeProcess` behind a `ReplyCache`.
+
 The caller must have the member's consent to run that code.
 """
 
@@ -119,12 +124,14 @@ class OwnTask:
         self._folder = code.path.parent
         self._part = HELD_OUT if held_out else TRAINING
         self._process = CodeProcess(code)
+        # The process may keep a whole step's dialogues open, and one more for each group.
         self._replies = ReplyCache(self._process, rl.num_groups * (rl.group_size + 1), on_call)
         self._failures = _FailureLog(tell)
         self._step = 0
 
     @cached_property
     def contents(self) -> Contents:
+        """What the owner's check found in the code and the rows, as the run's files record it."""
         return Contents.model_validate_json((self._folder / CONTENTS_FILE).read_bytes())
 
     def at_step(self, step: int) -> "OwnTask":
@@ -134,8 +141,11 @@ class OwnTask:
         return task
 
     def begin(self, seed: int) -> Dialogue:
+        """Starts the dialogue of a seed. Raises `EnvironmentFailed`."""
         try:
             row = self.row_of(seed)
+            # The process ignores the key "of". That key gives different digests to seeds that share
+            # a row, and so their own cached replies and random numbers.
             request = {"do": "begin", "row": row, "global_step": self._step, "of": seed}
             history = History.of(request | self._conventions)
             prompt = self._prompt(row, history)
@@ -158,9 +168,13 @@ class OwnTask:
         return dict.fromkeys(contents.columns) | row
 
     def comparing(self, seed: int, group: Sequence[Completion]) -> list[str]:
-        """Returns the reward functions that compare the answers of a group, if they get it whole.
-        The process must be running."""
+        """Returns the names of the reward functions whose scores depend on the rest of the group.
+
+        TRL gives a function a whole group of answers, whereas a run gives it one answer at a time.
+        The owner's check therefore looks for such functions. The process must be running.
+        """
         request = {"do": "compare", "row": self.row_of(seed), "answers": list(map(_answer, group))}
+        # Each answer is played, scored alone, and scored in the group.
         timeout_s = 3 * len(group) * self._process.code.timeout_s
         return self._process.ask(request | self._conventions, timeout_s).rewards
 
@@ -171,11 +185,13 @@ class OwnTask:
     def _conventions(self) -> dict[str, bool]:
         """The request's extra key for TRL's conventions.
 
-        Earlier runs must not get it, because a request's digest seeds the code's `random`.
+        It says that the file's call of TRL's trainer defines the task. Other runs must not get the
+        key even as False, because a request's digest seeds the code's `random`.
         """
         return {"follows_script": True} if self.contents.follows_script else {}
 
     def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
+        """Returns the prompt: from the code if it has an environment, and else from the row."""
         has_reset = self.contents.has_environment
         match self._replies.reply_to(history).reply if has_reset else row.get("prompt"):
             case str() as text:
@@ -221,10 +237,12 @@ class _Dialogue:
         return self._then({"do": "step", "answer": _answer(completion)})
 
     def truncate(self) -> Ended | Failed:
+        """Scores a trajectory that has reached a limit before the code ended it."""
         outcome = self._then({"do": "finish"})
         return outcome if isinstance(outcome, Ended | Failed) else NO_REWARD
 
     def _then(self, request: dict[str, object]) -> Observed | Replied | Ended | Failed:
+        """Adds a request to the history, and returns the code's reply as an outcome."""
         self._history = History.of(request, self._history)
         try:
             reply = self._replies.reply_to(self._history)
@@ -235,6 +253,7 @@ class _Dialogue:
         if reply.reward is None:
             return self._logged(NO_REWARD)
         scores = map(float, reply.rewards[:SCORES_MAX])
+        # A score that is too large or NaN becomes None.
         return Ended(reply.reward, tuple(s if abs(s) <= REWARD_MAX else None for s in scores))
 
     def _logged(self, outcome: Failed) -> Failed:

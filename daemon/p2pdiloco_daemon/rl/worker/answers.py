@@ -1,4 +1,11 @@
-"""Answers the API's requests inside the rollout process."""
+"""Answers the API's requests inside the rollout process.
+
+Each `Submit` from the daemon is tokenized, checked against the context length, and queued in the
+*engine*, which generates for all requests in batches. After each engine step, `Answers.take` turns
+the new tokens into text and sends them to the daemon. A request may also ask for an *echo*, which
+is its prompt with the log-probability of each token, or for an answer that fits a JSON schema. The
+turns of an RL run share the engine, but are handled in `turns.py`.
+"""
 
 import json
 from collections.abc import Callable, Sequence
@@ -44,6 +51,8 @@ def context_length(engine: Backend, trained_length: int, *, has_turns: bool) -> 
 
     In an RL run, that is the training length. All rows of the cache are as long as the longest, so
     a longer request would hold up the run's turns.
+
+    `has_turns` says that the run is an RL run.
     """
     return min(engine.length_max, trained_length) if has_turns else engine.length_max
 
@@ -75,8 +84,9 @@ class Answers:
     ) -> None:
         """Creates the handler. `trained_length` is the sequence length of training.
 
-        The worker's memory is planned for a float64 pass of that length, so longer requests do not
-        use the tie-breaker.
+        `has_turns` says that the run is an RL run. In an exact run, the engine decides a near tie
+        between two tokens by a float64 pass. The worker's memory is planned for such a pass of
+        `trained_length`, so longer requests do without it.
         """
         self._engine = engine
         self._detokenizer = detokenizer
@@ -91,6 +101,7 @@ class Answers:
         return request_id in self._open
 
     def submit(self, command: Submit) -> None:
+        """Queues a request in the engine, or sends `RequestRefused`."""
         try:
             prompt = self._detokenizer.prompt(command)
             num_tokens_max = self._limit(command, len(prompt.tokens))
@@ -177,6 +188,7 @@ class Answers:
         return None
 
     def _constraint(self, schema: str) -> JsonConstraint:
+        """Returns a constraint that enforces this JSON schema. Raises ValueError if none can."""
         if not isinstance(self._detokenizer, ModelDetokenizer):
             raise ValueError("response_format needs a model that has a tokenizer of its own")
         if self._grammars is None:
@@ -220,6 +232,7 @@ class Answers:
             self._send(message)
 
     def _send_tokens(self, answer: _Answer, progress: Progress) -> int:
+        """Sends the new tokens up to any stop string, and returns how many those are."""
         ids = [token.token for token in progress.tokens]
         num_tokens, text = answer.completion.extend(ids, is_last=progress.finish is not None)
         tokens = progress.tokens[:num_tokens]

@@ -1,5 +1,11 @@
 """Messages between the daemon (`worker`) and its rollout process.
 
+The process serves two kinds of work. A *completion* (`Submit`) answers a request of the OpenAI API.
+In an RL run, it also generates *turns* (`Play`), each of which is one answer of the model within a
+*trajectory*, and verifies (`Check`) *episodes*, which are the recorded tokens of trajectories. The
+*policy* is the model's weights, and its version is the number of merges in them. A reply carries
+the `id` of its command.
+
 Weights travel in shared memory, one float32 vector per fragment. Numeric arrays travel as bytes.
 """
 
@@ -23,7 +29,9 @@ class Start:
     device: str
     threads: int
     rows_max: int
+    """The most sequences that the engine generates at once."""
     waiting_max: int
+    """The most requests that may wait in the engine's queue."""
     backend: str
     """One of `limits.backends.BACKENDS`."""
     directory: str = ""
@@ -45,6 +53,7 @@ class Submit:
     prompt_tokens: bytes = b""
     """int32, little-endian."""
     trajectory: str = ""
+    """A name that, together with `seed`, selects the random numbers of the sampling."""
     num_tokens_max: int = 16
     seed: int = 0
     temperature: float = 1.0
@@ -59,7 +68,9 @@ class Submit:
     fits: bool = False
     """Whether `num_tokens_max` is lowered to what the context has room for."""
     spells_tokens: bool = False
+    """Whether the text of each token is sent too, as a response with log-probabilities needs."""
     num_alternatives: int = 0
+    """How many of the likeliest tokens are reported beside each token."""
     echoes: bool = False
     """Whether the prompt is sent back, with the likelihoods of its tokens."""
     schema: str = ""
@@ -93,7 +104,7 @@ class Check:
     step: int
     episode: bytes
     ended: bool
-    """Whether the episode must be complete or partial."""
+    """True if the episode must be complete, and False if it must be partial."""
     replayed: bool
     """Whether its tokens are recomputed too."""
 
@@ -201,6 +212,7 @@ class Transcribed:
     reward: float
     has_failed: bool
     is_cut: bool
+    """Whether a limit has cut the episode short."""
     num_turns: int
     texts: str
     """A JSON list of alternating prompts and answers, from the first turn and the last few."""
@@ -251,12 +263,14 @@ class EngineLoad:
     running: int
     waiting: int
     cache_share: float
+    """The fraction of the KV cache that is in use."""
     version: int
     tokens: int
     """Generated tokens."""
     drafted: int
+    """Tokens that speculative decoding has proposed."""
     held: int
-    """Accepted draft tokens."""
+    """Those of the drafted tokens that were accepted."""
     busy_s: float
     """Time spent in steps."""
 
@@ -269,9 +283,9 @@ class Speeds:
     cache_tokens: int
     prefill_tokens_per_s: float
     batches: bytes
-    """int32, little-endian."""
+    """The measured batch sizes: int32, little-endian."""
     token_s: bytes
-    """One value per batch size: float32, little-endian."""
+    """The seconds per token and sequence at each batch size: float32, little-endian."""
 
 
 Message = (

@@ -1,8 +1,13 @@
 """The rollout process, which generates with the daemon's current policy.
 
-It handles commands between engine steps, and blocks on them when idle. It exits on `Stop`, or when
-the control socket closes. `worker` starts it with the arguments `CONTROL_FD MEMORY_FD`, and sends
-`Start` first.
+The *policy* is the model's newest weights, which arrive in shared memory. The *engine* generates
+with them in batches, a few tokens per *step*. It is either the built-in one or vLLM, and the last
+part of this file chooses and builds it. `Answers` feeds it the API's requests. In an RL run,
+`Turns` also feeds it the model's turns in the run's tasks, and checks the episodes of peers.
+
+The process handles commands between engine steps, and blocks on them when idle. It exits on `Stop`,
+or when the control socket closes. `worker` starts it with the arguments `CONTROL_FD MEMORY_FD`, and
+sends `Start` first.
 """
 
 import atexit
@@ -115,7 +120,11 @@ class WorkerSocket:
 
 
 class WallClockRatio:
-    """The smoothed ratio of wall time to the engine's clock, which may be CPU time."""
+    """The smoothed ratio of wall time to the engine's clock, which may be CPU time.
+
+    The engine measures its speed by its own clock. The ratio converts that speed to what others can
+    expect of this worker on a machine that also does other work.
+    """
 
     def __init__(self) -> None:
         self._wall_s = 0.0
@@ -174,7 +183,10 @@ class RolloutProcess:
             self._answers.close()
 
     def turn(self) -> None:
-        """Handles commands, waiting for one if idle, then runs one step and one check."""
+        """Runs one iteration of the main loop, which is unrelated to a turn of a trajectory.
+
+        It handles commands, waiting for one if idle, and then runs one step and one check.
+        """
         self._report_load()
         has_checks = self._turns is not None and self._turns.has_checks
         for command in self._control.commands(wait=not (self._engine.has_work or has_checks)):
@@ -226,6 +238,7 @@ class RolloutProcess:
         self._answers.submit(command)
 
     def _install(self, command: InstallWeights) -> None:
+        """Copies the policy from shared memory into the engine, and answers with `Installed`."""
         started = self._clock()
         weights = {
             slot.name: torch.from_numpy(vector[slot.span]).view(slot.shape)
@@ -279,6 +292,7 @@ class RolloutProcess:
         self._load_at = now + LOAD_PERIOD_S
 
     def _report_speeds(self) -> None:
+        """Sends the engine's capacity and its speeds in wall time, by which turns are placed."""
         engine = self._engine
         factor = self._wall_ratio.factor
         pace = engine.pace.token_s
@@ -296,6 +310,7 @@ class RolloutProcess:
 
 def main(control_fd: int, memory_fd: int) -> None:
     """Runs one worker; returns when it was told to leave or the daemon is gone."""
+    # The daemon decides when its worker stops.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for fd in (control_fd, memory_fd):
         os.set_inheritable(fd, False)
@@ -325,6 +340,7 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
     task = open_task(RunSpec.model_validate_json(start.spec), files)
     spec = task.spec
     fragments = fragments_of(spec)
+    # `is_exact` only forbids TF32 here. It applies whether or not the run's verification is exact.
     activate(start.device, is_exact=True)
     engine = _backend(start, task, control)
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
@@ -348,6 +364,7 @@ def _own_task(spec: RunSpec, files: RunFiles, control: WorkerSocket) -> OwnTask:
     """Opens the owner's task. A node starts its worker only after its member has consented to the
     code."""
 
+    # Without a text, the note tells the daemon's watchdog that the process is alive.
     def note(text: str = "") -> None:
         control.post(Noted(text))
 
@@ -383,7 +400,8 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
         drafter=SuffixDrafter(),
         version=NO_VERSION,
         is_exact=spec.rolls_out_exactly,
-        # An adapter may change faster than a CPU prefills, and no answer would then end.
+        # New weights make running requests compute their caches again, except with an adapter
+        # outside RL. That may change faster than a CPU prefills, and no answer would then end.
         recomputes=spec.rl is not None or spec.adapter is None,
     )
 
@@ -391,8 +409,8 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
 def _vllm_backend(start: Start, task: Task, wanted: Preferences, control: WorkerSocket) -> Backend:
     """Starts and tests vLLM.
 
-    Only an RL run needs the worker's own model, for replays. In other runs, that model stays mapped
-    from its file.
+    Only an RL run needs the worker's own model, to recompute the tokens of peers. In other runs,
+    that model stays mapped from its file.
     """
     spec = task.spec
     if reason := why_not_vllm(spec, wanted.precision):
@@ -416,7 +434,7 @@ def _vllm_backend(start: Start, task: Task, wanted: Preferences, control: Worker
         require_verifiable(engine, spec.data.sequence_length)
         on_failure.pop_all()
     atexit.register(engine.close)
-    engine.version = NO_VERSION
+    engine.version = NO_VERSION  # The engine still has the test's random adapter.
     return engine
 
 
@@ -428,6 +446,7 @@ def _plan(
     if device.traits.shares_host_memory:
         device = replace(device, free_bytes=min(device.free_bytes, start.budget_bytes))
     plan = plan_worker(spec, device, wanted, backend, start.rows_max)
+    # The limit lies above the plan, to allow for the allocator's waste and the device's buffers.
     limit_memory(start.device, int(plan.total_bytes / USABLE_SHARE) + KERNEL_BYTES)
     return plan.precision, Limits(
         cache_bytes=plan.cache_bytes, num_rows_max=start.rows_max, num_waiting_max=start.waiting_max

@@ -1,7 +1,12 @@
-"""The local `Worker`: plays turns and checks episodes in the subprocess.
+"""The daemon's side of the RL work in its rollout process: playing turns and checking episodes.
 
-Results are held until the policy changes, for a dispatcher that takes over. A turn in progress is
-cancelled when its last caller leaves.
+A *turn* is one answer of the model in a *trajectory*, and an *episode* is the trajectory's packed
+tokens. The *dispatcher*, which may be this node or a peer, hands out the turns of a step. Each turn
+or check is a numbered command to the process, whose reply carries the same number.
+
+The last result of each trajectory is *held* until the weights change. The dispatcher then need not
+send the history again, and a dispatcher that takes over can collect the results. Callers that ask
+for the same turn share one request, which is cancelled when the last of them leaves.
 """
 
 import asyncio
@@ -84,6 +89,7 @@ class LocalWorker(Worker):
 
     @property
     def is_ready(self) -> bool:
+        """Whether the process has weights that are still valid, and has reported its speeds."""
         return None not in (self.version, self._held_version, self._speeds)
 
     @property
@@ -111,8 +117,11 @@ class LocalWorker(Worker):
         raise RolloutsBusy("our own worker does not hold it any more")
 
     async def play(self, turn: TurnId, history: bytes, *, dispatched: bool = True) -> Played:
-        """Plays a turn. Only `dispatched` turns read and update the held turns. Otherwise any peer
-        could plant a forged history, which the dispatcher's next turn would continue."""
+        """Plays a turn. `dispatched` says that the caller is the step's dispatcher.
+
+        Only `dispatched` turns read and update the held turns. Otherwise any peer could plant a
+        forged history, which the dispatcher's next turn would continue.
+        """
         if dispatched:
             history = history or self._held.history_of(turn)
         playing = self._playing_of(turn, history) or self._begin(turn, history)
@@ -121,6 +130,7 @@ class LocalWorker(Worker):
             playing.is_dispatched = True
         playing.num_waiters += 1
         try:
+            # The shield keeps one caller's cancellation from reaching the other callers.
             reply = await asyncio.shield(playing.reply)
         finally:
             playing.num_waiters -= 1
@@ -139,12 +149,16 @@ class LocalWorker(Worker):
         *,
         ended: bool = True,
     ) -> list[Verdict]:
-        """Returns the verdict on each packed episode; `ended` says whether it must be
-        complete or partial. Episodes at the indices `replayed` are also recomputed, as far as the
-        current policy chose their tokens. Raises RolloutsBusy, or TurnRefused outside RL runs."""
+        """Returns the verdict on each packed episode.
+
+        With `ended` the episodes must be complete, and without it they must be partial. Episodes at
+        the indices `replayed` are also recomputed, as far as the current policy chose their tokens.
+        Raises RolloutsBusy, or TurnRefused outside RL runs.
+        """
         found: list[Verdict] = []
         for first in range(0, len(episodes), CHECKS_AT_ONCE):
             part = episodes[first : first + CHECKS_AT_ONCE]
+            # Indices of other parts fall outside this one, and match nothing.
             some = [index - first for index in replayed]
             found += await self._check(step, part, some, ended)
         return found
@@ -217,7 +231,7 @@ class LocalWorker(Worker):
                 waiting.append((number, reply))
                 if len(episode) <= HISTORY_BYTES_MAX:
                     worker.send(Check(number, step, episode, ended, index in replayed))
-                else:
+                else:  # It cannot be sent to the process, so it is refused here.
                     self._resolve(Checked(number, f"it has {len(episode)} bytes"))
             return [_checked(await reply) for _number, reply in waiting]
         finally:
@@ -231,6 +245,7 @@ class LocalWorker(Worker):
         return number, future
 
     def _cancel(self, number: int) -> None:
+        """Cancels a request in the process, unless it has been answered already."""
         if self._waiting.pop(number, None):
             self._serving_child().send(Cancel(number))
 
@@ -244,6 +259,7 @@ def _played(turn: TurnId, reply: messages.TurnPlayed) -> Played:
 def _checked(reply: _Reply) -> Verdict:
     if not isinstance(reply, Checked):
         raise _refusal(reply)
+    # After its id, `Checked` has the fields of `Verdict` in the same order.
     return Verdict(*astuple(reply)[1:])
 
 

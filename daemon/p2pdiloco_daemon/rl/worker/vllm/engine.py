@@ -1,10 +1,15 @@
 """A `Backend` that uses a vLLM server, with one streamed completion per running request.
 
+`rollout/backend.py` documents the methods. The server holds the frozen base model, and each new
+policy is loaded into it as a LoRA adapter. A *draft* is a run of tokens that speculative decoding
+proposes, and the model then accepts or rejects.
+
 vLLM batches, caches and drafts by itself, so a step only collects the tokens that have arrived. The
 backend's event loop runs only during its calls. New weights interrupt the completions, which then
 continue as new completions.
 
-The server does not return full logits, so replays use the worker's own model.
+The server does not return full logits. A *replay*, which recomputes a peer's tokens to verify them,
+therefore uses the worker's own model.
 """
 
 import asyncio
@@ -55,6 +60,7 @@ _DRAFTS = {
     "num_speculative_tokens_per_batch_size": _DRAFTS_BY_BATCH,
 }
 _TRIAL_TOKENS = 4
+"""The tokens that each request generates when `calibrate` times a batch size."""
 
 
 class VllmEngine:
@@ -152,6 +158,7 @@ class VllmEngine:
     def cancel(self, request_id: str) -> None:
         for running in list(chain(self._waiting, self._running)):
             if running.request.id == request_id:
+                # An interrupted request returns to the queue, so both kinds are removed from there.
                 self._interrupt([running] if running in self._running else [])
                 self._waiting.remove(running)
                 self._unreported.append(Progress(request_id, (), Finish.CANCELLED))
@@ -193,6 +200,7 @@ class VllmEngine:
         )
 
     def calibrate(self) -> None:
+        """Times decoding at the batch sizes 1, 2, 4 and so on, and then one prefill."""
         num_rows = max(1, self.num_rows_of(self.length_max))
         self._costs.measure(
             [1 << power for power in range(num_rows.bit_length())],
@@ -219,6 +227,8 @@ class VllmEngine:
 
     async def _stream(self, running: Running) -> None:
         """Streams one completion. Its last tokens are held back until the usage has arrived."""
+        # A resumed completion has part of the answer in its prompt. Its count of cached tokens
+        # therefore says nothing about the request's own prompt.
         is_whole = len(running.tokens) == len(running.request.prompt)
         last = tuple[Token, ...]()
         async with aclosing(self._server.complete(running)) as events:
@@ -260,6 +270,7 @@ class VllmEngine:
         self._waiting.extendleft(reversed(interrupted))
 
     def _observe(self, batch: int, num_tokens: int, seconds: float) -> None:
+        """Counts a step, and updates speed and metrics when a window ends or the work runs out."""
         self.busy_s += seconds
         self._window_s += seconds
         self._window_tokens += num_tokens
@@ -273,11 +284,13 @@ class VllmEngine:
     def _read_metrics(self) -> None:
         metrics = self._run(self._server.metrics())
         cache = metrics["vllm:cache_config_info"].labels
+        # vLLM reserves one block as a placeholder, which holds no tokens.
         self.cache_tokens = (int(cache["num_gpu_blocks"]) - 1) * int(cache["block_size"])
         self.num_drafted = int(metrics["vllm:spec_decode_num_draft_tokens_total"].value)
         self.num_held = int(metrics["vllm:spec_decode_num_accepted_tokens_total"].value)
 
     def _trial_seconds(self, batch: int, num_prompt_tokens: int, num_tokens: int) -> float:
+        """Returns the time that `batch` made-up requests of these lengths take together."""
         started = self._clock()
         trial = partial(Request, prompt=(0,) * num_prompt_tokens, num_tokens_max=num_tokens)
         for name in map(str, range(batch)):
@@ -288,6 +301,7 @@ class VllmEngine:
 
 
 def _reserved_rank(model: PreTrainedModel) -> int:
+    """Returns the rank to reserve for the model's adapter. Raises VllmFailed if vLLM cannot."""
     [config] = model.peft_config.values()
     adapted = [each.base_layer for each in model.modules() if hasattr(each, "base_layer")]
     head = model.get_output_embeddings()
@@ -306,4 +320,5 @@ def _adapter_files(model: PreTrainedModel) -> tuple[str, bytes]:
         for name, matrix in model.named_parameters()
         if ".lora_" in name
     }
+    # The config holds sets, which `sorted` turns into lists.
     return json.dumps(config.to_dict(), default=sorted), save(matrices)

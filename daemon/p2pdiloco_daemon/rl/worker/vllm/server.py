@@ -1,5 +1,9 @@
 """Starts `vllm serve` on a Unix socket, and speaks its HTTP API.
 
+The server runs in vLLM's own Python environment, as a child of the rollout worker. It gets token
+ids, not text, and leaves the sampling to our logits processor (`processor.py`), so that peers can
+verify its tokens. Each new policy is loaded as a LoRA adapter.
+
 The server is in the worker's process group, so the node ends both together. If the node is killed,
 a guard does that, since vLLM's engine process outlives its parent and would keep its VRAM.
 
@@ -78,6 +82,8 @@ class Server:
                 stdout=log,
                 stderr=log,
             )
+        # Nothing is written to this pipe. The guard's `read` returns when the worker dies and its
+        # end closes, and the guard then kills the whole process group.
         watched, self._lifeline = os.pipe()
         guard = f"read _; kill -9 -{os.getpid()}"  # a worker leads its group
         self._guard = subprocess.Popen(["/bin/sh", "-c", guard], stdin=watched)
@@ -85,7 +91,8 @@ class Server:
         self._family = set(process_tree(self._process.pid))
         """The server's processes. They are recorded early, since they cannot be found once it has
         died."""
-        self._handle = os.open(directory, os.O_PATH)  # a socket's path has at most 107 bytes
+        # A socket's path has at most 107 bytes, so the socket is reached through this descriptor.
+        self._handle = os.open(directory, os.O_PATH)
         self._adapters: deque[tuple[Path, int]] = deque()
         """The folder and memory file of the newest adapter, and of the one before it, which vLLM
         may read again for a request that it has yet to abort."""
@@ -111,6 +118,7 @@ class Server:
             raise self._failure(f"vLLM ended with exit code {self._process.returncode}")
 
     async def until_ready(self) -> None:
+        """Waits until the server is healthy, and records its processes. Raises VllmFailed."""
         with suppress(TimeoutError):
             async with asyncio.timeout(START_S):
                 while True:
@@ -149,16 +157,18 @@ class Server:
             "max_tokens": running.num_left,
             "stop_token_ids": sorted(request.stop_tokens),
             "ignore_eos": True,
+            # vLLM samples greedily. Our logits processor reads the real settings from `vllm_xargs`,
+            # and leaves only the token that they give.
             "temperature": 0,
             "vllm_xargs": {"p2pdiloco": json.dumps([request.trajectory, asdict(request.sampling)])},
-            "logprobs": 0,
+            "logprobs": 0,  # This asks for the chosen token's value, without alternatives.
             "return_token_ids": True,
             "stream": True,
             "stream_options": {"include_usage": True},
         }
         async with self._call("POST", "/v1/completions", body, timeout_s=None) as response:
             async for line in response.content:
-                if line.startswith(b"data: {"):
+                if line.startswith(b"data: {"):  # This skips blank lines and the final `[DONE]`.
                     event = json.loads(line.removeprefix(b"data: "))
                     if "error" in event:
                         raise self._failure(f"vLLM failed in a completion: {event['error']}")
@@ -188,6 +198,7 @@ class Server:
     async def _call(
         self, method: str, path: str, body: object, timeout_s: float | None
     ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Yields a successful response. Raises VllmFailed, with the exit code if vLLM has ended."""
         timeout = aiohttp.ClientTimeout(timeout_s)
         try:
             async with self._session.request(method, path, json=body, timeout=timeout) as response:
@@ -208,6 +219,7 @@ class Server:
         with self._log.open("rb") as log:
             log.seek(max(0, self._log.stat().st_size - _LOG_TAIL_BYTES))
             lines = log.read().decode(errors="replace").splitlines()
+        # "rror: " matches both "ValueError: " and "error: ".
         errors = [line for line in lines if "rror: " in line and "WARNING" not in line]
         cause = f" ({printable(errors[0][-300:])})" if errors else ""
         return VllmFailed(f"{what}{cause}; see {self._log}")
