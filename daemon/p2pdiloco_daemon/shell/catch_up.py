@@ -2,6 +2,14 @@
 
 The core first asks a donor for its merge records and its list of snapshots (`FetchRecords`). It
 then chooses a snapshot and the merges after it, which are downloaded and applied here (`CatchUp`).
+
+A *donor* is a peer that serves its states, and a *record* is the signed commit of one merge. A
+record has the digests of the merge and of the resulting state, against which all downloads are
+checked. The *core* (`p2pdiloco/node.py`) decides, and hears of each result as an event.
+
+A node that goes back to an earlier state can be its own donor. It then offers its log, its
+*fallback* (the model that it set aside before it tried another), or on the bootstrap peer a state
+that was kept for the owner's rollback.
 """
 
 import asyncio
@@ -90,7 +98,7 @@ class CatchUpHandlers:
                 )
             )
         finally:
-            if action.stream_s:
+            if action.stream_s:  # The action has a single merge, which `_stream` was passing on.
                 self._storage.arriving_merges.pop(action.records[0].payload_digest, None)
 
     async def _built(self, fragment: int) -> events.SnapshotInfo | None:
@@ -98,6 +106,7 @@ class CatchUpHandlers:
         yet."""
         node = self._shell.node.state
         path = built_path(self._storage.store.directory, fragment)
+        # A fragment's register has a chain of records only once the node holds a state of it.
         if node.registers[fragment].chain or not await self._storage.disk.run(path.exists):
             return None
         return events.SnapshotInfo(0, node.config.genesis_digests[fragment])
@@ -114,6 +123,7 @@ class CatchUpHandlers:
         """Returns the offer of `peer`. This node answers its own request from its storage."""
         node = self._shell.node.state
         kept = self._storage.kept
+        # The owner has ordered a rollback, and this is the bootstrap peer, which keeps old states.
         if peer == node.me and kept and fragment in node.going_back:
             target = targets_of(node.rollback)[fragment]
             page = await self._storage.disk.run(kept.page, fragment, target)
@@ -152,11 +162,13 @@ class CatchUpHandlers:
         replica = self._storage.replica
         size = replica.fragments[fragment].size
         directory = self._storage.store.directory
+        # A version 0 that was built here is deleted in any case, and used only if it is wanted.
         genesis_digest = None if info.version else info.state_digest
         built = await self._storage.disk.run(take_built, directory, fragment, size, genesis_digest)
         if built:
             return built
         part = PartInfo(info.version, info.state_digest, replica.state_bytes(fragment))
+        # The momentum has one float32 for each parameter.
         num_zeros = 4 * size if replica.stores_momentum and info.version == 0 else 0
         body = await self._storage.arrivals.download(fragment, part, num_zeros)
         checked: list[FragmentState] = []
@@ -184,8 +196,9 @@ class CatchUpHandlers:
         return checked[-1]
 
     async def _stream(self, action: actions.CatchUp, record: Record) -> Buffer | None:
-        """Downloads a merge from this node's parent in the tree, and serves it to its children
-        while it arrives.
+        """Downloads a merge from our parent in the tree, and serves it to our children meanwhile.
+
+        The nodes pass a new merge down a tree, so that the synchronizer need not send it to each.
 
         Returns None if the stream fails, or if its bytes do not match the record's digest.
         """
@@ -239,6 +252,8 @@ class CatchUpHandlers:
                 f"{short_id(record.synchronizer)}"
             )
         self._shell.merged()
+        # Only in a run that counts members by invite does the core use the cosine between a merge
+        # and our own contribution to it.
         compares_with_own = self._shell.node.state.config.by_invite
         cosine = await self._storage.cosine_with_own(record, payload) if compares_with_own else None
         self._shell.post(events.StateReached(p, version, state.digest, record, cosine))

@@ -1,5 +1,9 @@
 """The loop that feeds events to the core, and has handlers carry out the core's actions.
 
+The *core* (`p2pdiloco/node.py`) is a state machine without I/O: it takes an event, and returns
+actions. The *shell* does that I/O. It sends messages, commands the learner, and saves the core's
+state and the owner's signed *orders*. The actions of merging go to the strategy's handlers.
+
 One task, `NodeShell.run`, owns the core. It takes an event from the inbox, or wakes at the core's
 deadline, and starts a task for each action that takes time. A handler catches only the `Expected`
 errors, and posts the event that answers its action. Any other error ends the daemon with a
@@ -66,6 +70,7 @@ class NodeShell:
     ) -> None:
         self.node = node
         self.notes: deque[tuple[float, str]] = deque(maxlen=NOTES_KEPT)
+        """The recent lines of `tell`, each with its time on the event loop's clock."""
         self.dropped_sends: Counter[str] = Counter()
         self.first_merge_at: float | None = None
         self.learner: LearnerCommands | None = None
@@ -88,6 +93,7 @@ class NodeShell:
         self._sending: Counter[PeerId] = Counter()
         self._running: set[asyncio.Task[None]] = set()
         self._orders_saved = 0
+        """The checksum of the orders that the file holds."""
         self._gone = asyncio.Event()
         self._all_sent = asyncio.Event()
         self._all_sent.set()
@@ -119,7 +125,8 @@ class NodeShell:
     def _read_clock(self, now: float) -> None:
         """Reports a jump of the wall clock to the core.
 
-        One cause is a suspend, during which the monotonic clock stops.
+        One cause is a suspend, during which the monotonic clock stops. The core is told only in a
+        run that counts members by invite, because its merge records are dated.
         """
         state = self.node.state
         unix_s = self.wall_clock()
@@ -184,8 +191,10 @@ class NodeShell:
         return True
 
     def _reports_twin(self, heartbeat: wire.Heartbeat) -> bool:
-        """Returns whether the sender has seen a later incarnation of this node than the running
-        one."""
+        """Returns whether the sender has seen a later start of this node than the running one.
+
+        A node's *incarnation* grows with each start, so a greater one suggests a copy with our key.
+        """
         state = self.node.state
         ours = (each for each in heartbeat.sightings if each.peer == state.me)
         return any(each.incarnation > state.config.incarnation for each in ours)
@@ -227,6 +236,7 @@ class NodeShell:
             self.learner.limit(action.tokens)
         elif action.is_paused:
             self.learner.pause()
+        # A node that was asked to settle joins no more rounds, so its learner stays paused.
         elif not self.node.state.settling:
             self.learner.resume()
 

@@ -1,9 +1,13 @@
 """Measures the machine's load once a second, so that the pacer can choose good times to merge.
 
+The *pacer* is the part of the core that may move a merge to a quieter moment. It gets one
+`MachineMeasured` event a second. A *sync* here is any time in which this node transfers a payload
+or computes a merge, and a *look* is one sample of whether it does.
+
 The load has four sources: other programs' CPU use, the uplink, queued disk writes, and served
-requests. A local server may report its latencies (`POST /api/served`), from which the node learns
-how much a merge delays answers. While no server reports, the node learns that from the completions
-of its own rollout worker.
+requests. A *local server* is another program that answers requests on this machine. It may report
+its latencies (`POST /api/served`), from which the node learns how much a merge delays answers.
+While no server reports, the node learns that from the completions of its own rollout worker.
 """
 
 import asyncio
@@ -87,6 +91,7 @@ class ServedLog:
         """The answers since the last read, each after the time at which it was given."""
         self._heard_at: float | None = None
         self._reported = False
+        """Whether a report has arrived since the last read."""
         self._passed_s = 0.0
         """The time since the pacer was last told of a report."""
         self._rate = self.busy = 0.0
@@ -190,6 +195,7 @@ class Processors:
             except psutil.Error:  # The process has just ended.
                 continue
             own_s += used.user + used.system + used.children_user + used.children_system
+        # Linux's fields after the eighth are guest times, which `user` and `nice` already include.
         return sum(times[:8]), times.idle + getattr(times, "iowait", 0.0), own_s
 
 
@@ -206,6 +212,7 @@ class Serves(Protocol):
     waiting: int
     completions: CompletionLog
     installs: deque[tuple[float, float]]
+    """The start and end of each install of new weights. `_own_answers` removes what it reads."""
 
 
 async def measure_machine(
@@ -220,7 +227,8 @@ async def measure_machine(
     """Posts a `MachineMeasured` event once a second, until it is cancelled.
 
     The serving pressure is the mean number of active requests, capped at 1. It adds up those of a
-    local server (`ServedLog.busy`) and those of the rollout worker.
+    local server (`ServedLog.busy`) and those of the rollout worker. `token_target_s` is the latency
+    target of the worker's answers, in seconds per token (`--pacing-target`).
     """
     loop = asyncio.get_running_loop()
     spans = SyncSpans()
@@ -246,7 +254,7 @@ async def measure_machine(
             link=_uplink_utilization(traffic, now),
             serving=min(1.0, served.busy + active_requests / LOOKS),
             checkpoint=1.0 if saving else 0.0,
-            owner=other_programs,
+            owner=other_programs,  # This is the machine's owner, not the run's.
         )
         shell.post(events.MachineMeasured(pressure, answers))
         told_at = now
@@ -274,5 +282,6 @@ def _payload_bytes(traffic: Traffic) -> int:
 def _uplink_utilization(traffic: Traffic, now: float) -> float:
     """Returns the uplink's utilization, from our throughput or from the delay of messages."""
     uplink = traffic.uplink
+    # `carried` is the uplink's capacity, as far as it is known.
     used = uplink.sent_per_s(now) / uplink.carried if uplink.carried else 0.0
     return min(1.0, max(used, uplink.delay_s(now) / DELAY_S))

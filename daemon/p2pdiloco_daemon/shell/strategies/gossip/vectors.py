@@ -1,5 +1,15 @@
 """Serves this node's vectors to its partners, and fetches theirs.
 
+Under gossip, each node has its own parameters, and averages them with a few *partners* in each
+round. One such exchange is a *mix*, and its `MixId.part` says which vector it carries:
+
+    "start"   the parameters at the start of the round, sent while the learner trains (Mix1)
+    "outer"   the outer gradient at the end of the round, for which the learner waits (Mix2)
+    "local"   the current values: in the *last mix*, which averages the members' final models, and
+              in a run with `sync.gossip_below_quorum` while it has too few members to merge
+
+A *wire* is a codec, such as "int8" or "sparse".
+
 Vectors are encoded and decoded in the worker thread, and only that thread changes our record of
 what each partner was sent. All other state changes on the event loop.
 
@@ -54,7 +64,9 @@ class MixSettings:
     learning_rate: float
     momentum: float
     start_wire: WireFormat
+    """The codec of Mix1's differences. That of whole vectors follows from it."""
     outer_wire: WireFormat
+    """The codec of Mix2."""
     merge_rule: MergeRule
     outer_parts: tuple[Part, ...]
     """The tensors of each fragment that Mix2 covers."""
@@ -64,7 +76,9 @@ class MixSettings:
     error_decay: float = 0.0
     """The share of what Mix2 did not send that enters the next round; 0 for a dense codec."""
     mix_step: float = 1.0
+    """The share of the way to its partners' mean that a node goes in Mix1."""
     unmixed_scale: float = 1.0
+    """The factor on the outer learning rate for tensors that have no Mix2."""
     keeps_rest: bool = False
     """Whether what Mix2 did not send enters our own outer step, instead of a later Mix2."""
     last_wire: WireFormat | None = None
@@ -139,11 +153,13 @@ class Vectors:
         self._sent: list[OrderedDict[PeerId, Sent]] = [
             OrderedDict() for _ in self._replica.fragments
         ]
+        """For each fragment and returning partner, the copies of our vector that it may hold."""
         self._held: list[OrderedDict[PeerId, tuple[int, Vector]]] = [
             OrderedDict() for _ in self._replica.fragments
         ]
+        """For each fragment and returning partner, our newest copy of its start, with the round."""
         self.predictions: bytes | None = None
-        """The learner's predictions on the probe, from its last evaluation."""
+        """The learner's predictions on a fixed input, by which partners measure disagreement."""
 
     def open(self, mix: MixId, partners: Sequence[PeerId], density: float | None = None) -> None:
         """Offers the start of a new round to its partners, and drops the last round's vectors."""
@@ -167,7 +183,7 @@ class Vectors:
         self._swaps[swap.mix.fragment, swap.mix.part] = swap
 
     async def fetch(self, shell: Shell, mix: MixId, peer: PeerId) -> None:
-        """Carries out FetchMix."""
+        """Fetches a partner's vector, and posts `MixFetched` or `MixFailed`."""
         held = self.held(mix, peer)
         held_round = held[0] if held else None
         answer: events.Event = events.MixFetched(mix, peer)
@@ -184,11 +200,15 @@ class Vectors:
         shell.post(answer)
 
     async def vector_for(self, peer: PeerId, mix: MixId, held: int | None) -> MixVector | None:
-        """Returns our vector to a partner of that round, and None to anybody else."""
+        """Returns our vector to a partner of that round, and None to anybody else.
+
+        `held` is the round of our vector that the partner says it has, or None.
+        """
         await self._storage.written()  # A partner must not get a state that a crash could undo.
         swap = self._swap(mix)
         if swap is None or peer not in swap.partners:
             return None
+        # All partners get the same "local" payload, so it is encoded once, under our own id.
         to = self._settings.me if mix.part == "local" else peer
         base = held if mix.part == "start" else None
         if to not in swap.coded or swap.coded[to][0] != base:
@@ -202,6 +222,7 @@ class Vectors:
         return self._held[mix.fragment].get(peer) if mix.part == "start" else None
 
     def bytes_max(self, mix: MixId) -> int:
+        """Returns the size limit of a partner's payload, whichever codec it has."""
         size = self._replica.fragments[mix.fragment].size
         wires: tuple[WireFormat, ...] = (
             "int8",
@@ -238,6 +259,7 @@ class Vectors:
         return swap
 
     def _encode(self, swap: Swap, peer: PeerId, held: int | None) -> Coded:
+        """Encodes our vector for a partner, and records what a returning partner is sent."""
         mix = swap.mix
         assert mix.part != "outer", "the payloads of Mix2 are prepared when the round is cut"
         wire = self._last_wire(mix)
@@ -245,6 +267,7 @@ class Vectors:
             return MixVector(None, encode(swap.own, wire)), swap.own
         if mix.part == "local" or not self._settings.partners_return:
             is_local = mix.part == "local"
+            # Partners refuse values that are too far from the anchor, so those are clipped.
             own = self._replica.near_anchor(mix.fragment, swap.own) if is_local else swap.own
             payload = encode(own, self._wire(None))
             return MixVector(None, payload), decode(payload, swap.own.size, self._wire(None))
@@ -252,6 +275,7 @@ class Vectors:
         if sent is None:
             sent = Sent(np.zeros_like(swap.own))
             _remember(self._sent[mix.fragment], peer, sent)
+        # If we no longer have the copy that the partner names, it gets a whole vector.
         base = held if sent.knows(held) else None
         payload, arrived = sent.encode(mix.round, swap.own, base, self._wire(base), swap.density)
         return MixVector(base, payload), arrived
@@ -263,6 +287,8 @@ class Vectors:
             self._replica.check_outer_gradient(mix.fragment, delta)
             return delta
         size = self._replica.fragments[mix.fragment].size
+        # `_wire` only asks whether there is a base, so 0 stands for any round. A whole vector is
+        # decoded as a difference from zero.
         wire = self._last_wire(mix) or self._wire(None if base is None else 0)
         known = np.zeros(size, np.float32) if base is None else base
         theirs = decode_difference(bytes(payload), known, wire)
@@ -275,10 +301,12 @@ class Vectors:
         return whole_wire(wire) if held is None else wire
 
     def _last_wire(self, mix: MixId) -> WireFormat | None:
+        """Returns the codec of the last mix if this is that mix, and None otherwise."""
         return self._settings.last_wire if mix.part == "local" else None
 
 
 def _remember(kept: OrderedDict[PeerId, T], peer: PeerId, value: T) -> None:
+    """Stores a partner's value, and evicts the oldest beyond `RETURNING_MAX`."""
     kept[peer] = value
     kept.move_to_end(peer)
     while len(kept) > RETURNING_MAX:

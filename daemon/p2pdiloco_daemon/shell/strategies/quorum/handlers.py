@@ -1,7 +1,12 @@
-"""The handlers of the quorum strategy.
+"""The handlers of the quorum strategy, which do the I/O and arithmetic of a round of merging.
 
-On every member they encode the learner's outer gradient as a contribution. On a round's
-synchronizer they also pull the contributions, screen them and merge them.
+On every member they encode the learner's *outer gradient*, the merged value of a fragment minus the
+learner's, as a *contribution*. On the round's *synchronizer*, the node that merges, they also pull
+the contributions, merge them, and *screen* them for signs of a faulty member. To *install* a
+fragment is to give its merged value to the learner.
+
+Audits, which recompute another node's merge, are passed on to `audits.py`. Checks of a model by its
+held-out loss are passed on to `checks.py`.
 """
 
 from collections import Counter
@@ -42,6 +47,7 @@ class QuorumHandlers(StrategyHandlers):
         self._snapshots: dict[int, actions.PrepareContribution] = {}
         """The actions that wait for a learner snapshot, by the id of the request."""
         self._num_installs: Counter[int] = Counter()
+        """By fragment, a count that tells an encoding whether an install has overtaken it."""
         self._installed: dict[int, FragmentState | None] = {}
         """By fragment, the state that the learner was last given."""
         self._behind: dict[int, FragmentState | None] = {}
@@ -85,6 +91,7 @@ class QuorumHandlers(StrategyHandlers):
 
     def install(self, action: actions.InstallFragment) -> None:
         self._num_installs[action.fragment] += 1
+        # Only runs with this feature skip installs, and so need the state that the learner has.
         if self._shell.node.state.config.features.keeps_fast_pace:
             self._installed[action.fragment] = self._storage.replica.state(action.fragment)
         self._behind.pop(action.fragment, None)
@@ -111,6 +118,8 @@ class QuorumHandlers(StrategyHandlers):
         """
         learner = self._shell.learner
         p = action.round.fragment
+        # The snapshot names the version that the learner trains from. That is the round's parent,
+        # unless the learner was not given that version.
         base = action.round.version - 1
         behind = self._behind.get(p)
         if behind:
@@ -142,12 +151,14 @@ class QuorumHandlers(StrategyHandlers):
         try:
             values = taken.values
             behind = self._behind.get(taken.fragment)
-            if behind:
+            if behind:  # The learner's change is carried over to the state that it was not given.
                 values = await self._storage.compute(self._storage.replica.rebased, values, behind)
             num_bytes = await self._storage.prepare(round_id, values, *counters, action.density)
             own = self._storage.contribution(round_id)
             assert own
             digest = await self._storage.publish(own)
+            # With this setting, the learner keeps part of what it learns during the merge. The next
+            # install needs this snapshot to tell that work from what was contributed.
             if self._shell.node.state.config.keep_in_flight:
                 if num_installs != self._num_installs[taken.fragment]:
                     raise P2PDilocoError("the fragment was installed anew in the meantime")
@@ -170,6 +181,7 @@ class QuorumHandlers(StrategyHandlers):
             self._shell.report_damage(error)
             self._shell.post(events.PullFailed(round_id, peer, reason_of(error)))
         else:
+            # Only a robust run has a digest. It and the size must match what the member has signed.
             size = len(got.payload) if digest else 0
             self._shell.post(
                 events.ContributionPulled(round_id, peer, got.steps, got.tokens, digest, size)
@@ -250,6 +262,7 @@ class Screener:
         """
         fragment = self._shell.storage.replica.fragments[action.round.fragment]
         abstains = self._shell.node.state.config.rolls_out or fragment.holds_buffers
+        # A contribution can only stand out against at least `OTHERS_MIN` others.
         if self._is_busy or abstains or len(action.parts) <= OTHERS_MIN:
             return
         self._is_busy = True
@@ -267,6 +280,8 @@ class Screener:
             findings = await compute(size_findings, parts, sizes)
             if self._shares_data:
                 findings += await compute(direction_findings, parts, sizes, deltas, SystemRandom())
+            # On different data, honest directions may oppose each other. `Responses` instead
+            # compares how each member's contributions change over time.
             elif node.config.by_invite:
                 compare = self._responses[action.round.fragment].findings
                 findings += await compute(compare, action.round.version, parts, sizes, deltas)
