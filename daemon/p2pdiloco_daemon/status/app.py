@@ -1,5 +1,9 @@
 """The status page's HTTP application, which is served on loopback only.
 
+It serves the page's static files, and the status as JSON (`/api/status`), as a stream
+(`/api/events`) and as Prometheus metrics (`/metrics`). POST routes under `/api/` control the node,
+and `api_routes.py` adds the routes of OpenAI's API.
+
 Only the person at this machine is meant to use it, but a foreign web page in their browser can
 reach a loopback port in two ways. Against DNS rebinding, every request must name a loopback host.
 Against cross-site requests, a POST needs a header or content type that a foreign page cannot send
@@ -33,7 +37,8 @@ ReadStatus = Callable[[], Status]
 """Returns the current status. It must be cheap, because it is called on the event loop about once a
 second and for every request."""
 Settle = Callable[[], Awaitable[None]]
-"""Asks the node to stop training and settle. It returns as soon as the node has the request."""
+"""Asks the node to *settle*: to stop training, and fetch the newest merges. It returns as soon as
+the node has the request."""
 TakeServed = Callable[[bytes], None]
 """Accepts the latency report of a local server; raises UserError if it is invalid."""
 Act = Callable[[str, Mapping[str, object]], Awaitable[Control]]
@@ -55,6 +60,7 @@ SHUTDOWN_TIMEOUT_S = 2.0
 ACTIONS = ("pause", "resume", "leave", "limits")
 _CONNECTIONS = web.AppKey("connections", Connections)
 _RECONNECT_SOON = b"retry: 500\n\n"
+"""The field of a server-sent event that makes the browser reconnect after 500 ms."""
 _PAGE = "page.html"
 _CONTENT_TYPES = {
     ".html": "text/html",
@@ -87,8 +93,9 @@ def build_app(
 ) -> web.Application:
     """Builds the application. Without the optional handlers, it is read-only.
 
-    `goes_on` is called at shutdown, and tells whether another application takes over the port. If
-    so, open pages reconnect instead of showing that the node has left.
+    `complete` handles the routes of OpenAI's API. `goes_on` is called at shutdown, and tells
+    whether another application takes over the port, as when the node is paused. If so, open pages
+    reconnect instead of showing that the node has left.
     """
     connections = Connections()
     app = web.Application(middlewares=[_guard, connections.limit], client_max_size=BODY_BYTES_MAX)
@@ -184,6 +191,7 @@ class _EventStreams:
             self._num_clients -= 1
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
+        """Sends frames until shutdown, and then tells the page to reconnect, or says goodbye."""
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
         with suppress(ConnectionError, TimeoutError):  # the client disconnected
@@ -213,6 +221,7 @@ class _EventStreams:
 @web.middleware
 async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Refuses other hosts and other sites, and turns the router's errors into JSON."""
+    # Clients of OpenAI's API expect errors in that API's format.
     refuse = _api_error if request.path.startswith(API_PREFIX) else _error
     if not _is_loopback(request.headers.get("Host", "")):
         return refuse(403, "this page answers only to 127.0.0.1, localhost and [::1]")
@@ -237,7 +246,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
 def _is_loopback(host: str) -> bool:
     """Returns whether a Host header names this machine, with any port."""
     name, colon, port = host.lower().rpartition(":")
-    if not colon or not port.isdecimal():
+    if not colon or not port.isdecimal():  # There is no port. The colons of "[::1]" are its own.
         name = host.lower()
     return name in LOOPBACK_NAMES
 
@@ -250,6 +259,7 @@ def _is_from_other_site(request: web.Request) -> bool:
     """
     scheme, _, host = request.headers.get("Origin", "").lower().partition("://")
     is_own = host == request.host.lower() or request.headers.get("Sec-Fetch-Site") == "same-origin"
+    # A request without a web origin, such as curl's, does not count as another site's.
     return scheme in ("http", "https") and not is_own
 
 

@@ -1,4 +1,12 @@
-"""Shows a peer's problems and its progress: as a live bar in a terminal, and as lines in a log."""
+"""Shows a peer's problems and its progress: as a live bar in a terminal, and as lines in a log.
+
+Everything here is derived from the `Status`, which is polled once a second. One poll is a *look*. A
+*finding* is a condition that applies to the peer now, such as training or a full disk, and its
+`Cause` says whether it is a problem.
+
+A peer with its own output runs `show_progress`. A node that another command has started, as `train`
+does, runs `send_losses` instead, and that *supervisor* shows the news.
+"""
 
 import asyncio
 import json
@@ -39,6 +47,7 @@ NAMES_MAX = 6
 """The most members that the line names, because more would not fit. The status page lists all."""
 
 _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
+"""The causes under which the peer trains, or follows the training of others."""
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +78,7 @@ class ProblemLog(logging.Handler):
             logging.getLogger().removeHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Remembers a warning from elsewhere. One that names a cause counts as its report."""
         cause = getattr(record, REPORTED_CAUSE, None)
         if cause:
             self._known_until[Cause[cause]] = self._num_looks + REPEAT_LOOKS
@@ -79,6 +89,7 @@ class ProblemLog(logging.Handler):
     def _new_detail(self, finding: Finding) -> str:
         """Returns those sentences of the finding's detail that no recent warning contains."""
         said = "\n".join(tuple(self._warnings))
+        # This splits at each space that follows a full stop.
         sentences = re.split(r"(?<=\.) ", finding.detail)
         return " ".join(each for each in sentences if each.lower().rstrip(".") not in said)
 
@@ -87,6 +98,7 @@ class ProblemLog(logging.Handler):
         self._num_looks += 1
         self._ages = {each.cause: self._ages.get(each.cause, 0) + 1 for each in status.findings}
         for each in status.findings:
+            # An attached script that takes no steps may only be evaluating, but it may also hang.
             needs_user = each.cause.is_problem or each.cause is Cause.SCRIPT_RESTS
             if needs_user and self._ages[each.cause] >= PROBLEM_LOOKS:
                 if self._num_looks > self._known_until.get(each.cause, 0):
@@ -146,6 +158,7 @@ async def send_losses(read_status: Callable[[], Status]) -> None:
 
 
 def _news_of(status: Status) -> NodeNews:
+    """Returns what the supervisor shows of this node. `NodeNews` explains the fields."""
     labels = [each.label.lower() + " here" for each in status.findings if each.tone == "bad"]
     loss = status.loss_curve[-1][1] if status.loss_curve and not status.learning else None
     rollouts = asdict(status.rollouts) | {"last_error": None} if status.rollouts else None
@@ -176,7 +189,11 @@ def bar_of(status: Status, own_loss: str = "") -> LiveBar:
 
 
 def losses_of(status: Status) -> Iterator[str]:
-    """Yields the newest figures that say how good the model is."""
+    """Yields the newest figures that say how good the model is.
+
+    The bootstrap peer, which alone has an `overview`, shows its evaluations. A member shows its
+    reward in an RL run, which alone has `learning`, and otherwise its training loss.
+    """
     if status.overview:
         evaluation = status.overview.evaluation
         if evaluation.curve:
@@ -199,6 +216,7 @@ def _has_figures(status: Status) -> bool:
 
 
 def _is_at_work(status: Status) -> bool:
+    """Returns whether the peer trains or follows training, and already has a speed to show."""
     has_speed = (status.overview or status.learner).tokens_per_s
     return bool(has_speed) and any(each.cause in _AT_WORK for each in status.findings)
 
@@ -252,4 +270,5 @@ def _name_of(member: Member, status: Status) -> str:
 
 
 def _speed(status: Status) -> float:
+    """Returns the live members' target tokens per second. In chats, those are the answers'."""
     return sum(each.tokens_per_s or 0.0 for each in status.members if each.alive)

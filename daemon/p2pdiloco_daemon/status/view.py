@@ -4,6 +4,11 @@ The fields are the keys of `GET /api/status`. A `Metric` annotation exports a fi
 shows it to people. Fields may be added, but none is ever renamed or changes its unit. Durations
 (`_s`) are monotonic seconds, and `None` means "not known yet". The sections that are not frozen are
 the base classes of reports, which are updated in place.
+
+Begin with `Status`, near the end. A *section* is a dataclass that one of its fields holds. Further
+sections are defined in `workers.py`, `whole_run.py`, `tables.py` and `plan.py`. `figures.py`
+explains the arguments of both annotations. The docstrings of the sections and their fields are
+published in docs/reference/status.md, and the glossary in ARCHITECTURE.md defines their terms.
 """
 
 import dataclasses
@@ -44,7 +49,9 @@ from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 CURVE_POINTS_MAX = 500
 """The most points that are sent of a curve. That is enough for a chart, and only 10 kB of JSON."""
 ROUNDS_MAX = 20
+"""The most rounds in the JSON, which has the newest."""
 EVENTS_MAX = 50
+"""The most lines of the page's log in the JSON, which has the newest."""
 MEMBERS_MAX = 200
 """The most members that are listed, which bounds the work of the page and of the event loop.
 `num_members` counts the others too."""
@@ -421,6 +428,7 @@ class Status:
             "lost_total": self.tokens.lost_total,
             "adds_up": self.tokens.adds_up,
         }
+        # Only the bootstrap peer has an `overview`. Its learner's sections become null.
         return document | dict.fromkeys(LEARNER_SECTIONS if self.overview else ())
 
 

@@ -1,4 +1,13 @@
-"""The status sections about the learner and the rollout worker. Import them from `view`."""
+"""The status sections about the learner and the rollout worker. Import them from `view`.
+
+The *learner* is the child process that trains, and the *rollout worker* is the one that generates
+text. `Learning`, `Dispatching` and `Episode` exist only in an RL run. There, one node *dispatches*
+each step: it has the workers generate episodes, in *groups* that answer the same prompt, and gives
+each learner a *share* of those groups to train on.
+
+A `Metric` exports a field to Prometheus, and a `Figure` shows it to people; `figures.py` explains
+their arguments.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -284,7 +293,8 @@ class Experts:
     ) -> Self:
         """Builds the section from each layer's token counts by expert.
 
-        There must be at least one layer, and each layer must have a token.
+        The counts cover the `steps` steps up to step `step`. There must be at least one layer, and
+        each layer must have a token.
         """
         rows = counts.values()
         return cls(
