@@ -2,7 +2,11 @@
 
 A file is written under a temporary name, synced, and then renamed. A *sealed* file has a head and a
 body. The head consists of a header, a checksum and a record. The checksum covers the header and the
-record, and the header has the body's digest and length.
+record, and the header has the body's digest and length. The body is a state or a merge, for
+example, and the record is then the signed commit that certifies it.
+
+One lock keeps a second daemon out of a node's directory. Another marks a temporary folder, such as
+that of an export, as being in use, so that the folders of killed processes can be removed.
 
 All calls block. Records are opaque bytes here.
 """
@@ -123,7 +127,11 @@ def _take_lock(file: BinaryIO, directory: Path) -> None:
 
 @contextmanager
 def locked_scratch(parent: Path, prefix: str) -> Iterator[Path]:
-    """Yields an empty temporary folder, which is locked while this process uses it."""
+    """Yields an empty temporary folder, which is locked while this process uses it.
+
+    The folder is PARENT/PREFIX.../model, and its lock lies beside it. The caller may therefore
+    rename the folder to keep it. Whatever is left is removed after the block.
+    """
     with (
         TemporaryDirectory(prefix=prefix, dir=parent) as scratch,
         Path(scratch, "lock").open("wb") as lock,
@@ -178,6 +186,7 @@ def versioned(folder: Path, version: int, kind: str) -> Path:
 def versions_in(folder: Path, kind: str) -> list[int]:
     """Lists the versions of all files of a kind, readable or not, in ascending order."""
     names = [path.stem for path in folder.glob(f"*.{kind}")]
+    # Only names that `versioned` would give count, so that each version leads back to its file.
     return sorted(int(name) for name in names if name.isdecimal() and name == f"{int(name):010d}")
 
 
@@ -200,6 +209,8 @@ def write_whole(path: Path, head: bytes, body: Sequence[Buffer]) -> None:
         try:
             with temporary.open("wb") as file:
                 for part in (head, *body):
+                    # A large body may be mapped from a scratch file. `pieces` releases the memory
+                    # of each piece once it is written.
                     file.writelines(piece.data for piece in pieces(np.frombuffer(part, np.uint8)))
                 file.flush()
                 os.fsync(file.fileno())
@@ -255,7 +266,7 @@ def read_body(entry: Entry) -> bytes | None:
 
 
 def read_large_body(entry: Entry, scratch: Scratch) -> memoryview | None:
-    """Like `read_body`, but reads into a scratch buffer."""
+    """Like `read_body`, but reads into a buffer that may be backed by a file, to save memory."""
     body = scratch.allocate(entry.body_bytes)
     with logging_store_errors(), disk_access(entry.path), entry.path.open("rb") as file:
         file.seek(entry.body_offset)

@@ -1,8 +1,16 @@
 """Decides what is written to the store and when, so that `replay` can restore the node's lineage.
 
+A fragment's *lineage* is its chain of merges, and its *log* is that chain on disk: each merge with
+its signed record, and a snapshot of the whole state every few merges. Usually `extend` writes a
+merge, and `snapshot` follows if one is due. Of two lineages, the one with the greater `Weight`
+wins. When the node changes to another, `begin` or `roll_back` restarts the log.
+
 A merge that is over the `write_budget` stays in memory, with all later merges and snapshots, until
 the budget allows a snapshot of the newest state. The log on disk is therefore always valid, but may
-end before the newest state. All calls block.
+end before the newest state.
+
+A *lease* keeps old versions for a peer that is downloading them (`leases.py`). The *average* is a
+running average of recent states, for the export. It shares the log's budget. All calls block.
 """
 
 import logging
@@ -69,7 +77,8 @@ class DeferredLog:
     average: tuple[int, Callable[[], None]] | None = None
     """An average that waits for the next snapshot: its size, and the call that writes it."""
     pinned: range = range(0)
-    """The `versions_to_pin`, which are not pruned from memory or from disk."""
+    """The `versions_to_pin`, which are not pruned from memory or from disk. They lead to the last
+    merge that two members have signed. The first is a snapshot's, and the others are merges."""
 
     def fall_behind(self, state: FragmentState, record: bytes | None, saved_version: int) -> None:
         """Notes that `state` is the newest one, and that the disk only reaches `saved_version`."""
@@ -98,7 +107,10 @@ class LineageLog:
     """Logs each fragment's merges, and restarts the log when the lineage changes."""
 
     def __init__(self, store: Store, replica: Replica, disk: DiskQueue) -> None:
-        """Opens the logs. In a robust run, each reaches back `ROLLBACK_MAX` merges."""
+        """Opens the logs. In a robust run, each reaches back `ROLLBACK_MAX` merges.
+
+        A *robust* run audits its merges, and may revert one that is false.
+        """
         self._store = store
         self._depth = ROLLBACK_MAX if replica.is_robust else 0
         self._keeps_budget = disk.keeps_budget
@@ -143,6 +155,7 @@ class LineageLog:
         records = {record.version: record for record in vouching}
         weight = vouching[-1].weight if vouching else Weight()
         switch = self._switches.get(p)
+        # During a pending switch, the disk still has the lineage from before that switch.
         if before and switch:
             before = max(before, switch.before)
         if before is None or weight > before:
@@ -158,6 +171,7 @@ class LineageLog:
         If the disk refuses that, it is tried again with each later merge.
         """
         records = {record.version: record for record in vouching}
+        # Any merge outweighs `Weight()`, so `extend` repeats the restart if this one fails.
         self._switches[state.fragment] = PendingSwitch(Weight(), records)
         self._rolled_back.add(state.fragment)
         self._restart(state, records, following)
@@ -179,6 +193,7 @@ class LineageLog:
                 self._restart(state, switch.records, ())
             return
         deferred.pinned = versions_to_pin(record, (each.version for each in self.snapshots(p)))
+        # A merge of the same version may still wait here from before a restart of the log.
         deferred.merges.pop(record.version, None)
         if deferred.newest is None and self._allows(p, len(payload)):
             with self._spending(p):
@@ -237,6 +252,7 @@ class LineageLog:
         held.snapshots = {
             version: (snapshot, packed)
             for version, (snapshot, packed) in held.snapshots.items()
+            # The default equals no snapshot's record, not even a missing one, which is None.
             if earlier.get(version, b"") == packed
         }
         held.newest = None
@@ -253,6 +269,7 @@ class LineageLog:
     ) -> None:
         """Saves a snapshot of `state`, if one is due and the budget allows it.
 
+        Over the budget, a snapshot at a version that all donors share is kept in memory instead.
         For `leased`, see `Store.save_snapshot`. `period` is the `snapshot_period` of a sparse
         merge, and None for a dense one.
         """
@@ -300,6 +317,7 @@ class LineageLog:
     def _save_newest(
         self, state: FragmentState, record: bytes | None, leased: Sequence[int], num_kept: int = 0
     ) -> None:
+        """Saves the newest state, after which the log on disk is no longer behind."""
         self._save_snapshot(state, record, leased, num_kept)
         self._deferred[state.fragment].newest = None
 
@@ -308,6 +326,7 @@ class LineageLog:
     ) -> None:
         missed = self._missed[state.fragment]
         deferred = self._deferred[state.fragment]
+        # A state without a record, as under gossip, has no merges that could be reverted.
         depth = self._depth if record else 0
         self._store.save_snapshot(state, record, leased, missed, num_kept, depth, deferred.pinned)
         missed.clear()

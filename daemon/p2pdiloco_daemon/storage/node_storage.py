@@ -1,5 +1,15 @@
 """The event loop's interface to a node's data: its replica, store, contributions and merges.
 
+The *replica* holds the current state of each fragment in memory, and the *store* holds its log on
+disk. A state changes in four ways: `commit` takes a merge that this node has computed, `apply`
+takes another node's merge, `load` takes a whole snapshot, and `hold_own` takes a result of gossip.
+The rest of the class encodes our *contribution* to a round, serves states and merges to peers, and
+restores the states at a restart.
+
+A sparse contribution sends only some values, and the *error buffer* keeps the others for the next
+one. In a *robust* run, members audit a merge by recomputing it from its contributions. A *lease*
+keeps old versions on disk while a peer downloads them.
+
 Arithmetic and codecs run in the `worker` thread and file access in the `disk` thread, so nothing
 blocks the event loop or needs a lock. The replica's states are replaced only on the event loop, in
 the order that the protocol has decided.
@@ -88,6 +98,10 @@ class NodeStorage:
         write_limit: int | None = None,
         clock: Clock = time.monotonic,
     ) -> None:
+        """Creates the storage. `write_limit` replaces the default write budget, in bytes per day.
+
+        Without `keeps_budget`, writes never wait for the budget, which saves memory.
+        """
         num = len(replica.fragments)
         self.me = PeerId("")
         """This node's id in merge records. Until it is set, there is no error feedback."""
@@ -102,6 +116,7 @@ class NodeStorage:
         self._worker = worker
         self._num_computing = 0
         self.num_computed = 0
+        """The number of finished `compute` calls, from which `shell/pressure.py` sees activity."""
         self.disk = DiskQueue(disk, keeps_budget, write_limit, clock)
         self.arrivals = PartialDownloads(store.parts, self.disk, store.scratch, worker)
         self.arriving_merges: dict[str, GrowingBody] = {}
@@ -155,6 +170,7 @@ class NodeStorage:
         """
         p = round_id.fragment
         base = round_id.version - 1
+        # Where dense and sparse payloads alternate, the dense ones carry the error buffer too.
         if self.replica.wire_of(p, density) == "sparse" or self.replica.mixes_codecs:
             payload = await self._offer_sparse(round_id, local, tokens, density)
         else:
@@ -167,7 +183,10 @@ class NodeStorage:
     async def _offer_sparse(
         self, round_id: RoundId, local: Vector, tokens: int, density: float | None
     ) -> bytes:
-        """Encodes the outer gradient with the error buffer, and notes the result as an offer."""
+        """Encodes the outer gradient with the error buffer, and notes the result as an offer.
+
+        The buffer itself changes only when a merge record shows that this offer was merged.
+        """
         p = round_id.fragment
         base = round_id.version - 1
         buffer = self._errors[p]
@@ -183,6 +202,7 @@ class NodeStorage:
     def lookahead(self, fragment: int) -> Lookahead | None:
         """Returns the offset to add to the anchor when the learner gets it, or None.
 
+        The offset is a share of the error buffer, so the learner keeps some of its unsent work.
         `prepare` assumes that the offset was added.
         """
         error = self._errors[fragment].error
@@ -291,6 +311,7 @@ class NodeStorage:
         merge."""
         p = record.fragment
         self.replica.put(state)
+        # The payload itself tells whether it is dense or sparse.
         wire = wire_among(payload, (self.replica.wire_of(p, DENSE), "sparse"))
         if wire == "sparse" or self.replica.mixes_codecs:
             tokens = record.tokens_of(self.me)
@@ -386,8 +407,10 @@ class NodeStorage:
         return stored.state.digest if stored else None
 
     async def answer_save_request(self) -> None:
-        """Flushes if an export has asked for that, or else shows it that there is something to
-        flush."""
+        """Flushes the deferred writes if an export in another process has asked for that.
+
+        Otherwise, if there are such writes, it creates the file through which an export can ask.
+        """
         request = self._save_request
         with suppress(OSError):  # The export then says that it got no answer.
             if await self.disk.run(lambda: request.is_open):
@@ -406,6 +429,7 @@ class NodeStorage:
         """
         stored = tuple(self.log.snapshots(fragment))
         held = self.replica.state(fragment)
+        # While writes are queued, a gap may only mean that the newest merge is still to be written.
         if not held or (stored and (self.disk.is_waiting or not self.log.has_gap(held))):
             return stored
         return SnapshotInfo(held.version, held.digest), *stored
@@ -429,7 +453,8 @@ class NodeStorage:
     ) -> Buffer | T:
         """Returns a merge from memory, or else the result of `on_disk`.
 
-        Reading a merge that is far behind takes a lease.
+        Reading a merge that is far behind takes a lease on the version before it, which keeps this
+        merge and all later ones.
         """
         for kept in self._payloads[fragment]:
             if (kept.version, kept.digest) == (version, digest):
@@ -491,7 +516,8 @@ class NodeStorage:
     ) -> list[Chain | None]:
         """Loads the saved states into the replica, and returns their chains. This blocks.
 
-        `unvouched` accepts states without a record, for runs in which each node computes its own.
+        A fragment without a valid log has None. `genesis_digests` are the digests of version 0.
+        `unvouched` accepts states without a record, as under gossip, where each node has its own.
         """
         return [
             self._resume(p, run_id, digest, signer, unvouched)
@@ -516,7 +542,7 @@ class NodeStorage:
             return None
 
     def save_json(self, name: str, value: Mapping[str, Any]) -> None:
-        """Queues a write of DIR/NAME.json, which is charged to the ledger's budget."""
+        """Queues a write of DIR/NAME.json, and charges it to the token ledger's write budget."""
         self.disk.save(name, self._write_json, name, dict(value))
 
     def _write_json(self, name: str, value: dict[str, Any]) -> None:

@@ -15,10 +15,13 @@ A restart and a join both take the newest readable snapshot, and apply the merge
 are atomic. A damaged file fails its digests and is skipped with a warning, because an older
 snapshot and a longer replay give the same state.
 
-Each fragment keeps 2 snapshots, or 3 in a robust run, and the merges since the oldest of them.
-Sparse merges take up to the size of two states. Leased and pinned versions come on top of that.
+Each fragment keeps 2 snapshots, and the merges since the oldest of them. A *robust* run, which may
+revert a false merge, keeps up to 3. Sparse merges take up to the size of two states. On top of that
+come *leased* versions, which a peer is downloading, and *pinned* ones, which lead to the last merge
+that two members have signed. `lineage_log.py` decides when each file is written.
 
-All calls block, so the shell makes them in a thread. Records are opaque bytes here.
+All calls block, so the shell makes them in a thread. A *record* is the signed commit of a merge,
+and is opaque bytes here.
 """
 
 import json
@@ -76,6 +79,7 @@ UNFINISHED_FALLBACK = FALLBACK.with_suffix(".tmp")
 """The name that the fallback's folder has while it is being made or removed."""
 
 _OF_LOG = re.compile(r"\d{10}\.(snapshot|merge)|records")
+"""Matches the files of a fragment's log, but not its average or its partial downloads."""
 _HALF_WRITTEN = re.compile(r"(\d{10}\.(snapshot|merge)|records|average)\.tmp")
 
 _RECORD_HEAD = struct.Struct("<QI")
@@ -119,8 +123,9 @@ class Store:
         """Opens the directory, removes half-written files, and restores a fallback if there is one.
 
         A `read_only` store changes nothing, and works beside a running daemon. `is_locked` says
-        that the caller already holds `lock_directory`. Raises UserError if another daemon has the
-        directory, and StoreError if it is not writable.
+        that the caller already holds `lock_directory`. With `has_scratch_files`, large buffers are
+        backed by files, to save memory. Raises UserError if another daemon has the directory, and
+        StoreError if it is not writable.
         """
         self.directory = directory
         self.num_bytes_written = 0
@@ -132,9 +137,11 @@ class Store:
         )
         self._lock: BinaryIO | None = None
         if read_only:
+            # A reader takes the fallback where there is one, as a restart would.
             pairs = zip(self._fallbacks, self._fragments, strict=True)
             self._fragments = [kept if kept.exists() else folder for kept, folder in pairs]
             return
+        # The one further snapshot is that of a robust run.
         kept = SNAPSHOTS_KEPT + 1 + LEASED_MAX
         self._verified: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
         """The digests of the states that were verified most recently."""
@@ -215,6 +222,7 @@ class Store:
         kept = self._entry(p, state.version, "snapshot")
         if kept is None or kept.digest != state.digest or kept.record != (record or b""):
             self._write_snapshot(state, record)
+        # Version 0 has no record, so its file holds an empty one.
         past = {0: b"", **earlier, state.version: record or b""} if keeps_past else {}
         with disk_access(self._fragments[p]):
             for version in reversed(self._versions(p, "snapshot")):
@@ -407,9 +415,11 @@ class Store:
         oldest = min([*kept, *leased, kept_after])
         gone = [v for v in self._versions(fragment, "merge") if v <= oldest and v not in pinned]
         if gone:
+            # `_records` also reads the merge files, so this saves their records before they go.
             self._save_records(fragment, self._records(fragment))
         with disk_access(self._fragments[fragment]):
             for version in snapshots:
+                # Of the pinned versions, only the first needs its snapshot.
                 if version not in (*kept, *pinned[:1]):
                     self._path(fragment, version, "snapshot").unlink()
             for version in gone:
@@ -417,6 +427,7 @@ class Store:
 
     def _records(self, fragment: int) -> dict[int, bytes]:
         """Returns the records of saved and pruned merges, by version."""
+        # The file `records` has no version of its own, and is sealed as version 0.
         entry = self._read_entry(self._fragments[fragment] / "records", fragment, 0)
         body = entry and read_body(entry)
         records: dict[int, bytes] = {}
