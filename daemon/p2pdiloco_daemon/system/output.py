@@ -1,5 +1,7 @@
 """Puts queues behind stdout and stderr, so that a held, slow or lost terminal cannot hurt a run.
 
+A write only adds to a queue, and a thread passes the queue on, so the writer never blocks.
+
 A terminal is *held* while it reads nothing, as after Ctrl-S. Streams that lead to the same place
 share a queue, which keeps their order. What is still queued, the *backlog*, survives an exec and an
 exit.
@@ -46,6 +48,7 @@ def queue_output() -> None:
         return
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # `stty tostop` would stop a background job
     _flush()
+    # A failure of stdout is reported on stderr. A failure of stderr cannot be reported.
     _queues[2] = OutputQueue(os.dup(2), lambda _: None)
     _queues[1] = _queues[2] if os.path.sameopenfile(1, 2) else OutputQueue(os.dup(1), _warn)
     for fd, name in _NAMES.items():
@@ -95,6 +98,7 @@ def finish_output() -> None:
             for each in _descriptors()[_queues[fd]]:
                 # Otherwise the interpreter's last output would block.
                 os.dup2(nothing.fileno(), each)
+            # These become the stdin, stdout and stderr of `cat`.
             sources = (file.fileno(), _queues[fd].fd, nothing.fileno())
             actions = [(os.POSIX_SPAWN_DUP2, source, i) for i, source in enumerate(sources)]
             os.posix_spawnp("cat", ["cat"], {}, file_actions=actions, setpgroup=0, setsigmask=())
@@ -105,6 +109,7 @@ def finish_output() -> None:
 def passing_output_on() -> Iterator[None]:
     """Lets an exec within the block pass the backlog on to the new image's `queue_output`."""
     with ExitStack() as stack:
+        # `_backlogs` stops the queues. They start again if the block ends, as when the exec fails.
         stack.callback(_start)
         for fd, backlog in _backlogs():
             with suppress(OSError):
@@ -166,6 +171,7 @@ class _Stream(io.TextIOWrapper):
 
 
 def _has_standard_streams() -> bool:
+    """Returns whether `sys.stdout` and `sys.stderr` still write to descriptors 1 and 2."""
     with suppress(OSError, ValueError):
         return (sys.stdout.fileno(), sys.stderr.fileno()) == (1, 2)
     return False
@@ -218,6 +224,7 @@ def _channel_like(fd: int) -> tuple[int, int]:
         reading, writing = os.openpty()
     except (OSError, termios.error):
         return os.pipe()
+    # The real terminal translates line ends later, so this one must pass bytes unchanged.
     tty.setraw(writing)
     termios.tcsetwinsize(writing, size)
     return reading, writing
@@ -245,6 +252,7 @@ def _stop() -> None:
 
 
 def _forget() -> None:
+    """Drops the queues without writing them, so that later output is written directly."""
     for queue in _descriptors():
         os.close(queue.fd)
     _queues.clear()

@@ -29,6 +29,7 @@ from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 from p2pdiloco_daemon.system.processes.watchdog import Watchdog
 
 TEXT_CHARACTERS_MAX = 4000
+"""The length to which `displayable` cuts a message."""
 
 Request = TypeVar("Request")
 Update = TypeVar("Update")
@@ -101,18 +102,20 @@ async def call_in_child(
     """Calls `function` in a new child, and returns the reply once the child has ended.
 
     The child waits while `on_progress` runs. If there is a `watchdog`, `on_progress` should report
-    the progress to it. Raises UserError for any P2PDilocoError in the child, and ChildFailed for
+    the progress to it. A `forkserver` saves the child its imports. With `shares_stderr`, the child
+    writes to our stderr. Raises UserError for any P2PDilocoError in the child, and ChildFailed for
     other failures.
     """
     child = await _start(function.module, forkserver, stdin, shares_stderr)
     reading = asyncio.create_task(child.read_stderr(), name=function.module)
     try:
-        # A spec's meaning depends on which of its keys are set.
+        # A request may hold a run spec, whose meaning depends on which of its keys are set.
         child.send(_Message("request", _encode(function.request, request, exclude_unset=True)))
         with suppress(ConnectionError):
             async with asyncio.timeout(timeouts.total_s):
                 reply = _receive_reply(function, child, timeouts, on_progress)
                 return await (_unless_hung(reply, child, watchdog) if watchdog else reply)
+        # The child has left without a reply. It gets time to exit, so that its status is its own.
         await child.ends_within(EXIT_S)
     except TimeoutError:
         raise ChildFailed(f"no answer within {timeouts.total_s:.0f} s") from None
@@ -142,13 +145,14 @@ def serve(
 
         def report_progress(update: Update) -> None:
             control.sendall(pack(_Message("progress", _encode(function.progress, update))))
-            next(messages)
+            next(messages)  # This waits for the caller's "continue".
 
         request = _decode(function.request, next(messages).body)
         control.sendall(pack(_Message("ready")))
         try:
             last = _Message("reply", _encode(function.reply, work(request, report_progress)))
         except P2PDilocoError as error:
+            # A failed import ends the process with `IMPORT_FAILED_CODE`, which the caller knows.
             if import_failure(error):
                 raise
             last = _Message("error", displayable(str(error)))
@@ -165,6 +169,7 @@ async def _start(
 ) -> Child[_Message]:
     try:
         with nullcontext(stdin) if stdin else open(os.devnull, "rb") as file:  # noqa: ASYNC230
+            # The module also serves as the child's name, and the 1 is its number of threads.
             return await start_child(module, module, 1, file.fileno(), forkserver, shares_stderr)
     except OSError as error:
         raise ChildFailed(f"no process can be started ({error.strerror})") from error

@@ -2,11 +2,15 @@
 
 Importing torch and transformers takes 5 s or more of CPU time, which each child would otherwise
 pay. The forkserver is forked from the daemon before the daemon has an event loop or sockets, and
-imports what the daemon has not. A request to fork is called an *order* here.
+imports what the daemon has not. A request to fork is called an *order* here, and has nothing to do
+with the owner's orders. It names a module, and carries the child's file descriptors.
 
 For each child it forks twice. Linux then reparents the orphan to the daemon, which is a *subreaper*
 and waits for it as for any child. `child.py` uses exec instead on other systems, and once the
 forkserver has died or any child has hung.
+
+`running_forkserver` and `Forkserver` run in the daemon, `serve` runs in the forkserver, and
+`_run_child` in each child.
 """
 
 import asyncio
@@ -48,6 +52,7 @@ COMMANDS = (
 """The modules to preload for forking whole nodes and bootstrap peers."""
 
 _PR_SET_CHILD_SUBREAPER = 36
+"""The option of `prctl`, from <linux/prctl.h>."""
 _ORDER_BYTES = 256
 _PID_BYTES = 16
 _FDS_MAX = 8
@@ -244,7 +249,7 @@ def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
         if os.fork() == 0:
             orders.close()
             _fork_for_adoption(partial(_run_child, parent, os.getpid(), module, error, *fds))
-        os.wait()
+        os.wait()  # This waits for the middle process, not for the child.
         if error:
             return
         for fd in fds:
@@ -277,7 +282,11 @@ def _run_child(
     stderr_fd: int,
     *fds: int,
 ) -> None:
-    """Runs the module as `python -m` does, once `parent` has adopted this process."""
+    """Runs the module as `python -m` does, once `parent` has adopted this process.
+
+    `parent` is the daemon, and `middle` is the process between the two forks, whose exit causes the
+    adoption. `error` is that of a failed import in the forkserver, which this child reports.
+    """
     os.setsid()
     _until_ended(middle)
     if not bind_to(parent):

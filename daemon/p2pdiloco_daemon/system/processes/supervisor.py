@@ -1,6 +1,9 @@
 """Supervises a child process, and restarts it with backoff when it dies or hangs.
 
-The subclasses in `learner` and `rl.worker` define the messages.
+The daemon and the child exchange messages over a socket, and weights through shared memory. A child
+counts as hung when its `Watchdog` sees no progress while a message is expected. `kept_alive` runs a
+supervisor, and `Supervisor._live` is one life of the process, from its start to the cause of its
+death. The subclasses in `learner` and `rl.worker` define the messages.
 """
 
 import asyncio
@@ -75,6 +78,7 @@ class Supervisor(ABC, Generic[C, M]):
         self._hung_in: Activity | None = None
         """What the newest process was doing, if it has hung."""
         self._is_delivering = False
+        """Whether the daemon is handling a message. It reads none meanwhile, so that is no hang."""
         self._stopping = asyncio.Event()
         self._ended = asyncio.Event()
 
@@ -151,6 +155,7 @@ class Supervisor(ABC, Generic[C, M]):
             child = await self._started()
         except OSError as error:
             return Death(f"{self.name} could not be started: {error}")
+        # This reason stands if the supervisor is stopped during the start, or is interrupted.
         death = Death(f"{self.name} was left")
         if child is None:
             return death
@@ -163,11 +168,11 @@ class Supervisor(ABC, Generic[C, M]):
                 stderr = tasks.create_task(child.read_stderr(), name=f"{self.name}: stderr")
                 beside = tasks.create_task(self._run_alongside(child), name=f"{self.name}: beside")
                 child.send(self._start_command())
-                if self._stopping.is_set():
+                if self._stopping.is_set():  # `stop` was called before it could see this child.
                     child.kill()
                 problem = await self._receive_until_hung(child)
                 beside.cancel()
-                if problem is None:
+                if problem is None:  # The child has closed its socket, and may exit by itself.
                     child.was_killed_here = not await child.ends_within(EXIT_S)
                 child.kill()
                 if not await child.ends_within(EXIT_S):
@@ -212,10 +217,12 @@ class Supervisor(ABC, Generic[C, M]):
             hang = tasks.create_task(self._watchdog.until_hung(child.process.pid, is_awaited))
             await asyncio.wait((receiving, hang), return_when=asyncio.FIRST_COMPLETED)
             hang.cancel()
+            # `cancel` returns False if the task has already ended, in which case nothing hangs.
             if not receiving.cancel():
                 return receiving.result()
         self._hung_in = self._watchdog.activity
         if self._forkserver:
+            # The hang may come from a lock that every fork inherits.
             self._forkserver.retire()
         await child.log_stacks(f"{self.name} hangs, and is restarted: {hang.result()}")
         return f"{self.name} hung: {hang.result()}, so its node killed it"
@@ -245,6 +252,7 @@ async def _reap_group(leader: int) -> None:
     with suppress(ChildProcessError, TimeoutError):
         async with asyncio.timeout(REAP_S):
             while True:
+                # A negative pid stands for any process of that group.
                 if not os.waitpid(-leader, os.WNOHANG)[0]:  # noqa: ASYNC222 (it never waits)
                     await asyncio.sleep(REAP_PERIOD_S)
 
