@@ -1,4 +1,9 @@
-"""Shows progress on stderr, as a bar on a terminal and as an occasional line elsewhere."""
+"""Shows progress on stderr, as a bar on a terminal and as an occasional line elsewhere.
+
+A `Meter` turns the bytes done into a percentage, a speed and a time left, and `progress_bar` shows
+one while its work lasts. `live_line` keeps a status, such as a run's `LiveBar`, below all other
+output. The bars and that line share the process's one display.
+"""
 
 import os
 import sys
@@ -71,6 +76,7 @@ class Meter:
 
     def update(self, done_bytes: int, total_bytes: int | None) -> None:
         """Records progress. The first call is the baseline, so resumed work does not look fast."""
+        # The work has gone back, so the earlier samples would give a negative speed.
         if done_bytes < self.done_bytes:
             self._samples.clear()
         if done_bytes != self.done_bytes:
@@ -86,6 +92,7 @@ class Meter:
 
     @property
     def bytes_per_s(self) -> float | None:
+        """The recent speed. It is None until a second has passed, and 0 if the work has stalled."""
         if not self._samples:
             return None
         elapsed_s = self._now() - self._samples[0][0]
@@ -97,6 +104,7 @@ class Meter:
 
     @property
     def left_s(self) -> float | None:
+        """The estimated time left, or None if it is unknown or exceeds `LEFT_MAX_S`."""
         speed = self.bytes_per_s
         total = self.total_bytes
         left_s = max(0, total - self.done_bytes) / speed if speed and total else inf
@@ -162,6 +170,7 @@ def _wrapped(text: str) -> Text:
 
 
 def _is_foreground(console: Console) -> bool:
+    """Returns whether the console is an interactive terminal, and we are not in its background."""
     if not (console.is_interactive and console.file.isatty()):
         return False
     try:
@@ -225,6 +234,7 @@ class _Display(bars.Progress):
 
 @cache
 def _display() -> _Display:
+    """Returns the process's one display, which skips its redraws while stderr is held or slow."""
     display = _Display(
         bars.TextColumn("{task.description}", markup=False),
         bars.BarColumn(bar_width=BAR_COLUMNS),
