@@ -1,5 +1,9 @@
 """Keeps the names of earlier releases working after a move or a rename. Our code uses none of them.
 
+`RENAMED` lists the old names of modules, of the objects in them, and of the members of classes.
+Importing this module, which `p2pdiloco/__init__.py` does, installs an import hook. The hook finds a
+module under its old name, and adds the other old names to a module when that is loaded.
+
 An old module is the same object as its successor, so `isinstance` and patching work across both.
 """
 
@@ -148,6 +152,7 @@ RENAMED = {
     "tasks.rl.shares:Shares.learnt": "record_step",
     "tasks.rl.shares:Shares.stand_on": "set_version",
 }
+"""The new name for each old one. Modules are named without the leading `p2pdiloco.`."""
 
 _ROOT = "p2pdiloco."
 
@@ -163,10 +168,12 @@ class OldNameFinder(MetaPathFinder):
         name = fullname.removeprefix(_ROOT)
         package, _, module = name.partition(".")
         successor = RENAMED.get(name)
+        # A module of a moved package is looked for under the package's new name.
         if module and package in RENAMED and find_spec(f"{_ROOT}{RENAMED[package]}.{module}"):
             successor = f"{RENAMED[package]}.{module}"
         if successor:
             return ModuleSpec(fullname, _SuccessorLoader(), origin=_ROOT + successor)
+        # The name is a current one. Python's own finders take it unless the module has old names.
         spec = PathFinder.find_spec(fullname, path) if _old_names(fullname) else None
         if spec and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _AliasingLoader(fullname, spec.loader.path)
@@ -194,8 +201,10 @@ class _AliasingLoader(SourceFileLoader):
             elif hasattr(owner, new):
                 setattr(owner, name, getattr(owner, new))
                 if isinstance(owner, EnumType):
+                    # A lookup such as `Reason["OLD"]` reads this map, not the attributes.
                     owner._member_map_[name] = getattr(owner, new)
             else:
+                # The class lacks the new name, because that is a path from an instance.
                 setattr(owner, name, property(partial(_follow, new)))
 
 
