@@ -2,7 +2,12 @@
 
 A `Probe` times uploads of growing size to one peer. A slow peer, a relay or a busy CPU can only
 make the link look slower, so the `CapacityMeter` takes the best of several probes before it changes
-its estimate. The meter also decides when to probe, and which peer.
+its estimate. The probes that lead to one such decision are a *measurement*. The meter also decides
+when to probe, and which peer, and keeps the probes' bytes within a budget.
+
+A traffic shaper, such as a provider's, lets a first *burst* of bytes through faster than the link's
+lasting rate, so a probe must outlast it. *Bodies* are the large HTTP messages that `uplink.py`
+paces by the result.
 
 A probe to one peer cannot show more than that peer's downlink. A relay needs to know more, because
 it serves many peers. It therefore splits each upload among several, whose downlinks add up.
@@ -92,7 +97,7 @@ class Probe:
 
     peer: str
     next_bytes: int | None = 0
-    """The size of the next upload, or None when the probe is over."""
+    """The size of the next upload, which is 0 for a ping, or None when the probe is over."""
     rate: float | None = None
     """The result, unless the probe failed."""
     sent_bytes: int = 0
@@ -143,14 +148,20 @@ class Probe:
             self.answered(min(took_s.values()), other_bytes)
         else:
             sending_s = sorted(s - trips[peer] for peer, s in took_s.items())
+            # Each entry is the time that all pieces would take at the rate of the first k.
             wholes_s = [s * num_pieces / k for k, s in enumerate(sending_s, 1)]
             whole_s = min(wholes_s[(len(wholes_s) - 1) // 2 :])
             self.answered(self.round_trip_s + whole_s, other_bytes)
 
     def _timed(self, size: int, ahead_bytes: float, sending_s: float) -> None:
-        """Chooses the next upload after one that took `sending_s`, or ends the probe."""
+        """Chooses the next upload after one that took `sending_s`, or ends the probe.
+
+        `ahead_bytes` are the node's other writes that the link had to carry first. `sending_s`
+        excludes the round trip.
+        """
         carried = size + ahead_bytes
         rate = min(CAPACITY_MAX, carried / sending_s) if sending_s > 0 else CAPACITY_MAX
+        # The largest upload is skipped if the one before it already shows the highest rate.
         largest = UPLOAD_BYTES_MAX // 2 if rate == CAPACITY_MAX else UPLOAD_BYTES_MAX
         had_burst = self._last_rate > BURST_RATIO * rate and size <= BURST_BYTES_MAX
         was_repeat = self._is_repeat
@@ -221,6 +232,8 @@ class CapacityMeter:
         connection, then the best one of last time. Further direct peers join it, up to `width`.
         """
         self._started_at = min(self._started_at, now)
+        # Only queueing messages start a measurement this early. It counts as a false alarm unless
+        # it changes the estimate, in which case `_conclude` resets the pause.
         if not self._probes and now < self._probed_at + self._pause_s:
             self._alarm_pause_s = max(PAUSE_S, PAUSE_GROWTH * self._alarm_pause_s)
         asked = [probe.peer for probe in self._probes]
@@ -230,7 +243,11 @@ class CapacityMeter:
         return Probe(peer, receivers=[peer, *others][:width])
 
     def finish(self, probe: Probe, now: float) -> None:
-        """Records a finished probe."""
+        """Records a finished probe, charges it to the budget, and may end the measurement.
+
+        The measurement ends once its best probe confirms the estimate or shows `CAPACITY_MAX`, or
+        after `PROBES_MAX` probes.
+        """
         self._probes.append(probe)
         self._probed_at = now
         best = max(self._probes, key=lambda each: each.rate or 0.0)
@@ -242,6 +259,7 @@ class CapacityMeter:
             self._conclude(best, now)
 
     def _confirms(self, rate: float) -> bool:
+        """Returns whether there is an estimate, and `rate` is within its tolerance."""
         is_fast = self.estimate * LONG_ENOUGH_MAX_S > UPLOAD_BYTES_MAX
         low, high = TOLERANCE_FAST if is_fast else TOLERANCE
         return low * self.estimate < rate < high * self.estimate

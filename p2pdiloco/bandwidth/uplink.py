@@ -1,4 +1,7 @@
-"""Paces HTTP bodies with a token bucket, so that control messages do not queue behind them.
+"""Paces HTTP bodies, so that control messages do not queue behind them.
+
+A *body* is a large transfer, such as a contribution or a merge, and a *message* is a small one,
+such as a heartbeat. Until the link is measured, a token bucket limits the bodies.
 
 The uplink's capacity may change, so the bucket's rate follows the round trips of our own messages.
 While they stay within `DELAY_S` of the best round trip, the rate grows. Once they do not, the link
@@ -150,7 +153,10 @@ class Uplink:
             self._delays.clear()
 
     def measured(self, capacity: float) -> None:
-        """Takes a measured capacity, which replaces the rate that delays have suggested."""
+        """Takes a measured capacity, which replaces the rate that delays have suggested.
+
+        A `rate` of None stays None, since `_drain_rate` applies the capacity by itself.
+        """
         self._measured = capacity
         capacity = min(capacity, self._share)
         self.capacity = capacity
@@ -159,7 +165,11 @@ class Uplink:
             self.rate = BODY_SHARE * capacity if capacity < CAPACITY_MAX else None
 
     def keep_within(self, share: float) -> None:
-        """Paces bodies as if the link carried no more than this; see `relay_share.py`."""
+        """Paces bodies as if the link carried no more than `share` bytes per second.
+
+        That is this node's part of a relay's uplink; see `relay_share.py`. It takes effect once the
+        link is measured.
+        """
         if share != self._share:
             self._share = share
             if self._measured:
@@ -193,6 +203,7 @@ class Uplink:
 
     @property
     def _is_paced(self) -> bool:
+        """Whether the link is measured and has a finite rate, so that bodies can take turns."""
         return self.capacity is not None and self._drain_rate() < inf
 
     @property
@@ -217,14 +228,18 @@ class Uplink:
     # ---------------------------------------------------------------- bodies
 
     def write_bytes(self, most: int) -> int:
-        """Returns the bytes to write at once."""
+        """Returns how many of `most` bytes a body that need not yield writes at once."""
         if self._queue_s < inf:
             quarter_of_queue = self._drain_rate() * self._queue_s / 4
             return int(min(most, max(self.yield_bytes(most), quarter_of_queue)))
         return int(min(most, min(self.rate or inf, self.allowed or inf) * WRITE_S))
 
     def wait_s(self, num_bytes: int, now: float) -> float:
-        """Books a write of `num_bytes`, and returns the seconds after which it may leave."""
+        """Books a write of `num_bytes`, and returns the seconds after which it may leave.
+
+        Where the queue has a limit (`_queue_s`), the write waits until the queue ahead of it is
+        that short. Otherwise the token bucket decides.
+        """
         self._sent.append((now, num_bytes))
         self._forget(now)
         ahead_s = max(0.0, self._drained_at - now)
@@ -247,7 +262,8 @@ class Uplink:
     def round_trip(self, peer: str, took_s: float, now: float, path_s: float = 0.0) -> None:
         """Records that a message to `peer` was answered, or given up, after `took_s`.
 
-        `path_s` is the shortest ping to that peer.
+        `path_s` is the shortest ping to that peer. At most once a second, this also adapts the
+        rate.
         """
         best = self._best.pop(peer, None)
         if best is None or took_s <= best.took_s or now > best.at + BEST_KEPT_S:
@@ -255,6 +271,7 @@ class Uplink:
         self._best[peer] = best
         if len(self._best) > PEERS_MAX:
             del self._best[next(iter(self._best))]
+        # A slow link is meant to have a queue, and one write adds a quarter to it (`write_bytes`).
         intended_s = 1.25 * self._queue_s if QUEUE_S < self._queue_s < inf else 0.0
         delay_s = max(0.0, took_s - best.took_s - intended_s)
         self._delays.append((now, delay_s))
@@ -296,7 +313,11 @@ class Uplink:
         self._held_back = False
 
     def _is_saturated(self, now: float) -> bool:
-        """Returns whether our own bodies explain the delay."""
+        """Returns whether our own bodies explain the delay.
+
+        They do if they use much of the link. Under light use, the delay must have lasted and be
+        dangerous. On a link that is not measured, either of the two is enough.
+        """
         sent = self.sent_per_s(now)
         if sent <= self._rate_min:
             return False
@@ -311,6 +332,7 @@ class Uplink:
         return min(RATE_MIN, LIGHT_SHARE * (self.capacity or inf))
 
     def _lower(self, now: float) -> None:
+        """Takes the recent throughput as what the link carries, and sets the rate below that."""
         carried = min(self.sent_per_s(now), self.rate or inf)
         if self.capacity and self.delay_s(now) <= DANGEROUS_S:
             # The average of bursts is less than what the link carries.
@@ -326,6 +348,10 @@ class Uplink:
         self._lowered_at = now
 
     def _grow(self, now: float) -> None:
+        """Raises the rate: quickly while it is far below the measured capacity, and then slowly.
+
+        Beyond the bodies' share of that capacity, it grows only if the bucket has delayed a write.
+        """
         if self.rate is None:
             return
         capacity = self.capacity or 0.0
