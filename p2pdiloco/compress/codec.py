@@ -1,4 +1,8 @@
-"""The payload format: a header, then zstd frames of quantized pieces.
+"""Encodes a vector of float32 as a *payload*, the bytes that peers exchange, and decodes it.
+
+The argument `wire` names the codec, whose `Quantizer` *packs* one piece of the vector into bytes. A
+dense codec packs every value, and the sparse one only a share of them, the *density*. A payload is
+a header, followed by one zstd frame for each piece:
 
     header   magic "PDG1", format u8, 3 zero bytes, number of values u64          (little-endian)
     piece    length of its frame u32, zstd frame of `PIECE_VALUES` packed values (last: the rest)
@@ -87,11 +91,13 @@ class EncodedVector:
         self._frames = list(_frames(view, num_values))
         self._quantizer = QUANTIZERS[wire]
         self.is_sparse = is_sparse(wire)
+        # No frame needs a larger window than one piece in float32.
         self._decompressor = zstandard.ZstdDecompressor(max_window_size=4 * PIECE_VALUES)
         self._last: tuple[int, Vector] | None = None
         """The last decoded piece is cached, since it may hold many small tensors."""
 
     def __getitem__(self, span: slice) -> Vector:
+        """Returns a new array of the values in `span`. Only the pieces in it are decoded."""
         start, stop, step = span.indices(self.shape[0])
         assert step == 1
         values = np.empty(stop - start, np.float32)
@@ -139,6 +145,7 @@ def wire_among(payload: bytes | bytearray | memoryview, wires: Sequence[WireForm
     If the header names none of them, the first is returned, and its decoder will refuse the
     payload.
     """
+    # The codec's number is the byte after the magic.
     named = bytes(payload[: len(_MAGIC) + 1])
     return next((w for w in wires if named == _MAGIC + bytes([QUANTIZERS[w].code])), wires[0])
 
@@ -166,6 +173,7 @@ def _max_piece_bytes(quantizer: Quantizer, num_values: int) -> int:
 
 
 def _check_header(view: memoryview, num_values: int, wire: WireFormat) -> None:
+    """Raises PayloadError unless the size and the header suit this codec and number of values."""
     if not _HEADER.size <= len(view) <= max_encoded_bytes(num_values, wire):
         raise PayloadError(
             f"a payload of {len(view)} bytes; {num_values} {wire} values take "
@@ -200,6 +208,7 @@ def _as_pieces(parts: Iterable[Vector], num_values: int) -> Iterator[Vector]:
 
 
 def _frames(view: memoryview, num_values: int) -> Iterator[memoryview]:
+    """Yields each piece's compressed frame. Raises PayloadError for missing or extra bytes."""
     position = _HEADER.size
     for _ in range(0, num_values, PIECE_VALUES):
         frame = _frame_at(view, position)
