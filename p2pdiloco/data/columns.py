@@ -1,11 +1,20 @@
 """Chooses which columns of a table a new run learns.
 
+The result is a set of keys for the spec's [data] table. They describe plain text, chats, an
+*exchange* (inputs and an answer), or preference pairs, whose two *sides* are the chosen and the
+rejected answer. Rows of a *usual shape*, such as `question` and `answer`, need no keys, because the
+reader recognizes their columns by name. `_choose_by_rule` picks the rule for each case.
+
 Every column is either used or left out. A choice is *clear* if no column that it leaves out could
 be the input or the answer, and the used columns could not swap roles. Any other choice is a guess,
 which the owner must confirm.
 
 The choice is written into the new spec. Reading the data never guesses, so that a spec keeps its
 meaning.
+
+The rules use the traits of `table.Column`. A *candidate* could be an input or an answer,
+*bookkeeping* (ids, dates) could not, and a *descriptive* column is named like metadata (title,
+author). A column `repeats` if at most half of its values are distinct, as with classes.
 """
 
 import re
@@ -37,13 +46,18 @@ _SIDE_KEYS = {"chosen_column", "rejected_column"}
 _USER_MESSAGE = re.compile(r"""["'](role|from)["']\s*:\s*["'](user|human)["']""", re.IGNORECASE)
 _ANSWER_MESSAGE = re.compile(r"""["'](role|from)["']\s*:\s*["'](assistant|gpt|model)["']""")
 _OPTION = re.compile("[a-e]|.*(choice|option).*")
+"""Matches the name of a column that holds an option of a multiple-choice question."""
 _NUMBERED_OPTION = re.compile(r"(opt?|ans|answer|alternative|ending)_?[a-e\d]")
 _OPTION_KEY = re.compile(r"\(?[a-z\d][.)]?", re.IGNORECASE)
+"""Matches an answer that only refers to an option, such as "B", "(b)" or "2."."""
 _VERDICT = re.compile(
     r"(^|_)(winner|won|prefer\w*|better|best|choice|chosen|verdict|vote|label|score|rating|rank)"
 )
+"""Finds a word in a column's name that suggests a judgement between two answers."""
 _SIDE = re.compile(r"(\w+[ _])?[ab012]|left|right|first|second|tie.*|both|neither", re.IGNORECASE)
+"""Matches a value that names the winner of a pair, such as "model_a", "left" or "tie"."""
 _WORSE = re.compile("bad|worse|wrong|incorrect|los[et]|negative|reject|dispreferred")
+"""Finds a word in a column's name that suggests the rejected side."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +96,12 @@ def choose_columns(
             by_position, base, named, wants_pairs=wants_pairs, may_lack_header=False
         )
         if choice.is_found:
+            # That the header is missing stays a guess, unless the owner has named positions.
             is_clear = choice.is_clear and bool(names)
             return replace(choice, keys={"header": False, **choice.keys}, is_clear=is_clear)
     if names or sample is None:
         sample = sample_named(data, base, names)
+    # No row has the named columns. That is the owner's mistake only if there is a table at all.
     if names and not sample.rows:
         examples = Table(sample_table(data, base).rows).examples
         refusal = sample.error if examples else ""
@@ -139,7 +155,11 @@ def _prompt_keys(inputs: Sequence[str]) -> Keys:
 def _choose_by_rule(
     table: Table, sample: TableSample, named: Keys, wants_pairs: bool
 ) -> ColumnChoice:
-    """Chooses the columns by the rule that fits the named keys and the shape of the rows."""
+    """Chooses the columns by the rule that fits the named keys and the shape of the rows.
+
+    `has_sides` means that the owner or the rows' shape names a side of a pair, and `needs_sides`
+    that the task wants pairs which the reader would not find by itself.
+    """
     shape = sample.usual_shape
     has_answer = bool(named.keys() & {"completion_column", "text_column", "messages_column"})
     has_sides = bool(named.keys() & _SIDE_KEYS or set(shape) & {*CHOSEN})
@@ -151,6 +171,7 @@ def _choose_by_rule(
         return _choose_pairs(table, named)
     if named:
         return _complete_named(table, named)
+    # The reader needs no keys for these rows, or no column could be named in them.
     if shape or not table.candidates:
         return ColumnChoice()
     chats = [each for each in table.candidates if each.holds_chats]
@@ -176,6 +197,7 @@ def _choose_for_usual_shape(table: Table, shape: tuple[str, ...]) -> ColumnChoic
         and not (each.is_bookkeeping or is_a_note(each.name))
     ]
     further = _further_inputs(table, inputs, answer, unused)
+    # The reader takes a column `user` for the prompt, but it may hold the names of people.
     prompt_holds_user_names = prompt == "user" and any(
         each.name == "user" and not each.is_prose for each in table.columns
     )
@@ -232,6 +254,7 @@ def _complete_named(table: Table, named: Keys) -> ColumnChoice:
         return ColumnChoice(named)
     rest = [each for each in table.candidates if each.name not in names_in(named)]
     main = [each for each in rest if not each.is_descriptive]
+    # If the prompt is named, we look for a column like an answer, and otherwise for one unlike it.
     in_missing_role = [each for each in main if each.is_answer == has_prompt]
     fitting = in_missing_role or main or rest
     if not fitting:
@@ -242,7 +265,11 @@ def _complete_named(table: Table, named: Keys) -> ColumnChoice:
 
 
 def _choose_unnamed(table: Table) -> ColumnChoice:
-    """Finds the input and the answer where the reader recognizes at most a column `text`."""
+    """Finds the input and the answer where the reader recognizes at most a column `text`.
+
+    The prompt is the column that is named like one, or else the longest. The choice of an answer is
+    clear if only one column could be it, and a name or its repeating classes support that.
+    """
     prompt = _likeliest_prompt(table.candidates)
     others = [each for each in table.candidates if each is not prompt]
     if prompt.name == "text" and not any(each.is_named_answer for each in others):
@@ -265,7 +292,11 @@ def _choose_unnamed(table: Table) -> ColumnChoice:
 
 
 def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnChoice:
-    """Chooses to learn the column `text` alone, unless another column could be its answer."""
+    """Chooses to learn the column `text` alone, unless another column could be its answer.
+
+    `has_documents` says that the texts are as long as those of a corpus. A corpus with much
+    bookkeeping is learnt as text even beside a possible answer, which is then the other reading.
+    """
     others = [each for each in table.columns if each is not text and not each.is_bookkeeping]
     answers = [each for each in others if each.may_be_learnt and not each.is_descriptive]
     if not answers and len(others) == 1:  # The only annotation may be the intended answer.
@@ -307,6 +338,7 @@ def _choose_pairs(table: Table, named: Keys) -> ColumnChoice:
             return guess
         return replace(guess, refusal=_varying_winner_refusal(table, guess.keys))
     sides = (chosen[0], rejected[0])
+    # No prompt column need be found if it is named, or if the sides are chats that hold the prompt.
     if inputs or _USER_MESSAGE.search(str(table.rows[0].get(sides[0]))):
         return ColumnChoice(pair(inputs, *sides) if named else {})
     return _choose_pair_prompt(table, named, sides, rest)
@@ -315,7 +347,11 @@ def _choose_pairs(table: Table, named: Keys) -> ColumnChoice:
 def _choose_pair_prompt(
     table: Table, named: Keys, sides: tuple[str, str], rest: list[Column]
 ) -> ColumnChoice:
-    """Finds the prompt of pairs among the columns `rest`, unless the `sides` begin with it."""
+    """Finds the prompt of pairs among the columns `rest`, unless the `sides` begin with it.
+
+    The choice is clear if that column is named like a prompt and needs no further input, or if it
+    is the only column left and holds varied prose that the sides do not begin with.
+    """
     begin_alike = _begin_alike(table, *sides)
     prompts = [each for each in rest if each.is_named_prompt]
     if not (prompts or (begin_alike and named)):  # Naming only the sides implies no prompt column.
@@ -338,9 +374,11 @@ def _choose_pair_prompt(
 def _varying_winner_refusal(table: Table, guess: Keys) -> str:
     """Returns a refusal if a column says for each row which of the guessed sides is better."""
     worse = names_under("rejected_column", guess)
+    # A column that is named as the worse one is the worse one in every row.
     if not worse or worse[0] in REJECTED or _WORSE.search(worse[0]):
         return ""
     for column in table.columns:
+        # A verdict's values may be words for a side, or the names of the table's columns.
         names_sides = all(
             _SIDE.fullmatch(value) or column_name(value) in table.examples
             for value in column.values
@@ -378,6 +416,7 @@ def _guessed_sides(
     else:
         is_named = all(each.is_named_answer for each in columns if each.name in answers)
         is_clear = is_named and len(others) == 1
+    # The earlier column is taken for the better one, unless its name says otherwise.
     answers.sort(key=lambda name: bool(_WORSE.search(name)))
     better = chosen[0] if chosen else answers[0]
     worse = rejected[-1] if rejected else answers[-1]
@@ -389,9 +428,11 @@ def _begin_alike(table: Table, chosen: str, rejected: str) -> bool:
     """Returns whether the sides of most pairs share a start that is long enough to be a prompt."""
     rows = table.rows[:COMPARED_ROWS_MAX]
     pairs = [(str(row.get(chosen)), str(row.get(rejected))) for row in rows]
+    # Sides that are lists of messages begin alike because of their syntax, and do not count.
     texts = (each for each in pairs if not _ANSWER_MESSAGE.search(each[0]))
     return 2 * sum(share_a_prompt(*each) for each in texts) > len(pairs)
 
 
 def _present(names: Sequence[str], table: Table) -> list[str]:
+    """Returns those of `names` that are columns of the table."""
     return [name for name in names if name in table.examples]

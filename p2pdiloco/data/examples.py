@@ -1,6 +1,12 @@
 """Tokenizes records (documents and conversations) into examples, lazily and in file order.
 
-Each task has an `Encoder`. This module has the encoders of the tasks `text` and `chat`.
+An *example* is a sequence of tokens, and its *targets* are the tokens that the model learns to
+predict. Each task has an `Encoder`, and this module has two of them. `ChatEncoder` makes one
+example of each conversation, cut to the sequence length, whose targets are the answers.
+`TextEncoder` learns every token, and cuts a long document into several examples.
+
+An encoder first divides the records into *pieces*, which is cheap, and then tokenizes those in
+batches. What it skips or cuts off is noted in the `DataReport`.
 """
 
 import json
@@ -58,6 +64,8 @@ SPARE_TOKENS = 64
 differ from those of the whole text."""
 
 _WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
+"""Patterns that match up to the last end of a word, best first: one before a blank and another
+word, or one before a line break or punctuation (also Chinese), for text without blanks."""
 _CHOSEN_ONLY = (
     "of preference pairs, only the chosen answer is learnt "
     '(--task dpo, or task = "dpo", learns from both)'
@@ -115,6 +123,8 @@ def choose_encoder(
     """Returns the task, its encoder, and an iterator that still has all the numbered `records`.
 
     A task of None is guessed as in `to_examples`.
+
+    The number beside each record is the index of its source, and is only passed through.
     """
     if task is None:
         head = next(_batches(records, lambda item: num_characters(item[1])), [])
@@ -158,6 +168,7 @@ class ChatEncoder:
         self._space_stripping_ids = {
             i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip
         }
+        """The added tokens that absorb the white space after them."""
         self._num_tokens_needed = data.sequence_length + SPARE_TOKENS
         self._character_limits = [self._num_tokens_needed * size for size in CHARACTERS_PER_TOKEN]
 
@@ -201,6 +212,7 @@ class ChatEncoder:
 
     def _skip(self, cause: str, record: Record) -> None:
         self._report.num_characters_lost += num_characters(record)
+        # A long document arrives in several records, but is reported once.
         if isinstance(record, Conversation) or record.is_first:
             self._report.skip(cause, record.origin)
 
@@ -208,6 +220,8 @@ class ChatEncoder:
         """Returns a chat's example, cut to the sequence length, or raises UnusableChatError.
 
         `encoding` may cover only the start of the chat. More is tokenized if that is too short.
+
+        It also adds the chat's warnings, lost characters and answer to the report.
         """
         for cut, longer in pairwise(self._character_limits):
             if len(chat.text) > cut and len(encoding) < self._num_tokens_needed:
@@ -255,7 +269,11 @@ class ChatEncoder:
     def _mask(
         self, chat: RenderedChat, ids: list[int], offsets: list[tuple[int, int]]
     ) -> npt.NDArray[np.bool_]:
-        """Returns the mask of the targets, which are all tokens that overlap an answer."""
+        """Returns the mask of the targets, which are all tokens that overlap an answer.
+
+        `offsets` holds each token's start and end in `chat.text`. The very first token is never a
+        target, since nothing precedes it.
+        """
         is_target = np.zeros(len(offsets), np.bool_)
         for start, end in self._template.answer_spans(chat):
             first = bisect_right(offsets, start, key=itemgetter(1))
@@ -278,7 +296,11 @@ class _ChatText(Document):
 
 
 class TextEncoder:
-    """Makes one example of each document, or several of a long one. All tokens are targets."""
+    """Makes one example of each document, or several of a long one. All tokens are targets.
+
+    A conversation is rendered and learnt whole. That gets a warning if the task `is_guessed`, since
+    the owner has then not asked for it.
+    """
 
     def __init__(
         self,
@@ -298,6 +320,7 @@ class TextEncoder:
         self._end_id = end_of_document_id(tokenizer)
         self._start_ids = _leading_special_ids(tokenizer)
         self._continuation_ids = continuation_ids(tokenizer)
+        """The tokens that begin inside a UTF-8 character, before which no example should end."""
 
     def pieces(self, records: Iterable[Record]) -> Iterator[tuple[str, Document]]:
         """Yields the documents in chunks, each paired with the text that precedes it."""
@@ -330,6 +353,7 @@ class TextEncoder:
 
     def _character_start(self, tokens: Tokens, end: int) -> int:
         """Moves a cut at `end` back to the first token of its UTF-8 character, if that is near."""
+        # A character has at most four bytes, so it begins at most three tokens earlier.
         for index in range(end - 1, end - 4, -1):
             if tokens.item(index) not in self._continuation_ids:
                 return index
@@ -381,6 +405,7 @@ class TextEncoder:
 def _leading_special_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
     """Returns the special tokens that the tokenizer puts before every text."""
     probe = tokenizer("a", return_special_tokens_mask=True)
+    # The added 0 ends the search if every token is special.
     num_leading = [*probe["special_tokens_mask"], 0].index(0)
     return list(probe["input_ids"][:num_leading])
 
@@ -397,6 +422,7 @@ def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
         start = 0
         while len(text) - start > 2 * CHUNK_CHARACTERS:
             end = _chunk_end(text, start)
+            # Only a document's first chunk has no context.
             chunk = replace(document, text=text[start:end], is_first=not context, is_last=False)
             yield context, chunk
             context = chunk.text[-CONTEXT_CHARACTERS:]

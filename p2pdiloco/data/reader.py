@@ -1,4 +1,13 @@
-"""Reads a spec's data as documents and conversations. docs/reference/data.md lists the formats."""
+"""Reads a spec's data as documents and conversations. docs/reference/data.md lists the formats.
+
+A *source* is one file, or rows that come without a file. `FileReader` takes a file through three
+stages: it unpacks compressions and archives, decodes text, and parses CSV or JSON. Excel, Parquet
+and Arrow give rows directly. `RecordReader` turns the rows into records with `rows.py`, and any
+other text into one document. A long document is yielded in several pieces.
+
+A file that holds no data is an error if the spec names it. It is only skipped and reported if it
+was found in a folder or an archive.
+"""
 
 import io
 import os
@@ -43,6 +52,7 @@ of white space, and join a space to the following word."""
 _MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)
 
 R = TypeVar("R")
+"""The type of a `FileReader`'s results."""
 
 
 def read_records(
@@ -98,7 +108,8 @@ class FileReader(ABC, Generic[R]):
     """Takes each file through unpacking, decoding and parsing, and counts the bytes read.
 
     Subclasses turn the parsed rows or the text into results. In the methods, `place` names the file
-    for messages, and `how` describes its format and encoding for the report.
+    for messages, and `how` describes its format and encoding for the report. `shapes` holds the
+    sets of column names that make a record, by which the parsers find a table's header and rows.
     """
 
     def __init__(
@@ -149,9 +160,11 @@ class FileReader(ABC, Generic[R]):
         if not is_named:
             records = self._skipping_non_data(records, place)
         yield from records
+        # A skipped file was not read to its end, but the progress must cover all of it.
         advance(size)
 
     def _count_file(self, num_bytes: int) -> None:
+        """Adds a file to the report's total, and remembers its size in case it is skipped."""
         self._file_bytes = num_bytes
         self._report.files.total += num_bytes
 
@@ -181,6 +194,8 @@ class FileReader(ABC, Generic[R]):
         """Reads a stream according to its binary format, and recurses into packed content.
 
         `layers` lists the compressions and archives that have been opened so far.
+
+        `size` counts the unpacked bytes, and refuses a decompression bomb.
         """
         if len(layers) > unpacking.LAYERS_MAX:
             raise UserError(f"{place}: packed more than {unpacking.LAYERS_MAX} times; unpack it")
@@ -200,12 +215,14 @@ class FileReader(ABC, Generic[R]):
                 else:
                     yield from self._archive(file, place, size, (*layers, kind))
         else:
+            # The remaining formats are those of Parquet and Arrow.
             rows = arrow_rows(stream, self._shapes, place, size)
             yield from self._from_rows(rows, place, kind + packing)
 
     def _archive(
         self, file: IO[bytes], place: str, size: UnpackedSize, layers: tuple[str, ...]
     ) -> Iterator[R]:
+        """Reads each file of a zip or tar archive, and skips those that hold no data."""
         packed_bytes = self._file_bytes
         split = self._data.split
         for name, num_bytes, content in unpacking.members(file, layers[-1], place, size, split):
@@ -235,6 +252,8 @@ class FileReader(ABC, Generic[R]):
         chunks = chain([head, following], rest)
         how = f"in {decoder.encoding}{packing}"
         records = self._parsed(head, chunks, place, how)
+        # There is advice if the file looks like a chat app's export. It replaces the error if the
+        # file cannot be read, and is a warning if the file turns out to be read as plain text.
         advice = None if self._shapes.named else conversion_advice(head)
         if not advice:
             return records
@@ -250,6 +269,7 @@ class FileReader(ABC, Generic[R]):
         """Parses decoded text as CSV, JSON or plain text, judging by `head` and the file's
         ending."""
         ending = _ending(place)
+        # JSON is ruled out first, because its commas could pass for those of a table.
         is_json_by_content = json_format(head, "")
         layout = None if is_json_by_content else csv_layout(head, ending, self._shapes, place)
         if layout:
@@ -308,6 +328,7 @@ class RecordReader(FileReader[Record]):
         self._bytes_done = sum(sizes[:start])
         self._bytes_total = sum(sizes)
         test_files = set() if self._data.dataset else _named_for_evaluation(sources)
+        # A file that is named like test data gets its warning only once it has given a record.
         for index, source in enumerate(sources[start:], start):
             for number, record in enumerate(self._read(source)):
                 if number == 0 and source in test_files:

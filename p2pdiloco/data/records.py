@@ -1,7 +1,11 @@
 """The types that pass between the stages of the data pipeline.
 
-Readers turn files into *records*, and encoders turn records into *examples*. Every stage notes what
-it read, skipped or changed in a `DataReport`.
+Readers turn files into *records*: a `Document` of plain text, a `Conversation`, or an
+`ImageRecord`. Encoders turn records into *examples*, which hold the tokens or pixels that the model
+gets. A text is *learnt* if the loss covers it, whereas *context* is only shown to the model.
+
+Every stage notes what it read, skipped or changed in a `DataReport`, which is shown to the run's
+owner. An `origin` or a `place` names a file, and perhaps a row, for such a note.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -57,6 +61,7 @@ class Document:
     """File and row, as a message names them."""
     is_first: bool = True
     is_last: bool = True
+    """Whether this piece ends its text, as `is_first` says whether it begins it."""
     rejected: "Record | str | None" = None
     """The other side of a preference pair. See `Conversation.rejected`."""
 
@@ -177,6 +182,8 @@ class Tally:
         return sum(self.lost.values()) / max(1, self.total)
 
     def lose(self, what: str, amount: int) -> None:
+        """Counts `amount` as not learnt, under the name or cause `what`. It is not added to
+        `total`."""
         key = what if what in self.lost or len(self.lost) < NOTES_MAX else "other"
         self.lost[key] = self.lost.get(key, 0) + amount
 
@@ -218,7 +225,8 @@ class DataReport:
     """The answers of the conversations that are learnt."""
 
     def note_long(self, num_tokens: int, num_characters: int) -> None:
-        """Counts a record that is longer than the sequence length."""
+        """Counts a record that is longer than the sequence length, in `lengths`."""
+        # This rounds up to a power of two.
         length = 1 << (num_tokens - 1).bit_length()
         self.lengths[length] = self.lengths.get(length, 0) + num_characters
 
@@ -240,7 +248,7 @@ class DataReport:
         _add_note(self.warnings, what, place)
 
     def restore(self, earlier: "DataReport") -> None:
-        """Replaces all notes by those of `earlier`."""
+        """Replaces all notes by those of `earlier`, in place, as the stages share this report."""
         for each in fields(self):
             setattr(self, each.name, getattr(earlier, each.name))
 

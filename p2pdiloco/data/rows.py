@@ -1,7 +1,12 @@
 """Turns a parsed row of any file format into a document or a conversation.
 
-A *shape* is a tuple of column names that make a record, such as ("question", "answer"). `Shapes`
-finds the shape of a row, and `RowConverter` builds the record.
+A *shape* is a tuple of column names that make a record, such as ("question", "answer"). A shape of
+one column holds a text or a whole chat. In a longer one, the last column is the answer and the
+others are the prompt. `Shapes` finds the shape of a row, and `RowConverter` builds the record.
+
+A row's other columns have one of four uses. *Extras*, such as `system` and `tools`, become part of
+the conversation. A *mark*, such as `weight`, says whether the row is learnt. A preference pair has
+a column for its rejected answer. The rest is unused, and gets a warning if it could matter.
 """
 
 import json
@@ -64,6 +69,7 @@ COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assist
 CLASS_NAME = re.compile(
     r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
 )
+"""Matches the name of a column of classes, such as `label` or `intent_name`."""
 PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
 """Text that stands for a picture, a video or a recording."""
 
@@ -97,6 +103,8 @@ class Shapes:
                 "data.prompt_column, data.chosen_column and data.rejected_column must name "
                 "different columns"
             )
+        # The spec can name three shapes: a chat, inputs with an answer, and a text. The column
+        # "text" is the default, and so does not count as named.
         named = [
             (data.messages_column,),
             (*prompts, data.completion_column or data.chosen_column),
@@ -173,7 +181,10 @@ class Shapes:
 
 class RowConverter:
     """Converts the rows of one file, reports the bad rows, and refuses a file of mostly bad
-    rows."""
+    rows.
+
+    `place` names the file for messages, and `how` describes its format for the report.
+    """
 
     def __init__(self, shapes: Shapes, report: DataReport, place: str, how: str) -> None:
         self._shapes = shapes
@@ -181,8 +192,12 @@ class RowConverter:
         self._place = place
         self._how = how
         self._described_columns: set[tuple[str, ...]] = set()
+        """The combinations of used columns so far. It is empty until a row has had a known shape.
+        """
         self._has_classes = False
+        """Whether the column `label` has held a number that is neither yes nor no."""
         self._has_message_answers = False
+        """Whether an answer has been a list of messages. An empty list is then a missing answer."""
 
     def records(self, rows: Iterable[Row]) -> Iterator[Record]:
         """Yields the record of each usable row.
@@ -199,6 +214,7 @@ class RowConverter:
             try:
                 record = self._record(row, origin)
             except NothingToLearnError as error:
+                # A row that is marked not to be learnt is skipped, but is no fault of its file.
                 pending.append((str(error), origin))
                 num_good += 1
                 continue
@@ -240,6 +256,7 @@ class RowConverter:
         if rejected and rejected in cells:
             used = (*used, rejected)
         others = {name: value for name, value in cells.items() if name not in used}
+        # Beside a document or a column of classes, `label` is a class, and no verdict on the row.
         has_class = self._shapes.is_labelled and bool(CLASS_NAME.fullmatch(shape[-1]))
         marks = self._marks(others, is_classified=is_text or has_class)
         self._describe(cells, used, marks)
@@ -274,6 +291,7 @@ class RowConverter:
         content = {name: cells[name] for name in self._extras(cells, shape)}
         if self._shapes.named and len(shape) > 1:
             content |= self._prompt_and_answer(cells, shape, is_pair=is_pair)
+            # The named inputs have been joined into one prompt, under the first one's name.
             shape = (shape[0], shape[-1])
         else:
             content |= {name: cells[name] for name in shape}
@@ -368,6 +386,7 @@ class RowConverter:
         if isinstance(row, RowError):
             raise row
         check_value(row)
+        # The row may be an object that was encoded as JSON twice.
         if isinstance(row, str) and row.startswith('{"'):
             row = structured(row, "the object inside a string")
         if holds_messages(row) and not isinstance(row, dict):
@@ -456,6 +475,8 @@ def _fits(shape: tuple[str, ...], cells: Cells) -> bool:
         return False
     if shape[-1] not in CHOSEN:
         return True
+    # Chosen messages need a prompt of messages or text. Any other chosen value needs a rejected
+    # one.
     if holds_messages(cells[shape[-1]]):
         first = cells[shape[0]]
         return holds_messages(first) or not isinstance(first, list | dict)

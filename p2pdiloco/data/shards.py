@@ -1,5 +1,10 @@
 """Writes examples as a held-out shard and training shards, and reads them.
 
+A *shard* is one file of the run's tokenized data, which a node can download by itself. Its *rows*
+are whole examples with a mask of their targets, or windows of equal length cut from plain text. All
+rows first go to a *spool*, a temporary file. A few are held out for evaluation, and the rest are
+divided so that each training shard is a sample of all the data.
+
 A shard is little-endian:
 
     8 bytes           "P2PDSHD1"
@@ -68,6 +73,7 @@ _PREAMBLE = struct.Struct("<8sI")
 _SHAPE = struct.Struct("<HHQ")
 _HEADER_BYTES = _PREAMBLE.size + _SHAPE.size
 _WIDTHS = (1, 2, 4)
+"""The possible numbers of bytes per token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +125,7 @@ class ShardFile(Sequence[E]):
     def __getitem__(self, index: int | slice) -> E | list[E]:
         if isinstance(index, slice):
             return [self[row] for row in range(len(self))[index]]
+        # Indexing a range resolves a negative index, and raises IndexError beyond the end.
         row = range(len(self))[index]
         return self._decode(self._row(row))
 
@@ -172,6 +179,7 @@ class Shard(ShardFile[Example]):
         if kind == PictureRowFormat.KIND:
             self._format = PictureRowFormat(width)
             for index in range(len(self)):
+                # The call only checks the row: it raises an error if the row's parts do not add up.
                 self._format.split(self._row(index))
             return
         self._format = RowFormat(width, bool(kind))
@@ -216,6 +224,7 @@ def write_shards(
             if not spool.num_rows:
                 advice = "raise data.max_tokens" if max_tokens else "at least 2 tokens are needed"
                 raise UserError(f"there is too little data for one example; {advice}")
+            # The shards get their final names only once all of them are written.
             with TemporaryDirectory(dir=folder, prefix=".shards-") as staging:
                 summary = _write_shard_files(spool, form, Path(staging), sample)
                 for path in sorted(Path(staging).iterdir()):
@@ -264,6 +273,7 @@ def _sample_validation(rows: Iterable[bytes], folder: Path) -> _ValidationSample
 
 
 def _num_shards(spool: Spool, form: RowFormat) -> int:
+    """Returns how many shards of the intended size the rows fill, rounded up."""
     if isinstance(form, PictureRowFormat):
         return -(-spool.num_bytes // PICTURE_SHARD_BYTES)
     return -(-form.tokens_in_bytes(spool.num_bytes) // SHARD_TOKENS)
@@ -272,7 +282,11 @@ def _num_shards(spool: Spool, form: RowFormat) -> int:
 def _write_shard_files(
     spool: Spool, form: RowFormat, folder: Path, validation: _ValidationSample | None
 ) -> ShardSummary:
-    """Writes the held-out shard, and divides the other rows among the training shards."""
+    """Writes the held-out shard, and divides the other rows among the training shards.
+
+    Copies of held-out rows are not trained on. If the data can spare no row, the held-out shard
+    gets training rows, and `ALL_TRAINED_FILE` says so.
+    """
     if validation:
         held_out = validation.rows
         copies = Copies((), form.tokens_of)  # Copies of these were left out during reading.
@@ -285,6 +299,7 @@ def _write_shard_files(
     if not held_out:
         (folder / ALL_TRAINED_FILE).write_text(ALL_TRAINED)
     num_samples = min(SHARDS_MAX, _num_shards(spool, form))
+    # Each entry holds the examples, tokens and targets of one shard.
     counts = list[tuple[int, int, int]]()
     tokens_max = max(map(form.num_tokens, evaluation_rows))
     for index in range(num_samples):

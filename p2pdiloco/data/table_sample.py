@@ -1,4 +1,13 @@
-"""Reads the first rows of a spec's table, before the spec says which columns to learn."""
+"""Reads the first rows of a spec's table, before the spec says which columns to learn.
+
+`columns.py` chooses the columns from this sample. `sample_table` accepts any columns, and
+`sample_named` looks for those that the owner has named. Both parse files as the run's reader does,
+but keep each row's cells instead of making a record.
+
+A row has a *usual shape* if the reader would recognize its columns by their names, as with
+`question` and `answer`. Most faults of the data raise no error here, since reading it for the run
+reports them.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -103,6 +112,8 @@ class _SampledRow:
 
 
 class _AnyShapes(Shapes):
+    """Makes the parsers accept a table whatever its columns are called."""
+
     takes_any = True
 
 
@@ -129,7 +140,11 @@ class _Sampler(FileReader[_SampledRow]):
         self._usual_shapes = Shapes(DataSpec())
 
     def start_of(self, source: Source, num_files: int) -> Iterator[_SampledRow]:
-        """Yields the file's share of the sample."""
+        """Yields the first rows of one of `num_files` files, up to its equal share of the sample.
+
+        An error ends the file's rows. The first one that is not a `NotDataError` is kept in
+        `error`.
+        """
         num_left = CHARACTERS_MAX // num_files
         try:
             for row in islice(self._read(source), ROWS_MAX // num_files):
@@ -137,6 +152,7 @@ class _Sampler(FileReader[_SampledRow]):
                 if row.kind is _Kind.OTHER:
                     num_left -= len(str(row.cells))
                 else:
+                    # At this price, the whole sample ends after about `USUAL_ROWS_MAX` such rows.
                     num_left -= CHARACTERS_MAX // USUAL_ROWS_MAX
                 if num_left < 0:
                     return
@@ -148,6 +164,7 @@ class _Sampler(FileReader[_SampledRow]):
     def _parsed(
         self, head: str, chunks: Iterable[str], place: str, how: str
     ) -> Iterator[_SampledRow]:
+        # A chat app's export that needs converting has no columns to choose from.
         if conversion_advice(head) and not self._shapes.named:
             return self._from_text(chunks, place, how)
         return super()._parsed(head, chunks, place, how)
@@ -170,6 +187,7 @@ class _Sampler(FileReader[_SampledRow]):
             return _SampledRow()  # OpenAI's pairs and the exports of chats have a fixed form.
         with suppress(RowError):
             shape = self._usual_shapes.of_row(cells)
+            # A lone column of text is no usual shape, since another column may hold its answer.
             if len(shape) > 1 or shape[0] in CHOSEN or holds_messages(cells[shape[0]]):
                 return _SampledRow(cells, shape)
         return _SampledRow(cells)
@@ -216,6 +234,10 @@ def _total_bytes(sources: Iterable[Source]) -> int:
 
 
 def _largest_first(data: DataSpec, base: Path) -> list[Source]:
+    """Returns the spec's files, local or on the hub, by falling size.
+
+    Raises UserError for an unknown `data.encoding`, but returns no files if they cannot be listed.
+    """
     if data.encoding is not None:
         check_encoding(data.encoding)
     try:

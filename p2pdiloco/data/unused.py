@@ -1,6 +1,13 @@
 """Warns of unused columns and keys that could change what is learnt.
 
+A *field* is a column of a row, or a key of a message or of one of its parts. An unused field gets a
+warning in two cases: it looks like content that the model was meant to see, or it looks like a
+*mark*, which says whether to learn its row, but is none that `marks.py` obeys.
+
 Both the name and the value of a field decide. Ids, sources, dates and the like get no warning.
+
+The module also counts the text that unused columns hold, and tells other modules what a column's
+name suggests. The patterns below are matched against names, or against the words in them.
 """
 
 import re
@@ -32,12 +39,15 @@ _CONTENT = re.compile(
     r"|message|conversation|tool|rationale|explanation|thought|refusal)s?"
     r"|user|assistant|system|history|reasoning|thinking|cot|chosen|rejected|kwargs|[a-e]"
 )
+"""Words for a part of a prompt or of an answer. The letters are options of a multiple choice."""
 _INPUT = re.compile(
     r"(instruction|prompt|question|query|problem|input|context|passage|document|article|table"
     r"|schema|evidence|choice|option|text|content|message|sentence|paragraph|review|premise)s?"
     r"|[a-e]"
 )
+"""Words for a part of a question."""
 _NO_INPUT = re.compile(r"num|n|has|is|output|completion|response|solution|answer|assistant")
+"""Words that rule an input out, as in `num_options` or `answer_text`."""
 _TRAINING = re.compile(r"train(ing|able)?|learn|loss|mask(s|ed)?|weights?|ignore|exclude")
 _JUDGING = re.compile(
     r"(label|score|rating|reward|vote|preference)s?|quality|correct(ness)?|helpfulness|feedback"
@@ -80,6 +90,8 @@ def unused_in_chat(
         if _is_content(kind, value):
             if kind.is_media or not is_redundant(value, contents):
                 yield _unseen_warning(what, name)
+        # A value that equals the last message is a copy of the answer, even if it reads like a
+        # mark.
         elif (_may_be_mark(name, value) or _holds_mark(value)) and value not in contents[-1:]:
             yield _ignored_warning(what, name)
 
@@ -117,6 +129,7 @@ def count_unseen(unused: Mapping[str, JsonValue], record: Record, tally: Tally) 
     tally.total += sum(map(len, seen))
     for name, value in unused.items():
         texts = islice(_texts(value), COMPARED_VALUES_MAX)
+        # Prose has more than three words, or may be in a script without blanks.
         prose = [text for text in texts if text.count(" ") > 2 or not text.isascii()]
         if prose and not is_redundant(value, seen):
             size = sum(map(len, prose))
@@ -177,6 +190,7 @@ def _last_word(name: str) -> str:
     For example, sql_context is a context, and context_length is not.
     """
     words = re.findall("[a-z]+", name)
+    # Single letters are passed over, so that option_a is an option.
     return next((word for word in reversed(words) if len(word) > 1), name)
 
 
@@ -192,6 +206,7 @@ def _is_content(kind: _NameKind, value: JsonValue) -> bool:
 def _may_be_mark(name: str, value: JsonValue) -> bool:
     """Returns whether a field might say that its row should not be learnt."""
     kind = _kind(name)
+    # `said` is True for a yes, False for a no, and None for any other value.
     said = truth(value)
     if name in SPLIT_COLUMNS:
         return str(value).lower() in _HELD_OUT
@@ -201,6 +216,8 @@ def _may_be_mark(name: str, value: JsonValue) -> bool:
         return True
     if _is_flag(value):
         return not said
+    # A word such as "bad" or "wrong" is a verdict under any name, whereas "no" is too short to be
+    # one.
     is_verdict = isinstance(value, str) and said is False and value.isalpha() and len(value) > 2
     return is_verdict or kind.is_judging or (kind.is_about_training and not said)
 

@@ -1,10 +1,18 @@
 """Renders a chat with its template, and finds the assistant's turns in the text.
 
+Training needs to know which parts of the text the assistant wrote, but a template is arbitrary
+Jinja that does not say so. A *marker* is a unique string of digits that we add to a message, in
+order to see where the template puts it.
+
 The conversation is rendered twice: once as it is, and once with a marker after each message's
 content and each called function's name. The markers show where the template put each message, and
 which messages it left out. A turn runs from the end of the generation prompt through the
 end-of-turn token. Content is never searched for role headers, and a template may rewrite or move
 earlier messages.
+
+The text around a plain answer, its *frame*, is found by rendering short test chats. A turn that
+follows a user's message and the usual header is located from the frame alone. Any other turn, and
+any turn with tool calls, needs a further rendering of the messages up to it.
 """
 
 import json
@@ -39,6 +47,7 @@ _STEM = "7305918264"
 """The start and end of every marker. Markers are digits, which neither escaping nor a change of
 case alters."""
 _MARKER = re.compile(rf"{_STEM}\d{{12}}{_STEM}")
+"""Matches any marker. Seven of its twelve inner digits number the message, and five its part."""
 _CLOSING_TAG = re.compile(r"</\w+>\Z")
 RENDER_ERRORS = (
     TemplateError,
@@ -49,6 +58,7 @@ RENDER_ERRORS = (
     ArithmeticError,
     RuntimeError,
 )
+"""The errors that a template may raise for a chat that it cannot render."""
 
 Tools = list[JsonValue] | None
 
@@ -102,6 +112,7 @@ class ChatTemplate:
         self._tokenizer = for_examples(tokenizer)
         self._report = report
         self._added: dict[str, int] = tokenizer.get_added_vocab()
+        # The pattern finds the added tokens in a text, the longest first. `(?!)` matches nothing.
         names = sorted(filter(str.strip, self._added), key=len, reverse=True)
         self._added_pattern = re.compile("|".join(map(re.escape, names)) or "(?!)")
         self._split_after_text = {
@@ -114,7 +125,10 @@ class ChatTemplate:
         """The frames that have been probed, by whether the chat has tools."""
 
     def render(self, conversation: Conversation) -> RenderedChat:
-        """Renders a chat. Raises UnusableChatError if the template refuses it or omits a part."""
+        """Renders a chat. Raises UnusableChatError if the template refuses it or omits a part.
+
+        A chat with tool calls that fails gets a second attempt, with the calls in OpenAI's form.
+        """
         conversation = self._with_reasoning_in_place(conversation)
         try:
             return self._locate(conversation)
@@ -126,7 +140,11 @@ class ChatTemplate:
             raise
 
     def answer_spans(self, chat: RenderedChat) -> Iterator[Span]:
-        """Yields the start and end in `chat.text` of each turn that is learnt, lazily."""
+        """Yields the start and end in `chat.text` of each turn that is learnt, lazily.
+
+        A turn may have several spans, which leave out tool results and parts that are not learnt.
+        Doubtful turns are noted in the report.
+        """
         conversation = chat.conversation
         frame = self._frame(conversation.tools)
         self._warn_of_end_tokens(conversation, frame)
@@ -174,6 +192,7 @@ class ChatTemplate:
 
         def render(answer: Message) -> str:
             question: Message = {"role": "user", "content": "?"}
+            # The second attempt is for templates that require a system message.
             for before in ([question], [{**question, "role": "system"}, question]):
                 with suppress(UnusableChatError):
                     return self._render([*before, answer], None)
@@ -206,6 +225,7 @@ class ChatTemplate:
         positions: dict[str, int] = {}
         for num_before, match in enumerate(_MARKER.finditer(marked_text)):
             marker = match[0]
+            # All markers have one length, so those before this one shift it by a multiple of that.
             positions.setdefault(marker, match.start() - num_before * len(marker))
         chat = RenderedChat(conversation, text, marked, positions)
         for index in range(len(messages)):
@@ -215,10 +235,11 @@ class ChatTemplate:
         return chat
 
     def _marked(self, message: Message, index: int) -> Message:
-        """Returns the message with its markers."""
+        """Returns the message with its markers. The template for pictures overrides this."""
         return _with_markers(message, index)
 
     def _render(self, messages: list[Message], tools: Tools, *, prompt: bool = False) -> str:
+        """Returns the template's text. With `prompt`, the text ends with the generation prompt."""
         try:
             text = self._tokenizer.apply_chat_template(
                 messages, tools=tools or None, add_generation_prompt=prompt, tokenize=False
@@ -277,6 +298,7 @@ class ChatTemplate:
             start = min(start, end - len(answer))
         if not _calls(message):
             return [(start, _closed(chat, end, frame))]
+        # Usually the next message, if there is one, comes after this one's text.
         if chat.positions.get(_marker(index + 1), end) >= end:
             return [(start, self._calls_end(chat, chat.marked[: index + 1], frame))]
         # Gemma 4 writes the tools' responses between a turn's calls and its text.
@@ -300,6 +322,8 @@ class ChatTemplate:
         before = answered.partition(marker)[0]
         try:
             prompt = self._render(messages, tools, prompt=True)
+            # The prompt is valid if it is what precedes an answer, or if asking for it adds any
+            # text.
             if before in (prompt, f"{prompt} ") or prompt != self._render(messages, tools):
                 return prompt
         except UnusableChatError:
@@ -330,6 +354,7 @@ class ChatTemplate:
             twice = once
         opening = _after(_marker(0), self._prompt(system + turns[:1], tools))
         earlier_opening = _after(_marker(0), twice)
+        # The header is the start that the generation prompt shares with an earlier turn's opening.
         shared = opening[: _follow(opening, 0, earlier_opening)]
         header = shared if shared.strip() else earlier_opening
         closing, ending = self._closing(once, twice)
@@ -348,6 +373,8 @@ class ChatTemplate:
         if eos in tokens and eos in tokens_between:
             ending = eos
         elif tokens:
+            # If an earlier answer is followed by the same text, all of that belongs to the turn.
+            # Otherwise only its first token is taken to end the turn.
             ending = tokens[-1] if between.startswith(last) else tokens[0]
         else:
             ending = last.strip()
@@ -443,6 +470,7 @@ def _usual_start(chat: RenderedChat, index: int, frame: _AnswerFrame) -> int | N
     if previous_end is None or previous["role"] != "user":
         return None
     _, rest = _split(previous)
+    # The template may have kept or trimmed the white space at the end of the user's message.
     for kept in (rest, rest.rstrip()):
         if chat.text.startswith(kept + frame.header, previous_end):
             start = previous_end + len(kept)

@@ -1,6 +1,13 @@
 """Reads rows from JSON Lines and from JSON, holding about one row at a time.
 
 A top-level value is a row, an array of rows, or a *wrapper* such as {"train": [rows]}.
+
+The rows of a wrapper are the lists under its keys. A key that is named like a split is read only if
+it is the spec's split. An object counts as a row if its keys match a *shape*, a set of columns that
+`data/rows.py` can learn.
+
+JSON Lines are parsed line by line. Other JSON goes through a `_Cursor`, which parses one item of an
+array at a time, so that the file is never in memory whole.
 """
 
 import json
@@ -35,7 +42,11 @@ _SPLITS = {"train", "test", "validation", "valid", "val", "dev", "eval"}
 
 
 def json_format(head: str, ending: str) -> str | None:
-    """Returns "JSON Lines" or "JSON" for a text that begins with `head`, or None."""
+    """Returns "JSON Lines" or "JSON" for a text that begins with `head`, or None.
+
+    `ending` is that of the file's name, or "" to judge by the content alone. The first 50 lines
+    that are not blank decide.
+    """
     lines = list(islice(filter(str.strip, head.split("\n")), 50))
     are_json = [_is_json_line(line) for line in lines]
     is_named = ending in (".jsonl", ".ndjson")
@@ -61,6 +72,7 @@ class JsonRows:
     def from_lines(self, chunks: Iterable[str]) -> Iterator[Row]:
         """Yields the rows of JSON Lines. A line that is not valid JSON counts as one bad row."""
         for number, line in enumerate(split_lines(chunks, self._place), 1):
+            # A byte order mark and a trailing comma are tolerated on every line.
             text = line.lstrip("\ufeff").strip().removesuffix(",")
             if not text:
                 continue
@@ -75,7 +87,9 @@ class JsonRows:
     def from_values(self, chunks: Iterable[str]) -> Iterator[Row]:
         """Yields the rows of a JSON file.
 
-        A syntax error ends the reading, because nothing marks where the next row begins.
+        A syntax error ends the reading, because nothing marks where the next row begins. Before the
+        first row, it is yielded as a bad row, so that the file may be skipped as not being data.
+        After that, or for a row that is too large, UserError is raised.
         """
         cursor = _Cursor(chunks)
         number = 0
@@ -91,6 +105,7 @@ class JsonRows:
             yield origin, RowError(cause)
 
     def _rows(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+        """Yields the rows of all top-level values, which may be separated by commas."""
         while first := cursor.peek():
             if first == "[":
                 yield from self._rows_of_array(cursor)
@@ -154,6 +169,7 @@ class JsonRows:
         """Returns whether a key's list holds rows, judging by the key and the list's `items`."""
         if not items or column_name(key) in self._shapes.columns or is_message(items[0]):
             return False
+        # Where the columns need not be known, ten or more objects are taken for a table.
         is_table = self._shapes.takes_any and len(items) > 9 and isinstance(items[0], dict)
         return is_table or key in ("data", "texts", *_SPLITS) or self._is_row(items[0])
 
@@ -215,6 +231,7 @@ class _Cursor:
         return self._parse(characters_max) is not None
 
     def value(self) -> JsonValue:
+        """Consumes and returns the next value. Raises RowTooLargeError if it exceeds a row."""
         parsed = self._parse(ROW_CHARACTERS_MAX)
         if parsed is None:
             raise RowTooLargeError(TOO_LARGE)
@@ -227,6 +244,7 @@ class _Cursor:
     def members(self) -> Iterator[str]:
         """Yields the keys of an object. The caller reads each value."""
         for _ in self._elements("{", "}"):
+            # A key must be a string, so this raises the syntax error.
             if self.peek() != '"':
                 self._expect('"')
             key = str(self.value())

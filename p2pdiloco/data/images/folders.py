@@ -1,5 +1,11 @@
 """Finds images in class folders, with or without folders for the splits.
 
+The usual layouts are `photos/cats/1.jpg`, where each folder is a class, and
+`photos/train/cats/1.jpg` beside `photos/val/cats/2.jpg`, where `train` and `val` are *splits*. The
+training split is learnt, and one other split is held out for evaluation. Folders that merely wrap
+another folder are skipped. `known` holds the classes that the spec or the run already names.
+
+The module also guesses from a `glance` at the first files whether data consists of images at all.
 It decodes nothing. Memory grows only with the names in the largest folder.
 """
 
@@ -42,7 +48,9 @@ _ENDINGS = frozenset(
 _UNLABELLED = ("pred", "predict", "prediction", "predictions", "unlabeled", "unlabelled")
 _SPLITS = (*TRAINING_SPLITS, *HELD_OUT_SPLITS, *_UNLABELLED)
 _WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+"""Matches one word of a name, also in CamelCase."""
 _SPLIT_ENDING = re.compile("(data)?(sets?)?$|(images|imgs|dir|val)$")
+"""Matches an ending that may follow a split's name in one word, as in "testset" or "trainval"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +169,11 @@ class _FolderLayout:
         self._known = known
 
     def class_folders(self, paths: Sequence[Path]) -> list[_ClassFolder]:
-        """Returns the class folders among and below `paths`, each with its split."""
+        """Returns the class folders among and below `paths`, each with its split.
+
+        A named folder is itself a class if it has no subfolders. With subfolders, it is one only if
+        it also holds images, and either is `known` or was named beside other folders.
+        """
         folders = self._folders_among(paths)
         if self._are_splits(folders):
             return self._in_splits(folders)
@@ -191,7 +203,13 @@ class _FolderLayout:
         return folders
 
     def _are_splits(self, folders: Sequence[Path]) -> bool:
-        """Returns whether sibling folders are splits, such as `train` and `val`, not classes."""
+        """Returns whether sibling folders are splits, such as `train` and `val`, not classes.
+
+        That takes a training split that holds class folders, and a second split. Two exact names
+        are then enough. Names that only contain such a word need a class in common, or no other
+        sibling. Raises UserError if all folders are named like splits, but the training split has
+        no classes.
+        """
         splits = [folder for folder in folders if _split(folder.name)]
         training = next((f for f in splits if _split(f.name) in TRAINING_SPLITS), None)
         if training is None or len(splits) < 2:
@@ -273,6 +291,7 @@ def _warn_of_doubtful_classes(
     for folder, names in inner.items():
         if folder.label in known:
             continue
+        # Names that recur in several folders suggest that those subfolders are the real classes.
         if sum(counts[name] > 1 for name in names) > 1:
             why = "the names of its subfolders also occur outside it"
         elif any(_split(name) in TRAINING_SPLITS for name in names):

@@ -1,5 +1,10 @@
 """Writes images as one held-out shard and many training shards, each a sample of all classes.
 
+The images first go to a *spool*, a temporary file, while a `_Census` numbers and counts their
+classes. A quota of each class is then held out for evaluation, and the rest is divided among the
+training shards. In the spool, a row's *label* is the census's number. In a shard, it is the index
+of the class among the model's outputs, which is known only once all images are read.
+
 The file format is that of `data/shards.py`. The header holds the height and the width. A row is the
 index of the class as a little-endian uint32, followed by a PNG.
 """
@@ -114,6 +119,7 @@ def write_image_shards(
         folder.mkdir(parents=True, exist_ok=True)
         with TemporaryFile(dir=folder) as file:
             spool = Spool(file, census.rows(images))
+            # The spool has consumed all images by now, so the census is complete.
             names = census.outputs(report)
             quotas = census.quotas(names, spool, report)
             held_out = _hold_out(spool, quotas)
@@ -150,7 +156,10 @@ class _Census:
             yield _LABEL.pack(label) + image.png
 
     def outputs(self, report: DataReport) -> list[str]:
-        """Returns the classes of the model's outputs. Raises UserError if too few have images."""
+        """Returns the classes of the model's outputs. Raises UserError if too few have images.
+
+        Classes without a training image are noted in the report.
+        """
         given = self._classes
         all_names = [*given.names, *in_order(self.numbers.keys() - set(given.names))]
         found = [name for name in all_names if self.counts[self.numbers[name]]]
@@ -173,7 +182,9 @@ class _Census:
         """Returns how many rows of each label to hold out.
 
         If the dataset itself holds out no image of a class, some of its training images are taken.
+        All quotas shrink in proportion to fit the limits, but never below one image.
         """
+        # This many rows of the mean size fit the limit in bytes.
         num_fitting = HELD_OUT_BYTES_MAX * spool.num_rows // spool.num_bytes
         room = min(HELD_OUT_IMAGES_MAX, num_fitting)
         wanted: dict[int, float] = {}
@@ -224,8 +235,10 @@ def _hold_out(spool: Spool, quotas: Mapping[int, int]) -> list[bytes]:
             continue
         png_digest = blake2b(row[_LABEL.size :], digest_size=16).digest()
         chosen[label][png_digest] = row
+        # Pruning only at twice the quota bounds the memory without a sort for every row.
         if len(chosen[label]) > 2 * quota:
             chosen[label] = dict(sorted(chosen[label].items())[:quota])
+    # Sorting by the relative rank within each class interleaves the classes evenly.
     ranked = [
         ((rank + 0.5) / quotas[label], digest, _relabelled(row, label & ~_HELD_OUT_FLAG))
         for label, rows in chosen.items()
@@ -247,6 +260,11 @@ class _ShardWriter:
         self._outputs = {census.numbers[name]: index for index, name in enumerate(names)}
 
     def write_all(self, spool: Spool, held_out: list[bytes], report: DataReport) -> ImageSummary:
+        """Writes the held-out shard and the training shards.
+
+        Rows that the dataset itself holds out are never trained on: their label still has
+        `_HELD_OUT_FLAG`, and so is not in `_outputs`.
+        """
         self._write(HELD_OUT_SHARD, held_out)
         excluded = self._excluded(spool, held_out, report)
         num_bytes = sum(len(row) for row in spool if _label_of(row) in self._outputs)
