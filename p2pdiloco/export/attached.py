@@ -1,7 +1,12 @@
 """Exports a model that the members' scripts build (docs/how-to/attach.md).
 
-`model.safetensors` is the script's state dict. A model of transformers gets the files of its
-checkpoint beside it, and one of peft its adapter.
+The owner's `ModuleLayout` describes such a model: its tensors, and for a model of transformers also
+its `config` and the checkpoint that it was loaded from (`source`). The run *carries* the trained
+tensors and the small frozen ones. Of a large frozen tensor it has only a digest, so an export
+includes that only if this machine has the checkpoint.
+
+`model.safetensors` is the script's state dict. A model of transformers gets the small files of its
+checkpoint, the `Origin`, beside it, and one of peft its adapter.
 """
 
 import json
@@ -64,6 +69,7 @@ def write_adapter(
             "the run has no adapter that peft could load: the owner's script attached no PeftModel "
             "with one adapter, or did so before 0.3.0; leave out --adapter to get the state dict"
         )
+    # `names` maps a tensor's name in the adapter's file to its `own` name in the run.
     lacking = [own for own in adapter.names.values() if own not in state]
     if lacking:
         raise UserError(f"the run does not carry the adapter's frozen {lacking[0]}")
@@ -93,6 +99,7 @@ def write_module(
     """Writes a script's model from `state`, which is all that the run carries. Returns warnings."""
     if layout.config:
         state = state | _frozen_from_source(layout, state)
+    # Tied tensors are written as copies, because safetensors refuses tensors that share memory.
     aliases = {name: state[to].clone() for name, to in layout.aliases.items() if to in state}
     save_file(state | aliases, folder / WEIGHTS_FILE, {"format": "pt"})
     if layout.adapter:
@@ -107,10 +114,12 @@ def write_module(
                 f"{where}; load the export into your script's model with strict=False"
             )
         ]
+    # A model that is not of transformers has no files besides its state dict.
     if layout.config is None:
         return []
     origin.write_files(folder, but=(INDEX_FILE,))
     warnings = _write_config(layout, folder, precision)
+    # The checkpoint has tensors that the state dict lacks, or holds under other names.
     if origin.tensors.keys() - state.keys() - aliases.keys():
         warnings.append(_write_as_checkpoint(layout, state | aliases, origin, folder, precision))
     return warnings
@@ -177,6 +186,7 @@ def _write_as_checkpoint(
     subfolder = folder / CHECKPOINT_FOLDER
     subfolder.mkdir()
     write_model(model, origin, subfolder, precision)
+    # This only reads the file, since `editing` writes nothing back unless the table has changed.
     with editing(subfolder / "config.json") as table:
         is_same_type = table.get("model_type") == model.config.model_type
     if is_same_type:
@@ -229,6 +239,7 @@ def _is_its_checkpoint(layout: ModuleLayout) -> bool:
     except OSError:  # only the config was loaded, or the weights are pickled
         return False
     table = json.loads((folder / "config.json").read_bytes())
+    # Another model type than the checkpoint's is taken for the text part of a multimodal model.
     is_part = table.get("model_type") != config.model_type
     return is_part or layout.class_name in (table.get("architectures") or ())
 

@@ -1,8 +1,14 @@
 """Keeps the files of a run's original checkpoint, so that any member can export them.
 
+A run trains only the tensors that its model loads, whereas an export should look like the
+checkpoint that the run began with, its *origin*. On the owner's machine, `keep_origin` therefore
+adds the rest to the run's files, which members download. An export reads them with `Origin`.
+
 `model/origin.zip` holds the checkpoint's small files byte for byte, and a list of its tensors.
 `model/unused.safetensors` holds the tensors that the model does not load, unless the run carries
 the whole checkpoint as the base of an adapter.
+
+The *small files* are those beside the weights, such as the config, the tokenizer and the licence.
 """
 
 import shutil
@@ -60,6 +66,7 @@ _USUAL = (
     "tokenization_*.py",
     "*processing_*.py",
 )
+"""The files that checkpoints usually have. Any other file in a local folder may be private."""
 _STALE = (
     "*.safetensors",
     "*.bin",
@@ -83,7 +90,9 @@ _STALE = (
 """Files that training makes obsolete: the old weights in any format, and a trainer's records of
 them."""
 _PRIVATE = (".*", "*.key", "*.pem", "*.toml", "*.log")
+"""Files that are never kept, because they may hold secrets."""
 _CONTENTS = ".origin.json"
+"""The archive's entry that holds the `_Contents`."""
 
 
 class StoredTensor(BaseModel, frozen=True):
@@ -114,6 +123,7 @@ class Origin:
         self.repository = hub.repository if hub else contents.repository
         """The checkpoint's name on the hub, if it came from there."""
         self.tensors = stored_tensors(files.base) if self._has_base else contents.tensors
+        # bitsandbytes stores a tensor `NAME.quant_state.*` beside each 4-bit weight.
         states = (name.partition(".quant_state.") for name in self.tensors)
         self.packed = {name for name, is_state, _ in states if is_state}
         """The names of the 4-bit weights. The name of each scale begins with that of its weight."""
@@ -176,12 +186,15 @@ def keep_origin(
 ) -> None:
     """Writes the files that `Origin` reads, on the owner's machine, once `source` is loaded.
 
-    Without `model`, the run keeps nothing of the weights. If `source` is a local folder,
-    `is_private` is asked about each file in it that checkpoints do not usually have.
+    `source` is a folder or a name on the hub. Without `model`, the run keeps nothing of the
+    weights. If `source` is a local folder, `is_private` is asked about each file in it that
+    checkpoints do not usually have. `with_tokenizer` is False if the run uses another tokenizer
+    than the checkpoint's.
     """
     folder = checkpoint_folder(source)
     is_on_hub = not Path(source).expanduser().is_dir()
     if is_on_hub:
+        # In the hub's cache, a checkpoint's folder is named after its revision.
         _download_small_files(source, folder.name, warn)
     paths = _small_files(folder)
     if not with_tokenizer:
@@ -192,6 +205,7 @@ def keep_origin(
     contents = _Contents(repository=source if is_on_hub else None, tensors=tensors)
     files.model.mkdir(parents=True, exist_ok=True)
     with ZipFile(files.model / ARCHIVE_FILE, "w") as archive:
+        # A bare ZipInfo has a fixed date, so the archive does not depend on when it is written.
         archive.writestr(ZipInfo(_CONTENTS), contents.model_dump_json(), ZIP_DEFLATED)
         for name, path in _within_limit(paths, warn).items():
             archive.writestr(ZipInfo(name), path.read_bytes(), ZIP_DEFLATED)
