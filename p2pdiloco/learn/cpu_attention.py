@@ -1,13 +1,15 @@
 """Attention for training on a CPU, which calls torch's fused kernel only where it has work.
 
-By itself, that kernel computes every pair of a masked row, although a token in a tree or a packed
-row attends to few others. We therefore call it for blocks of queries, each with only the keys that
-it attends to. In 16 bits, the kernel's backward pass has a high cost for each of its small
-products, so short blocks take that pass in float32. Like the kernel, this module keeps no attention
-weights.
+By itself, that kernel computes every pair of a masked row. But in a *packed* row of several
+examples, or in a *tree* of examples with common prefixes, a token attends to few others. We
+therefore call the kernel for blocks of queries, each with only the keys that it attends to.
 
-Shapes: B rows, H heads of queries, G heads of keys, S tokens, D values in a head, and in a block Q
-queries and K keys.
+In 16 bits, the kernel's backward pass has a high cost for each of its small products, so short
+blocks are *widened*: they take that pass in float32. Like the kernel, this module keeps no
+attention weights.
+
+Shapes, as the suffixes of tensors' names give them: B rows, H heads of queries, G heads of keys, S
+tokens, D values in a head, and in a block Q queries and K keys.
 """
 
 import math
@@ -51,6 +53,7 @@ class _Block:
 
 
 _CAUSAL_ROW = (_Block(slice(None)),)
+"""The blocks of a row without a mask: a single one, which the kernel makes causal by itself."""
 
 
 def is_supported(model: torch.nn.Module) -> bool:
@@ -87,7 +90,10 @@ class CpuAttention:
             ALL_ATTENTION_FUNCTIONS["sdpa"] = original
 
     def tune(self, dtype: torch.dtype, clock: Callable[[], float]) -> None:
-        """Measures up to which length the backward pass is faster in float32 than in `dtype`."""
+        """Measures up to which length the backward pass is faster in float32 than in `dtype`.
+
+        The result is kept in `widened_pairs_max`. `clock` returns seconds.
+        """
 
         def seconds(length: int, widened_pairs_max: float) -> float:
             values = torch.ones(1, 1, length, _TIMED_HEAD_SIZE, dtype=dtype, requires_grad=True)
@@ -132,6 +138,7 @@ class CpuAttention:
             is_causal = getattr(module, "is_causal", True)
         blocks: Sequence[_Block]
         if attention_mask is None:
+            # Without a mask there is nothing to skip, so only widening a 16-bit pass can gain time.
             blocks = _CAUSAL_ROW if is_causal and dtype.itemsize == 2 else ()
         else:
             blocks = self._blocks_of(attention_mask, query.shape[2])
@@ -165,6 +172,7 @@ def _cut_into_blocks(mask_b1ss: Tensor) -> list[_Block]:
         mask_b1qs = mask_b1ss[:, :, queries]
         if mask_b1qs.dtype == torch.bool:
             mask_b1qs = torch.where(mask_b1qs, 0.0, -torch.inf)
+        # A key is masked by -inf, or by the lowest value of the type.
         is_seen_s = mask_b1qs.amax((0, 1, 2)) > torch.finfo(mask_b1qs.dtype).min
         is_seen_s[first] = True  # the kernel needs a key, even for a block of padding
         keys_k = is_seen_s.nonzero()[:, 0]
@@ -185,6 +193,7 @@ def _attention(
     scale: float | None,
     widened_pairs_max: float,
 ) -> Tensor:
+    """Calls `_BlockAttention`, and returns its output [B, S, H, D]."""
     output_bshd: Tensor = _BlockAttention.apply(  # type: ignore[no-untyped-call]
         query_bhsd, key_bgsd, value_bgsd, blocks, scale, widened_pairs_max
     )
@@ -232,6 +241,7 @@ class _BlockAttention(torch.autograd.Function):
         blocks, scale, widened_pairs_max = context.settings
         kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
         grad_query = torch.empty_like(query_bhsd)
+        # Several blocks add to a key's gradient, so the sums are kept in at least float32.
         sum_type = torch.promote_types(key_bgsd.dtype, torch.float32)
         grad_key = torch.zeros_like(key_bgsd, dtype=sum_type)
         grad_value = torch.zeros_like(value_bgsd, dtype=sum_type)
@@ -248,6 +258,7 @@ class _BlockAttention(torch.autograd.Function):
             if query_bhqd.shape[2] * key_bgkd.shape[2] <= widened_pairs_max:
                 tensors = [each.to(sum_type) for each in tensors]
             is_causal = block.keys_k is None
+            # The 0.0 is the dropout. `parts` holds the gradients of the block's keys and values.
             grad_query[:, :, block.queries], *parts = kernel(
                 *tensors, log_sum_bhq, 0.0, is_causal, attn_mask=block.mask_b1qk, scale=scale
             )

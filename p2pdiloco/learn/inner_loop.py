@@ -1,7 +1,13 @@
 """The inner loops, which take training steps in micro-batches that fit the device's memory.
 
+A step draws one batch, computes its gradient in one or more *passes* (a micro-batch, forward and
+backward), and updates the weights. The `Fit` holds the precision, the micro-batch size and whether
+to use gradient checkpointing. It may have a token *budget*, which lets a pass take more rows if
+they are short. A learner with several devices has one *rank* on each, and they share each batch.
+
 `FittedLoop` adapts the `Fit` when memory runs out, `MicroBatchLoop` adds gradient accumulation, and
-`InnerLoop` is the loop for text and chats.
+`InnerLoop` is the loop for text and chats. `InnerLoop` tests whether the model allows fused
+kernels, packed rows and prefix trees. A test's *objection* is the reason why it does not.
 
 Shapes: B sequences, S tokens.
 """
@@ -95,9 +101,12 @@ class FittedLoop(LocalModel):
             repeat_grouped_heads()
         self._adopt(fit)
         self._larger_fits: list[Fit] = []
+        """The fits that have run out of memory, the latest last. `_regrow` returns to them in turn.
+        """
         self._regrowth_steps = REGROWTH_STEPS_MIN
         self._steps_at_fit = 0
         self._has_grown = False
+        """Whether the current fit comes from `_regrow`, so that its failure doubles the wait."""
 
     def _probe_kernels(self) -> Kernels:
         """Probes a language model's fused kernels, and adds a remark if they cannot be used."""
@@ -142,8 +151,10 @@ class FittedLoop(LocalModel):
         """
         self._optimizer.zero_grad()
         before = self.fit
+        # The ranks of a sharded model take each pass together, so one of them cannot start again.
         if not self.parallelism.can_repeat and before.smaller():
             raise MemoryError(f"out of memory with micro-batches of {before.micro_batch_size}")
+        # Halving a micro-batch size that exceeds the batch might leave the passes as they were.
         smaller = before.at_most(num_examples).smaller()
         self._adopt(smaller or before)
         if self.fit == before:
@@ -188,6 +199,8 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
     """
 
     _dealt: DealtStream[Any] | None = None
+    """The subclass's stream, if it reads the blocks of data that the node assigns to this learner.
+    """
 
     def _next_examples(self, batch_size: int) -> Sequence[E]:
         """Returns the next batch, in the order in which it is cut into micro-batches."""
@@ -205,9 +218,9 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         return self._num_targets(examples)
 
     def step(self) -> StepResult:
-        """Takes one inner step.
+        """Takes one optimizer update, which counts as `_batch_factor` inner steps.
 
-        If the gradient is not finite, the step is skipped and counts no tokens.
+        If the gradient is not finite, the update is skipped and counts no tokens.
         """
         examples = self._draw()
         self._begin_step()
@@ -266,8 +279,9 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
 class InnerLoop(MicroBatchLoop[Row]):
     """The inner loop for text and chats.
 
-    Examples share a row and their common prefix, if the model can keep them apart. Without a `fit`,
-    the loop starts with whole batches.
+    Examples share a row and their common prefix, if the model can keep them apart. The unit that
+    the base class calls an example is here a `Row`, which holds one or more. Without a `fit`, the
+    loop starts with whole batches, in the precision that `bf16` selects.
     """
 
     def __init__(
@@ -322,6 +336,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         """
         shares_prefix = bool(prefix_tokens and self._layout.trees)
         takes_more_rows = self.fit.budget and (shares_prefix or self._traits.kind != "cpu")
+        # If each example takes a pass of its own anyway, a larger batch saves nothing.
         if self.fit.micro_batch_size == 1 and not takes_more_rows:
             return 0.0
         empty_s = self._shortest_pass_s(OVERHEAD_TOKENS, clock)
@@ -367,6 +382,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         for group in (examples[:num_long], examples[num_long:]):
             if group:
                 packed += pack(group)
+        # `_packs` comes last, so that the model is probed only if packing would save a row.
         return packed if len(packed) < len(rows) and self._packs else rows
 
     def _accumulate(self, examples: Sequence[Row]) -> float:
@@ -379,6 +395,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         If the fit has a token budget, only the passes that exceed it use gradient checkpointing.
         """
         budget = self.fit.budget
+        # With a budget, the rank gets all its rows at once, and the layout cuts them into passes.
         size = len(examples) if budget else self.fit.micro_batch_size
         for rows, factor in self.parallelism.micro_batches(examples, size):
             for planned in self._layout.passes(rows, budget):
@@ -389,6 +406,7 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     @property
     def _layout(self) -> Layout:
+        """The planner of passes, which may form prefix trees if the model takes them."""
         width_multiple = WIDTH_MULTIPLE if self._traits.caches_shapes else 1
         if not self._takes_trees:
             return Layout(width_multiple)
@@ -432,6 +450,7 @@ class InnerLoop(MicroBatchLoop[Row]):
 
 
 def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[Example]:
+    """Returns a batch as examples. In an array, each row is one whose tokens are all targets."""
     if isinstance(batch, np.ndarray):
         return [Example(row, np.ones(len(row), np.bool_)) for row in batch]
     return batch

@@ -1,5 +1,10 @@
 """Divides a step's rows into passes, and merges them into prefix trees where that costs less.
 
+A *row* is one sequence of a batch, and holds one or more examples. A *pass* takes some rows forward
+and backward together, padded to one *width*. Its size is limited by a `TokenBudget`, the most
+tokens that fit the memory. In a *tree*, examples share the tokens of their common prefix, so those
+are computed once; its tokens are called *nodes*. A *plain* row or pass has no tree.
+
 A tree saves the products of shared tokens and of padding. However, where attention computes every
 pair of tokens in a row, a wide tree costs more than it saves. The examples then form several
 narrower trees.
@@ -98,6 +103,7 @@ class Layout:
 
     width_multiple: int = 1
     trees: TreeRules | None = None
+    """The rules for prefix trees, or None if only plain passes may be planned."""
 
     def width(self, row: Row) -> int:
         """Returns the padded length of a plain row, in tokens."""
@@ -106,7 +112,8 @@ class Layout:
     def passes(self, rows: Sequence[Row], budget: TokenBudget | None) -> list[Pass]:
         """Plans the passes for rows that are sorted widest first.
 
-        Without a budget, there is one pass.
+        Without a budget, there is one pass. With one, each row that exceeds it gets a pass of its
+        own, and the other rows share passes.
         """
         if budget is None:
             return self._within_own_size(Pass(rows, max(map(self.width, rows))))
@@ -154,6 +161,7 @@ class Layout:
         rows = [row for each in plain for row in each.rows]
         branches = branches_of(list(chain(*rows)), self.trees.num_sequences)
         cheapest = plain
+        # With one example in each row, the plain passes need no mask.
         is_unpacked = len(rows) == len(branches)
         cost_to_beat = (1 - GAIN_MIN) * self.trees.cost(plain, is_causal=is_unpacked)
         for width in self._widths(branches, budget):
@@ -174,6 +182,7 @@ class Layout:
         while width >= max(each.alone for each in branches):
             if budget.num_trees(self._padded(width)):
                 yield width
+            # The 1 makes even a small width shrink, which rounding up would otherwise prevent.
             width = math.ceil(width / _WIDTH_STEP) - 1
 
     def _cut_trees(self, trees: list[tuple[Tree, int]], budget: TokenBudget) -> Iterator[Pass]:
@@ -186,6 +195,7 @@ class Layout:
             trees = trees[count:]
 
     def _padded(self, width: int) -> int:
+        """Rounds a width up to a multiple of `width_multiple`."""
         return width + -width % self.width_multiple
 
 
@@ -201,7 +211,11 @@ class Branch:
 
 
 def branches_of(examples: Sequence[Example], num_sequences: int = 1) -> list[Branch]:
-    """Returns the examples as branches, with those that share a prefix next to each other."""
+    """Returns the examples as branches, with those that share a prefix next to each other.
+
+    Each example joins `num_sequences` sequences, such as the two sides of a preference pair. Its
+    later sequences count only with the tokens that follow their common prefix with the first.
+    """
     inputs = [
         [sequence.tokens[:-1] for sequence in example.sequences(num_sequences)]
         for example in examples

@@ -1,5 +1,13 @@
 """The base of all inner loops: a model, its optimizer and its fragments.
 
+`LocalModel` has the parts of a step that all tasks share: the learning-rate schedule, clipping, the
+update, and the checkpoint of the optimizer. A subclass supplies the batches and their loss. The
+node calls `follow`, `set_peaks`, `steer` and `deal` between steps, to adjust this learner to the
+run.
+
+Steps are counted in *inner steps* of `InnerSpec.step_examples` examples, so one update on a larger
+batch counts as several. A *fragment* is a set of tensors that the swarm merges together.
+
 Fragments are read and written as f32 [n]. Decoupled DiLoCo (arXiv 2604.21428) leaves two choices
 open. Here, the optimizer's moments are kept when a fragment is overwritten, and the learning rate
 follows the learner's cumulative steps, or the run's.
@@ -77,6 +85,7 @@ class LocalModel(LocalFragments):
         """The number of steps by which the schedule is ahead of `num_steps`."""
         self._rate_factor = 1.0
         self._batch_factor = spec.batch_steps
+        """The size of an update's batch, in inner steps."""
         self._parameters = trained_parameters(model)
         merged = {slot.name for each in fragments for slot in each.slots if slot.is_buffer}
         buffers = {name: each for name, each in model.named_buffers() if name in merged}
@@ -108,7 +117,11 @@ class LocalModel(LocalFragments):
         self._optimizer.spec = self._spec
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
-        """Scales the scheduled learning rates and the batch size, from the next step on."""
+        """Sets a factor on the scheduled learning rates, and the batch size, from the next step on.
+
+        `batch_factor` is that size in inner steps. The spec's own batch has
+        `InnerSpec.batch_steps`.
+        """
         self._rate_factor = rate_factor
         self._batch_factor = batch_factor
 
@@ -116,7 +129,7 @@ class LocalModel(LocalFragments):
         """Assigns the blocks of data to read next. A loop without data assignment ignores them."""
 
     def _begin_step(self) -> None:
-        """Sets the learning rate and clears the gradients."""
+        """Sets the learning rate, advances `num_steps`, and clears the gradients."""
         step = self.num_steps + self._steps_behind
         scheduled = learning_rate_at(self._spec, step, self._batch_factor)
         self.learning_rate = self._rate_factor * scheduled
@@ -129,7 +142,10 @@ class LocalModel(LocalFragments):
         return self._update(num_tokens) if is_finite else 0
 
     def _clip(self) -> bool:
-        """Unscales and clips the gradient, and returns whether it is finite."""
+        """Unscales and clips the gradient, and returns whether it is finite.
+
+        In fp16, this also adapts the loss scale.
+        """
         self._precision.unscale(self._parameters.values())
         norm = self.parallelism.clip(self._parameters.values(), self._spec.clip_norm)
         is_finite = math.isfinite(norm)
@@ -162,7 +178,10 @@ class LocalModel(LocalFragments):
             ) from error
 
     def help_to_save(self) -> None:
-        """Takes part in another rank's `save` of a sharded model."""
+        """Takes part in another rank's `save` of a sharded model.
+
+        Gathering each moment needs all ranks, so this rank goes through them too, and drops them.
+        """
         for _ in self._optimizer.moments():
             pass
 

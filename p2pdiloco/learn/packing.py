@@ -1,10 +1,15 @@
 """Packs examples into rows, and runs a model on them.
 
+A *row* is one sequence of a batch, and a *packed* row holds several short examples end to end,
+which saves padding. `pack` forms the rows, `collate` turns them into tensors, and `forward` runs
+the model. `objection_to_packing` tests whether a model keeps the examples of a row apart.
+
 transformers keeps the examples of a row apart where their `position_ids` start again at 0, as long
 as it gets no `attention_mask`. Padding is on the right, where a causal model never looks.
 A row may also be a prefix tree, which brings its own mask.
 
-Shapes: B rows, S tokens, N targets, H hidden, V vocabulary.
+Shapes, as the suffixes of tensors' names give them: B rows, S tokens, N targets, H hidden, V
+vocabulary.
 """
 
 from bisect import bisect_left, insort
@@ -56,7 +61,7 @@ class Batch:
     The routers of a mixture of experts need it for their counts. Otherwise it is None.
     """
     ends_bs: Tensor | None = None
-    """`Nodes.ends`, if the rows are trees."""
+    """If the rows are trees, the index at which each token's descendants end; see `Nodes.ends`."""
     other_inputs: Mapping[str, Any] = field(default_factory=dict)
     """Further arguments of the model, such as those for the pictures in the rows."""
 
@@ -101,6 +106,7 @@ def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
             following[span] = example.tokens[1:]
             is_wanted[span] = example.is_target[1:]
             is_real[span] = 1
+            # The positions run on to the end of the row, so padding continues the last example.
             positions[index, start:] = np.arange(width - start)
             start += _length(example)
     wanted = np.flatnonzero(is_wanted)
@@ -116,6 +122,7 @@ def collate(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
 
 
 def _collate_trees(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
+    """Builds a batch in which each row is a prefix tree of its examples."""
     trees = [merge([example.tokens[:-1] for example in row]) for row in rows]
     width = _padded_width(model, max(len(tree.tokens) for tree in trees))
     inputs, positions, counts, ends = np.zeros((4, len(rows), width), np.int64)
@@ -170,6 +177,8 @@ def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | floa
     mask = None
     if batch.ends_bs is not None and batch.positions_bs is not None:
         mask = attention_mask(model, batch.ends_bs, batch.positions_bs)
+    # The routers' counts go in as `attention_mask`, which is where the balancing loss reads them.
+    # For packed rows and trees, a hook then gives the layers the real mask.
     given = {
         "position_ids": batch.positions_bs,
         "attention_mask": mask if batch.real_bs is None else batch.real_bs,
@@ -200,11 +209,14 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     size = num_embeddings(model)
     nudges: list[Tensor] = []
 
+    # Adding a zero gives a gradient for each input, even if the embedding is frozen.
     def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
         nudges.append(torch.zeros_like(embedded_bsh, requires_grad=True))
         return embedded_bsh + nudges[-1]
 
     try:
+        # Four short examples run once in a row each (`apart`), and once two to a row (`together`).
+        # The logits of a row's second example must not depend on the inputs of its first.
         tokens = torch.linspace(size // 8, size // 2, 4 * half).long().to(model.device)
         positions_bs = torch.arange(half, device=model.device).repeat(2, 2)
         real_bs = torch.ones_like(positions_bs) if expert_modules(model) else None

@@ -1,8 +1,12 @@
 """Faster ways to run a language model's passes, and the probes that show them to be exact.
 
-The shortcuts are fused kernels and prefix trees. A probe compares the logits and gradients of a
-short pass with those of transformers' own pass. A model that fails the probe takes the plain path.
-All ranks of a sharded model must run a probe together.
+There are two shortcuts. `Kernels` replaces attention on a CPU, and the LoRA layers, norms and
+rotary embeddings of a model with an adapter, by faster forms. A *prefix tree* computes the common
+beginning of several examples once, which `objection_to_trees` allows or forbids.
+
+A *probe* compares the logits and gradients of a short pass with those of transformers' own pass. It
+returns an *objection*, a reason for the log, or None if they agree. A model that fails the probe
+takes the plain path. All ranks of a sharded model must run a probe together.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -32,6 +36,7 @@ from p2pdiloco.patching import patched
 
 _PREFIX_TOKENS = 3
 _BRANCH_TOKENS = 3
+"""The probe's two examples share `_PREFIX_TOKENS` inputs, and each has this many of its own."""
 _COMPARED_MATRICES = 16
 """How many of an adapter's first matrices a probe compares. Their gradients depend on all later
 layers."""
@@ -49,6 +54,7 @@ _PROBE_ERRORS = (
     AttributeError,
     AssertionError,
 )
+"""The errors of a probe that only rule its shortcut out, instead of ending the training."""
 
 _TREE_OBJECTIONS: WeakKeyDictionary[torch.nn.Module, str | None] = WeakKeyDictionary()
 _COMPILED: WeakSet[torch.nn.Module] = WeakSet()
@@ -132,6 +138,7 @@ class Kernels:
         def run_plain_pass() -> None:
             plain.append(_ProbePass.of(model, [example], matrices))
 
+        # `find_groups` watches one plain pass, which also serves as the reference below.
         groups = find_groups(model, run_plain_pass)
         if is_adapted:
             self._groups = groups
@@ -188,6 +195,8 @@ def _probe_trees(model: PreTrainedModel) -> str | None:
         if _ignores_positions(model, tree, merged.logits):
             return "this architecture numbers the positions in its own way"
     (grad_nodes,) = merged.gradients
+    # The tree's tokens are the prefix, the other branch and the example's own, in this order.
+    # Padding may follow them.
     sizes = [_PREFIX_TOKENS, _BRANCH_TOKENS, _BRANCH_TOKENS]
     grad_prefix, grad_other, grad_own = grad_nodes[: sum(sizes)].split_with_sizes(sizes)
     if grad_other.count_nonzero():
@@ -234,6 +243,7 @@ def _branches(model: PreTrainedModel) -> tuple[Example, Example]:
     length = _PREFIX_TOKENS + _BRANCH_TOKENS + 1
     tokens = np.linspace(size // 8, size // 2, length).astype(np.int64)
     changed = np.concatenate([tokens[:_PREFIX_TOKENS], tokens[_PREFIX_TOKENS:] + 1])
+    # A tree orders its examples by their bytes too (`prefix_tree.by_prefix`).
     first, second = sorted([tokens, changed], key=np.ndarray.tobytes)
     is_target = np.arange(length) > _PREFIX_TOKENS
     return Example(first, np.zeros_like(is_target)), Example(second, is_target)
@@ -254,6 +264,7 @@ class _ProbePass:
         """Runs the model forward and backward on one row, without changing any `grad`."""
         nudges: list[Tensor] = []
 
+        # Adding a zero gives a gradient for each input, even if the embedding is frozen.
         def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
             nudges.append(torch.zeros_like(embedded_bsh, requires_grad=True))
             return embedded_bsh + nudges[-1]

@@ -1,12 +1,14 @@
-"""The text of a run without a manifest, which each node reads by itself.
+"""Reads, tokenizes and streams the text of a run without a manifest.
 
-Other runs use `data/`. A run without a manifest keeps the meaning that 0.1.0 gave it, so its files
-are read byte for byte.
+A *manifest* lists the files that a run hands to its members, including its tokenized data. Runs
+that have one use `data/`. In a run without one, each node reads the text by itself. Such a run
+keeps the meaning that 0.1.0 gave it, so its files are read byte for byte.
 
-The bytes are split in blocks of 4 KiB and every 50th block is held out. Training sequences never
-touch a held-out block. Every node draws from the whole training text, in an order of its own that
-follows from (seed, node, cursor) alone, so that a stream can be resumed anywhere at once. From
-protocol 6 on, the text is sharded instead; see `p2pdiloco.data.dealt_stream`.
+The bytes are split in blocks of 4 KiB and every 50th block is held out. Training sequences, the
+*windows*, never touch a held-out block. Every node draws from the whole training text, in an order
+of its own that follows from (seed, node, cursor) alone, so that a stream can be resumed anywhere at
+once. If the members divide the data, `p2pdiloco.data.dealt_stream` reads the windows in an order
+that they all share.
 
 The whole text is held in memory: its bytes while it is read, then 1, 2 or 4 bytes per token.
 """
@@ -120,6 +122,7 @@ class TextStream:
         counts = [max(0, len(part) // sequence_length - 1) for part in text.training]
         self._range_starts = np.array([part.start for part in text.training], np.int64)
         self._range_windows = np.concatenate([[0], np.cumsum(counts)])
+        """The number of windows before each training range, followed by their total."""
         self.windows_per_epoch = int(self._range_windows[-1])
         if self.windows_per_epoch == 0:
             raise UserError(
@@ -141,6 +144,7 @@ class TextStream:
         return [_example(window) for window in self.next_batch(n)]
 
     def num_examples(self, turn: int) -> int:
+        """Returns the windows in an epoch. The text is one shard, so a `turn` is an epoch."""
         return self.windows_per_epoch
 
     def shared_examples(self, turn: int, places: range) -> list[Example]:
@@ -153,6 +157,7 @@ class TextStream:
         epoch, index = divmod(cursor, self.windows_per_epoch)
         key = _epoch_key(name, epoch)
         window = _shuffled(index, self.windows_per_epoch, key)
+        # Windows are numbered through all training ranges, and `part` is the range of this one.
         part = int(np.searchsorted(self._range_windows, window, side="right")) - 1
         within = window - int(self._range_windows[part])
         shift = key % self._sequence_length
@@ -229,6 +234,7 @@ def _parts(text: bytes, num_blocks: int) -> Iterator[tuple[bool, bytes]]:
 
 
 def _token_type(tokenizer: Tokenizer) -> type[np.uint8] | type[np.uint16] | type[np.uint32]:
+    """Returns the smallest type that holds all of the tokenizer's ids."""
     if tokenizer.vocabulary_size <= 1 << 8:
         return np.uint8
     return np.uint16 if tokenizer.vocabulary_size <= 1 << 16 else np.uint32
@@ -294,6 +300,7 @@ def _read_dataset(spec: DataSpec) -> bytes:
 
 
 def _epoch_key(name: str, epoch: int) -> int:
+    """Returns the 64-bit number that selects an epoch's order and the shift of its windows."""
     digest = blake2b(f"{name}/{epoch}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little")
 
