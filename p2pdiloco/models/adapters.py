@@ -1,8 +1,13 @@
 """Adds a LoRA adapter to a model with `peft`. Only the adapter is trained, merged and sent.
 
-Merges average the A and B matrices separately. When all members start from the same values, the
-error of that is the covariance of their changes, which is of second order for a short period H.
-With A frozen, there is no error.
+LoRA leaves a layer's weight frozen, and adds the product of two small matrices, A and B, to it. The
+*targets* are the layers that get such a pair: those that `adapter.targets` names, or by default the
+linear layers and the experts. A *stack* is a tensor with one matrix for each expert of a layer. The
+two *ends* of a language model are its embedding and its head.
+
+The swarm's merges average the A and B matrices separately. When all members start from the same
+values, the error of that is the covariance of their changes, which is of second order if there are
+few steps between merges. With A frozen, there is no error.
 """
 
 import re
@@ -40,6 +45,7 @@ class _Targets:
     """What peft adapts: the `modules` except the `excluded` ones, and these `stacks` of experts."""
 
     modules: list[str] | str
+    """The names of layers, or the ends of such names, or peft's shorthand "all-linear"."""
     excluded: Sequence[str] = ()
     stacks: Collection[str] = ()
 
@@ -57,7 +63,8 @@ def add_adapter(
 
     The wrapper saves or merges the adapter. `head` names the top-level modules of a classifier,
     which are trained in full. `trained` names the tensors of a signed run, which keeps the default
-    targets of the release that made it. `has_one_rank` is the run's feature of that name.
+    targets of the release that made it. With `has_one_rank`, a flag of `features.py`, fused experts
+    get `spec.rank` too, where peft would double it for some families.
     """
     from peft import LoraConfig, get_peft_model  # Imported late, as it takes a second.
 
@@ -83,6 +90,7 @@ def add_adapter(
         modules_to_save=list(head) or None,
         fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),
     )
+    # The random matrices follow from `seed` alone, and the caller's random state is kept.
     with torch.random.fork_rng(devices=[]), _without_needless_import():
         torch.manual_seed(seed)
         try:
@@ -123,6 +131,7 @@ def _without_needless_import() -> Iterator[None]:
 
 def without_adapter(model: PreTrainedModel) -> AbstractContextManager[None]:
     """Puts the base's own layers back within the `with` block."""
+    # Wrappers may be nested. Replacing the outermost one removes those below its `base_layer` too.
     base_layers = {
         name: module.get_base_layer()
         for name, module in model.named_modules()
@@ -185,6 +194,7 @@ def _leave_casts_to_autocast(model: PreTrainedModel) -> None:
 
 
 def _cast_input(matrix: torch.nn.Linear, inputs: tuple[torch.Tensor]) -> torch.Tensor:
+    """Casts the input of an A matrix to that matrix's type, unless autocast is on."""
     (values,) = inputs
     is_cast_later = torch.is_autocast_enabled(values.device.type)
     return values if is_cast_later else values.to(matrix.weight.dtype)
@@ -256,6 +266,7 @@ def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
     """Returns whether a layer can take an adapter. Some subclasses of Linear, such as routers,
     compute more than a product."""
     parent, _, leaf = name.rpartition(".")
+    # The parameters `A_log` and `D` identify the mixer of a Mamba layer.
     is_in_mamba = all(hasattr(model.get_submodule(parent), each) for each in ("A_log", "D"))
     if is_in_mamba and leaf in _READ_BY_MAMBA:
         return False
@@ -263,6 +274,8 @@ def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
     if not (isinstance(layer, torch.nn.Linear) and "transformers" in type(layer).__module__):
         return True
     try:
+        # The layer is one of transformers' own subclasses, so a trial call shows whether it acts as
+        # a Linear.
         output = layer(layer.weight.new_zeros(1, layer.in_features))
     except (RuntimeError, TypeError, ValueError):
         return False
@@ -270,6 +283,7 @@ def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
 
 
 def _layers_below(model: PreTrainedModel, head: Sequence[str]) -> list[str]:
+    """Returns the names of the linear layers outside the top-level modules `head`."""
     return [name for name in linear_layers(model) if name.partition(".")[0] not in head]
 
 
@@ -285,6 +299,7 @@ def _holder(tensor: str) -> str:
 
 
 def _is_named(name: str, target: str) -> bool:
+    """Returns whether `target` is the module's dotted name, or whole parts at its end."""
     return f".{name}".endswith(f".{target}")
 
 

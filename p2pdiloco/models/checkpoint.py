@@ -1,5 +1,10 @@
 """Loads pretrained checkpoints from a folder or the Hugging Face hub.
 
+A checkpoint's `source` is that folder or name. `load_checkpoint` returns a language model in the
+precision that the node has planned. Of a multimodal model it drops the *towers*, the parts that
+text does not use, such as an encoder of pictures. The module also reads configs, downloads and
+locates a checkpoint's files, and turns the errors of all this into advice for the user.
+
 transformers fills missing tensors with random numbers and only logs it; here that is an error.
 Only safetensors weights are read, and no code from a checkpoint is run.
 """
@@ -86,6 +91,7 @@ def read_config(source: str) -> PretrainedConfig:
         try:
             config = AutoConfig.from_pretrained(located(source), trust_remote_code=False)
         except ValueError:
+            # The raw file may show a more helpful reason. If it does not, the first error stands.
             table, _ = PretrainedConfig.get_config_dict(located(source))
             _refuse(source, refusals.objection_to_family(table))
             raise
@@ -108,6 +114,7 @@ def load_checkpoint(
     of a signed run, this builds the same model as the owner had.
     """
     config = load_config(source)
+    # If the run's config has another model type, the owner built only the checkpoint's text model.
     is_text_model = genesis and genesis.config and genesis.config["model_type"] != config.model_type
     kind = AutoModelForCausalLM if is_text_model else auto_class(config)
     trained = genesis.tensor_names if genesis else ()
@@ -152,14 +159,17 @@ def load_weights(
 ) -> PreTrainedModel:
     """Loads a checkpoint with `kind`, an auto class of transformers, in the given precision.
 
-    Only the top-level modules in `new_modules`, and those that `trim` removes, may be missing from
-    the checkpoint or have another shape there.
+    `trim` may remove modules from the loaded model. Only those, and the top-level modules in
+    `new_modules`, such as a new classifier, may be missing from the checkpoint or have another
+    shape there. With the precision "4bit", the weights are quantized as they load, unless they are
+    stored so. With any other precision, a 4-bit checkpoint is dequantized.
     """
     is_stored_in_4bit = four_bit.is_4bit(config)
     wants_4bit = precision == "4bit"
     traits = traits_of(device)
     dtype = float_type(traits.half if wants_4bit else precision)
     quantizes = wants_4bit and not is_stored_in_4bit
+    # A 4-bit base keeps any per-layer embedding tables in host memory, to save VRAM.
     has_host_tables = wants_4bit and not traits.shares_host_memory
     host_modules = LAYER_TABLE if has_host_tables else None
     with (
@@ -183,6 +193,7 @@ def load_weights(
     four_bit.prepare_for_training(model, device)
     if is_stored_in_4bit and not wants_4bit:
         four_bit.unpack(model, dtype)
+    # This device multiplies in float32, even though the unquantized weights were loaded in 16 bits.
     if wants_4bit and traits.precision == "float32":
         compute_in_float32(model)
     elif is_stored_in_4bit:
@@ -248,6 +259,7 @@ def download(source: str) -> Path:
         folder = checkpoint_folder(source)
         files = weight_files(folder) if is_sharded else [_WEIGHTS]
         for file in files:
+            # The call downloads the file unless it is cached, and raises an error if it is missing.
             cached_file(name, file)
     return folder
 
@@ -303,6 +315,7 @@ def loading(source: str) -> Iterator[None]:
 
 
 def _refuse(source: str, objection: str | None) -> None:
+    """Raises UserError with the objection, and does nothing if there is none."""
     if objection:
         raise UserError(f"model.checkpoint {source!r} {objection}")
 

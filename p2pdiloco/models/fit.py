@@ -3,6 +3,18 @@
 Each node chooses its own fit. The micro-batch size and checkpointing do not change the gradient,
 except under batch normalization, and a lower precision only rounds it. The plan is computed from
 the spec alone, so a node knows its needs before it downloads anything.
+
+`plan_fit` starts with the fastest precision and the largest useful micro-batch. Until the estimate
+of `learner_bytes` fits the device, it halves the micro-batch, then turns on checkpointing, and then
+tries a lower precision.
+
+The estimate adds the *state* (weights, gradients and moments) to the peak of one *pass*, which
+takes a micro-batch forward and backward. It relies on the spec's *footprint*, the memory that the
+run's owner has measured. The *base* is the frozen model under an adapter, and a *tower* is the
+frozen part that encodes pictures.
+
+`traits` describes the device, and `spec.traits` the task: `rolls_out` means RL, `marks_answers`
+means whole examples of different lengths, and a task without `has_sequences` classifies images.
 """
 
 from bisect import bisect_right
@@ -104,6 +116,7 @@ class TokenBudget:
 
     num_tokens: int
     row_tokens_max: int
+    """The tokens of the run's longest example. No row counts as more, even with its padding."""
     padding_tokens: int = 0
     """The extra tokens that a row may cost, as in `PassMemory`."""
     pair_share: float = 0.0
@@ -138,7 +151,11 @@ class Fit:
     this budget."""
 
     def smaller(self) -> "Fit | None":
-        """Returns the fit to try after running out of memory, or None if this is the smallest."""
+        """Returns the fit to try after running out of memory, or None if this is the smallest.
+
+        The micro-batch is halved down to one row. Checkpointing is then turned on, and the budget
+        is halved. Last, the budget is dropped, so that every pass is checkpointed.
+        """
         if self.micro_batch_size > 1:
             return self.at_most(self.micro_batch_size // 2)
         if self.gradient_checkpointing:
@@ -181,6 +198,8 @@ def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: i
     fallbacks = _fallbacks(spec, wanted, device.traits)
     for _ in range(num_failures):
         fit = fit.at_most(spec.inner.batch_size)
+        # Once the sizes are used up, the fit moves to the first fallback, or from there to the
+        # last.
         next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
         fit = fit.smaller() or replace(fit, precision=next_precision)
     return fit
@@ -196,6 +215,7 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
         while fit:
             allowed = _as_wanted(fit, spec, wanted)
             if learner_bytes(spec, allowed, device.traits) <= USABLE_SHARE * device.free_bytes:
+                # A budget would vary the size and the checkpointing, which the owner has fixed.
                 is_fixed = wanted.micro_batch_size or wanted.gradient_checkpointing
                 return allowed if is_fixed else _with_budget(allowed, spec, device)
             fit = fit.smaller()
@@ -224,6 +244,7 @@ def _with_budget(fit: Fit, spec: RunSpec, device: Device) -> Fit:
         return learner_bytes(spec, fit_for(num_tokens), device.traits)
 
     usable_bytes = USABLE_SHARE * device.free_bytes
+    # The memory grows with the budget, so a bisection finds the largest budget that fits.
     fitting_tokens = bisect_right(range(1, tokens_max + 1), usable_bytes, key=needed_bytes)
     return fit_for(fitting_tokens) if fitting_tokens > padding else fit
 
@@ -258,6 +279,8 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     """Returns the peak memory that a learner takes on its device.
 
     Activations count only if the run has a manifest, which says how large they are.
+
+    The peak is reached either while the model loads, or during a pass.
     """
     state = state_bytes(spec, fit.precision, traits)
     if spec.genesis is None or spec.footprint is None:
@@ -310,6 +333,8 @@ def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU
     num_quantized = footprint.num_quantizable_parameters if is_4bit else 0
     num_in_experts = footprint.num_expert_parameters if is_4bit else 0
     num_unquantized = footprint.num_frozen_parameters - num_quantized - num_in_experts
+    # Unquantized weights have the type of the products. A 4-bit base that computes in float32 still
+    # keeps its embedding and head in 16 bits.
     if product_type(precision, traits) in HALVES:
         num_in_half = num_unquantized
     elif is_4bit:
@@ -352,6 +377,7 @@ def stored_precision(spec: RunSpec) -> Precision:
     if footprint.base_is_4bit:
         return "4bit"
     num_bytes = sum(file.num_bytes for file in listed(spec, "base/"))
+    # Three bytes per parameter lie halfway between 16 bits and float32.
     return "bf16" if num_bytes < 3 * footprint.num_frozen_parameters else "float32"
 
 
@@ -370,6 +396,7 @@ def rl_micro_batch_size(spec: RunSpec) -> int:
 
     A micro-batch takes more trajectories if they are shorter.
     """
+    # This division rounds up.
     return -(-rl_pass_tokens(spec) // spec.data.sequence_length)
 
 
@@ -394,9 +421,11 @@ def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
 
 
 def _size_max(spec: RunSpec, device: Device) -> int:
-    """Returns the largest batch that the core may steer a learner to.
+    """Returns the largest batch, in examples, that the node may ask its learner to take.
 
-    A CPU has no use for more examples at once than it takes to spread the overhead of a pass.
+    The node may raise the batch to the spec's critical size, and on an accelerator with
+    `inner.autoscale` to `BATCH_FACTOR_MAX` times the spec's batch. A CPU has no use for more
+    examples at once than it takes to spread the overhead of a pass.
     """
     if spec.traits.rolls_out:
         return rl_micro_batch_size(spec)
@@ -410,6 +439,7 @@ def _useful_size(spec: RunSpec, device: Device) -> int:
     if device.cpu_threads is None or spec.footprint is None or spec.traits.rolls_out:
         return _size_max(spec, device)
     if not spec.traits.has_sequences:
+        # Merged buffers stand for batch normalization. In this footprint, a "token" is one image.
         least = BATCH_NORM_IMAGES_MIN if spec.genesis and spec.genesis.has_buffers else 1
         num_bytes = device.cpu_threads * CPU_MICRO_BATCH_BYTES
         return max(least, num_bytes // spec.footprint.activation_bytes_per_token)
@@ -442,6 +472,7 @@ def _measured_bytes(
     else:
         kept = memory.kept.of(*shape)
         peak = memory.peak.of(*shape)
+    # The allocator's waste grows with the activations, which under checkpointing are one layer's.
     activations = max(0, peak - kept) if checkpoints else kept
     waste = traits.heap_waste * activations
     return max(peak, kept + _head_bytes(spec, num_tokens)) + int(waste)
@@ -481,6 +512,7 @@ def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTrait
     head = _head_bytes(spec, num_tokens)
     if not fit.gradient_checkpointing:
         return layers + int(traits.heap_waste * layers) + head
+    # Under checkpointing, only each layer's input is still held when the loss is computed.
     inputs = min(layers, 4 * num_tokens * sizes.num_layers * sizes.width)
     return max(layers, inputs + head)  # the logits are gone when a layer is repeated
 

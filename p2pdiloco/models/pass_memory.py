@@ -1,8 +1,13 @@
 """Measures the memory of a language model's passes, whatever its architecture.
 
-Dry runs of three shapes give a fixed cost, a cost for each token, and a cost for each pair of
-tokens in a row. Each dry run takes one layer of every kind forward and backward, which shows the
-peak both with and without gradient checkpointing. `fit.py` adds the memory of the loss.
+A *pass* takes a micro-batch forward and backward. The run's owner measures it once, and the result
+goes into the spec, from which each node plans its micro-batches. A pass's *kept* memory is the
+activations that wait for the backward pass, and its *peak* includes the temporary tensors.
+
+A *dry run* (`dry_run.py`) counts the memory of tensors without computing large ones. Dry runs of
+three shapes give a fixed cost, a cost for each token, and a cost for each pair of tokens in a row.
+Each dry run takes one layer of every kind forward and backward, which shows the peak both with and
+without gradient checkpointing. `fit.py` adds the memory of the loss.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -41,6 +46,8 @@ def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[Pa
     """
     pads = is_recurrent(model)
     length = max(2, min(length, LENGTH_MAX))
+    # `_fitted` relies on this order. A fourth shape of short rows shows a recurrent model's
+    # padding.
     shapes = [(1, length), (NUM_ROWS, length), (NUM_ROWS, length // 2)]
     if pads:
         shapes.append((NUM_ROWS, min(length, PROBE_TOKENS)))
@@ -135,9 +142,16 @@ class _Probe:
             for name, weight in model.named_parameters()
             if weight.requires_grad and name not in uncached
         )
+        """The 16-bit copies of the trained weights that autocast keeps, without routers and
+        experts."""
 
     def measure(self, num_rows: int, length: int) -> dict[str, int]:
-        """Returns the bytes for each cost of a `PassMemory`."""
+        """Returns the bytes for each cost of a `PassMemory`.
+
+        Each layer's `forward` is replaced by `call`, which measures only the first layer of each
+        kind, and returns zeros. `held` is what a checkpointed pass holds at that layer, and `kept`
+        adds up what the earlier layers would keep without checkpointing. The run ends at the head.
+        """
         self._run = DryRun(self._run)
         model = self._model
         run = self._run
@@ -147,6 +161,7 @@ class _Probe:
 
         def call(layer: torch.nn.Module, *args: Any, **options: Any) -> Any:
             nonlocal kept, peak, checkpointed_peak
+            # Checkpointing keeps each layer's inputs alive, so they must stay counted.
             inputs.append((args, options))
             held = run.used_bytes
             kind = self._kinds[layer]
@@ -164,6 +179,7 @@ class _Probe:
 
         batch = {"input_ids": torch.ones(num_rows, length, dtype=torch.long)}
         if self._packs:
+            # The last position is 0 again, so that the rows look packed and attention gets a mask.
             batch["position_ids"] = (torch.arange(length) % max(1, length - 1)).repeat(num_rows, 1)
         with ExitStack() as undo, suppress(_ReachedHead), torch.random.fork_rng(devices=[]), run:
             undo.callback(inputs.clear)
@@ -206,6 +222,7 @@ class _Probe:
 
 
 def _leaf(tensor: Tensor) -> Tensor:
+    """Returns the tensor without its history, as a leaf that takes a gradient if its type can."""
     return tensor.detach().requires_grad_(tensor.is_floating_point())
 
 
