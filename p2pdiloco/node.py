@@ -4,7 +4,9 @@
 
 `now` is a monotonic time in seconds. `Node` handles what every run needs: membership, heartbeats,
 the owner's orders, the token ledger, and the start and end of the run. It passes everything else to
-the run's `Strategy`.
+the run's `Strategy`, which decides how the learners' work is combined. *Orders* are the owner's
+signed commands, such as a revocation or a rollback. A *register* is what the node knows about one
+fragment, and its *chain* holds that fragment's merge records.
 
 The core does no I/O and never blocks. When it has to wait, it either sets a deadline or expects an
 event that answers one of its actions. The daemon and the simulator both drive it.
@@ -66,6 +68,8 @@ class Node:
     After a restart, the caller passes what the node had left on disk: `chains` has the merge
     records of each fragment, `saved` is the result of `save`, and `orders` is the log of the
     owner's orders.
+
+    If `orders` is None, the run takes no orders at all, which is not the same as an empty log.
     """
 
     def __init__(
@@ -102,6 +106,7 @@ class Node:
         self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
+        """From when version 0 may be fetched; None until discovery has first reported."""
         if saved:
             self._resume_verdicts(saved)
             self._resume_ledger(saved)
@@ -201,9 +206,14 @@ class Node:
         return register.installed == register.version or not state.learner_alive
 
     def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
-        """Restores what the node had learnt about other members, such as proofs of false merges."""
+        """Restores what the node had learnt about other members.
+
+        That is the proofs of their false merges, their token counts in gossip, and what the end of
+        the run needs: with which model they have ended, and which of them to wait for.
+        """
         self.state.has_several_invites = bool(saved.get("several_invites"))
         self.state.end.confirmed = list(saved.get("confirmed", ()))
+        # Earlier releases saved only the confirmation.
         self.state.end.agreed = list(saved.get("agreed", self.state.end.confirmed))
         self.ending.partners.resume(saved.get("partners", ()))
         self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
@@ -224,6 +234,7 @@ class Node:
             p = register.index
             learner.lose_pending(self.state, p, installed, STOPPED)
             records = register.chain.records if register.chain else ()
+            # A record may have been stored after the ledger was last saved.
             for record in records:
                 ledger.revise(p, record.version, record.counted_tokens_of(self.state.me))
         self.strategy.ledger_restored()
@@ -281,7 +292,10 @@ class Node:
                 strategy.handle(event)
 
     def _after_event(self, event: events.Event, was_ending: bool) -> None:
-        """Updates everything that follows from the state which the event has left."""
+        """Updates everything that follows from the state which the event has left.
+
+        Setting the heartbeat's deadline to now makes `_poll` announce a change at once.
+        """
         state = self.state
         heartbeats = self.strategy.heartbeats
         self.ending.update()
@@ -293,8 +307,11 @@ class Node:
         standstill.watch(state, event, self.strategy.holds_learner or state.awaits_start)
         learner.follow_amendments(state)
         if isinstance(event, _STEERING_EVENTS):
+            # Steering scales the learner's batch size and learning rates.
             steering.steer(state, self.strategy.tokens_merged)
         is_allowance_due = isinstance(event, _ALLOWANCE_EVENTS) or heartbeats.is_due
+        # The allowance is the learner's share of the remaining tokens. `update` returns whether the
+        # learner has begun or stopped resting because of it.
         if (is_allowance_due or has_ending_changed) and self.allowance.update():
             heartbeats.deadline = state.now
         self.strategy.after_event(event)
@@ -339,6 +356,7 @@ class Node:
             state.refuse(str(error), sender)
 
     def _orders_found(self, orders: Sequence[Order]) -> None:
+        """Adds orders that came in no peer's message, so a forged one gets nobody banned."""
         try:
             order_gossip.take(self.state, orders)
         except PeerError as error:
@@ -352,6 +370,7 @@ class Node:
             if peer not in membership.members:
                 membership.meet(peer, self.state.now)
         if self._genesis_at is None:
+            # If no peer was found, there are no heartbeats to wait for.
             self._genesis_at = self.state.now + (JOIN_PATIENCE_S if new else 0.0)
             self.strategy.heartbeats.broadcast()
 

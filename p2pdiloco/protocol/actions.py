@@ -2,6 +2,15 @@
 
 The shell is the daemon or the simulator, and does all I/O. If an action has a result, its docstring
 names the events with which the shell answers.
+
+The *learner* is the process that takes the inner steps. The *replica* is the node's own copy of the
+merged model, which the shell holds. A *donor* is a peer that serves records or states, and a
+*density* is the share of the values that a sparse payload carries.
+
+A usual merge takes these actions: every member prepares a contribution, and the round's
+synchronizer pulls them, merges them and commits the record. The other nodes then catch up with that
+record, and every node installs the fragment in its learner. The actions from `OpenMix` on belong to
+gossip, in which partners mix their parameters without a synchronizer.
 """
 
 from dataclasses import dataclass
@@ -72,9 +81,9 @@ class PullContribution:
 class MergeRound:
     """Merge the pulled contributions, encode the result once, and apply it to the replica.
 
-    Each contribution is weighted by its steps and tokens. A robust run bounds the contributions
-    against each other, and clips the result to `norm_limit` unless that is 0. Without an
-    `outer_learning_rate`, the rate in the spec applies.
+    `parts` lists the contributors, each of which is weighted by its steps and tokens. A run with
+    `security.robust` bounds the contributions against each other, and clips the result to
+    `norm_limit` unless that is 0. Without an `outer_learning_rate`, the rate in the spec applies.
 
     Answer: RoundMerged or MergeFailed.
     """
@@ -143,7 +152,7 @@ class ScoreModel:
 
 @dataclass(frozen=True, slots=True)
 class SaveOrders:
-    """Write the log of orders to disk."""
+    """Write the log of the owner's signed orders to disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +171,10 @@ class LimitLearner:
 
 @dataclass(frozen=True, slots=True)
 class AmendLearner:
-    """Use the amendment's inner learning rates from the next step on."""
+    """Use the amendment's inner learning rates from the next step on.
+
+    An amendment is an order with which the owner changes settings of a running run.
+    """
 
     amendment: Amendment
 
@@ -188,6 +200,8 @@ class DealBlocks:
 @dataclass(frozen=True, slots=True)
 class MergeGroup:
     """Merge and encode the contributions of our group, so that the synchronizer can pull them.
+
+    This is the first stage of a two-stage merge, in which this node is the group's *aggregator*.
 
     Answer: GroupMerged or MergeFailed.
     """
@@ -306,7 +320,7 @@ class CutRound:
     round: int
     partners: tuple[PeerId, ...]
     density: float | None = None
-    """The planned density, in a Mix2 with the partners of Mix1."""
+    """The planned density, if outer gradients (Mix2) go to the same partners as parameters."""
     outer_learning_rate: float | None = None
     """The amended rate; None is the spec's."""
 
@@ -341,7 +355,8 @@ class FinishRound:
 class TakeValues:
     """Copy the learner's values of the fragment, so that these partners can fetch them.
 
-    The learner must have trained them from `version`.
+    The learner must have trained them from `version`. Only a quorum run uses this action and
+    `BlendValues`, to gossip while it has too few members for a merge.
 
     Answer: ValuesTaken or ValuesLost.
     """
@@ -356,7 +371,7 @@ class TakeValues:
 class BlendValues:
     """Have the learner add the weighted differences between the partners' values and its own.
 
-    The learner keeps its counts of steps and tokens.
+    `row` has the partners' weights. The learner keeps its counts of steps and tokens.
 
     Answer: ValuesBlended or ValuesLost.
     """

@@ -1,9 +1,13 @@
 """Divides the training data among the members, so that an epoch uses each example once.
 
-There is no coordinator. The `Deck` numbers the data in blocks. A member starts at a random free
-block and reads on until it meets blocks that another member has read or *claimed*. It then jumps to
-another free place in the earliest epoch that still has one. Members are thus far apart for most of
-an epoch, so late news costs little, and each needs only the shards that it reads.
+There is no coordinator. The `Deck` numbers the data in blocks, counting on from one epoch to the
+next, and a *span* is a range of those numbers. Each member announces a *claim*, which is the blocks
+that it will read next.
+
+A member starts at a random free block and reads on until it meets blocks that another member has
+read or claimed. It then jumps to another free place in the earliest epoch that still has one.
+Members are thus far apart for most of an epoch, so late news costs little, and each needs only the
+shards that it reads.
 
 The blocks that have been read form a grow-only set, which spreads with the heartbeats. If two
 members claim the same blocks, the one with the smaller peer id keeps them. A member also reports
@@ -72,7 +76,7 @@ class Dealer:
         self._reports: dict[PeerId, tuple[int, Reading]] = {}
         """The incarnation and the last report of each recently heard member."""
         self._next_block: int | None = None
-        """The block after the learner's last one."""
+        """The block after the learner's last one, or None until it has reported reading any."""
         self._news = deque([Spans()], maxlen=NEWS_BEATS)
         """The blocks that were read in each recent heartbeat period, the newest first."""
         self._step_blocks = 1
@@ -109,6 +113,7 @@ class Dealer:
         self._claim = self._read.outside(self._claim)
         self._step_blocks = max(1, size_of(spans))
         self._next_block = spans[-1][1] if spans else self._next_block
+        # The claim is refilled once a quarter of it is used up, instead of after every report.
         if size_of(self._to_reread + self._claim) < 0.75 * self._num_wanted():
             self._assign()
 
@@ -119,6 +124,7 @@ class Dealer:
         if not heartbeat or not self._node.cooled_down(sender):
             return
         before = self._reports.pop(sender, None)
+        # A new incarnation means that the sender has restarted, and lost its unmerged work.
         if before and before[0] != heartbeat.incarnation:
             self._take_over(sender, before[1])
         reading = heartbeat.reading
@@ -130,6 +136,7 @@ class Dealer:
         for span in [*self._credible(reading.read), *self._credible(reading.unmerged)]:
             self._read.add(span)
         self._read.limit(SPANS_MAX)
+        # The sender's claim beats ours only if it has the smaller peer id.
         claimed = Spans(self._credible(reading.claim) if sender < self._node.me else ())
         claim = claimed.outside(self._read.outside(self._claim))
         if claim != self._claim:
@@ -144,6 +151,7 @@ class Dealer:
                 del self._reports[peer]
                 self._take_over(peer, reading)
         if node.learner_alive:
+            # Only the newest blocks stay unmerged: as many as the ledger has tokens pending for.
             size = size_of(self._unmerged)
             self._unmerged = sliced(self._unmerged, size - self._num_pending(), size)
         self._read.limit(SPANS_MAX)
@@ -152,7 +160,10 @@ class Dealer:
         self._news.appendleft(Spans())
 
     def _assign(self, is_starting: bool = False) -> None:
-        """Resizes our claim, and sends the learner its assignment if that has changed."""
+        """Resizes our claim, and sends the learner its assignment if that has changed.
+
+        `is_starting` is for a new learner, which the core does not yet count as alive.
+        """
         node = self._node
         if not (node.learner_alive or is_starting) or node.is_ending:
             self._claim = []
@@ -190,16 +201,20 @@ class Dealer:
         """Returns free blocks of the earliest epoch that has some, preferably after ours."""
         epoch_blocks = self._deck.epoch_blocks
         rng = self._node.rng
+        # This is the lowest block that is not taken.
         first = taken[0][1] if taken and taken[0][0] == 0 else 0
         start = first - first % epoch_blocks
         gaps = taken.gaps((start, start + epoch_blocks))
         after = self._claim[-1][1] if self._claim else self._next_block
         if after is None:
+            # A new learner begins in the shard that this node fetches first.
             start += self._deck.first_shard * SHARD_BLOCKS
             gaps = taken.gaps((start, start + SHARD_BLOCKS)) or gaps
         ahead = [gap for gap in gaps if gap[0] == after]
         if ahead:
             return ahead[0]
+        # A gap is drawn in proportion to its size. In a large one we start well after its
+        # beginning, where another member may be about to read on.
         [(start, stop)] = rng.choices(gaps, [stop - start for start, stop in gaps])
         if stop - start < 2 * num_blocks:
             return start, stop
@@ -232,6 +247,7 @@ class Dealer:
         for span in lost:
             self._reassigned.add(span)
         self._reassigned.limit(SPANS_MAX)
+        # Every member cuts the lost blocks in the order of the peer ids, and takes its own slice.
         peers = sorted(speeds)
         borders = list(accumulate((speeds[peer] for peer in peers), initial=0.0))
         i = peers.index(self._node.me)
@@ -251,6 +267,7 @@ class Dealer:
         Honest members are ahead of the merged tokens only by their lost and pending work.
         """
         deck = self._deck
+        # The limit is twice the number of epochs that the merged tokens have begun.
         limit = 2 * (self._progress.tokens_merged // deck.epoch_tokens + 1) * deck.epoch_blocks
         return [(start, min(stop, limit)) for start, stop in unflattened(numbers)]
 

@@ -1,11 +1,17 @@
 """Ends a run: stops the learner, lets the last work be merged, and waits until the nodes agree.
 
-Whether the run is at its end depends only on the owner's orders and the merged tokens, so an
-amendment or a rollback can resume it. `end_stages.py` lists the stages.
+A run is at its end once enough tokens are merged, or once the owner has signed the order `finish`.
+Without that order, the owner can resume the run by amending its length or by rolling it back.
+`end_stages.py` lists the stages. A node is *drained* once it has nothing left to merge or to fetch.
+It then compares its *heads*, the newest version of each fragment, with those of the other nodes.
 
 A model is *agreed* once any other node was seen to end with it, and *confirmed* once a node on
 another machine was. `finality.py` says when that makes it *final*. The bootstrap peer then seals
-the model; see `seal.py`.
+the model, so that members that return later adopt it; see `seal.py`. In the code, `is_observer`
+identifies the bootstrap peer, and `sealed_by == node.me` means that this node has sealed its model.
+
+*Partners* are the members on other machines that this node remembers, however long they are silent;
+see `partners.py`.
 """
 
 from typing import Protocol
@@ -71,7 +77,9 @@ class Ending:
         self.awaited: list[PeerId] = []
         """The missing partners for which the owner's machine is waiting."""
         self._drained_at = self._awaited_at = self._beat_at = node.now
+        """When the node became drained, last waited for a missing partner, and last ran `beat`."""
         self._agreed_at: float | None = None
+        """Since when the node has had no reason to wait, or None while it has one."""
 
     @property
     def is_finished(self) -> bool:
@@ -184,7 +192,12 @@ class Ending:
         return end is not None and self._progress.tokens_merged >= end
 
     def _await_agreement(self) -> None:
-        """Compares our model with the other nodes', and finishes when no reason to wait is left."""
+        """Compares our model with the other nodes', and finishes when no reason to wait is left.
+
+        In this order, the node waits for members that do not hold our model yet, for missing
+        partners, for any node that could make the model final, and then for `LINGER_HEARTBEATS`.
+        Each wait has a time limit.
+        """
         node = self.node
         heads = self.node.heads
         compared = self._heartbeats_to_compare()
@@ -192,6 +205,7 @@ class Ending:
         agreeing = {m.peer: h for m, h in compared if h.is_drained and h.heads == heads}
         if agreeing:
             node.end.agreed = [head.digest for head in heads]
+        # The model is confirmed if at least one of the agreeing nodes is on another machine.
         if not all(map(node.shares_machine, agreeing.values())):
             node.end.confirmed = node.end.agreed
         self.awaited = []
@@ -242,6 +256,7 @@ class Ending:
         self.explanation = sentence
 
     def _name_of(self, member: Member) -> str:
+        # The first peer that serves the initial weights is the bootstrap peer.
         if member.peer in self.node.config.genesis_donors[:1]:
             return "the bootstrap peer"
         return name_and_id(member.peer, member.name)
@@ -289,5 +304,6 @@ class Ending:
     def _unheard(self) -> list[Member]:
         """Returns the members that were just discovered, which may hold a newer model."""
         node = self.node
+        # A member's incarnation is 0 until the first news of it arrives.
         unheard = (m for m in node.membership.members.values() if not m.incarnation)
         return [m for m in unheard if node.now < m.since + ABSENT_S and not m.left]

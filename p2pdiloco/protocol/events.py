@@ -1,6 +1,11 @@
 """The events that the core handles, named in the past tense.
 
 The daemon's shell and the simulator create them. Many answer an action of `actions.py`.
+
+The *core* is the state machine of `node.py`, and the *shell* does its I/O. The *learner* is the
+process that takes the inner steps; an *attached script* is a user's own training loop in its place.
+A *donor* is a peer that serves records or states. The unions at the end group the events by
+subject.
 """
 
 from collections.abc import Mapping
@@ -125,7 +130,7 @@ class ContributionPrepared:
     tokens: int
     num_bytes: int
     payload_digest: str = ""
-    """The payload's digest. Only a robust run needs it, here and in the events below."""
+    """The payload's digest. Only `security.robust` needs it, here and in the events below."""
 
 
 class DeclineReason(StrEnum):
@@ -176,6 +181,7 @@ class RoundMerged:
     payload_bytes: int
     state_digest: str
     norm: float = 0.0
+    """In a robust run, the norm of the decoded payload."""
     discounted: int = 0
     """The claimed tokens that a robust merge does not count."""
 
@@ -229,6 +235,8 @@ class ModelScored:
 
     `loss` is infinite if the model has diverged. It is None if the run has no held-out loss, or if
     there is a `failure`.
+
+    A *head* is the newest merge record of a fragment.
     """
 
     loss: float | None
@@ -252,7 +260,10 @@ class ClockRead:
 
 @dataclass(frozen=True, slots=True)
 class OrdersFound:
-    """Orders have reached this node other than by gossip. They need not be new or valid."""
+    """Signed orders of the owner have reached this node other than in a peer's message.
+
+    They need not be new or valid.
+    """
 
     orders: tuple[Order, ...]
 
@@ -318,7 +329,7 @@ class StateReached:
     state_digest: str
     record: Record | None
     cosine: float | None = None
-    """The cosine similarity of the merge and our contribution, in a run that counts by invite."""
+    """The cosine similarity of the merge and our contribution, with `security.by_invite`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -412,7 +423,10 @@ class ValuesLost:
 
 @dataclass(frozen=True, slots=True)
 class StreamFailed:
-    """A streamed merge broke off or had wrong bytes. The CatchUp goes on with a normal download."""
+    """A streamed merge broke off or had wrong bytes. The CatchUp goes on with a normal download.
+
+    A merge is *streamed* if `peer` passes it on while still receiving it.
+    """
 
     peer: PeerId
 
@@ -441,7 +455,10 @@ class CodeFailed:
 
 @dataclass(frozen=True, slots=True)
 class SettleAsked:
-    """The node is asked to join no more rounds, and to reach the newest heads."""
+    """The node is asked to join no more rounds, and to reach the newest heads.
+
+    Once it has done so, its count of merged and lost tokens is final; see `Node.is_settled`.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,9 @@ another. The ledger therefore counts each token once per fragment, in *token-fra
 Tokens that were trained on version v of a fragment are *pending* until the learner receives another
 version or dies. They are then *settled* under version v + 1, the merge that they could have been
 part of. The tokens that the record of v + 1 credits to this node are *merged*. The others are
-*rejected* or *lost*, each with a reason. If the node changes lineage, the settlement is revised. If
-the learner keeps a share of its work in flight, that share of the tokens stays pending.
+*rejected* or *lost*, each with a reason. If the node changes its *lineage*, the chain of merge
+records that it follows, the settlement is revised. If the learner keeps a share of what it has
+learnt while a merge was under way, that share of the tokens stays pending.
 
 Gossip has no lineage. There, a round's tokens are *carried* in this node's own state and stay
 pending, until another node has mixed that state into its own. From then on they count as merged.
@@ -24,6 +25,7 @@ from typing import Any
 
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
 
+# `OVERLAP`, `NOT_ASKED`, `AFTER_END` and `BRANCH` are reasons for which tokens are lost.
 OVERLAP = "trained between snapshot and receipt, then overwritten"
 NOT_ASKED = "not in any round before the fragment was overwritten"
 AFTER_END = "trained after the fragment's last merge"
@@ -58,7 +60,8 @@ class Settlement:
     def add(self, tokens: int, merged: int, offered: int, kind: str, reason: str) -> None:
         """Adds `tokens`, of which `offered` were offered to a round and `merged` were merged.
 
-        Those that were offered but not merged count as `kind` for `reason`. The rest are lost.
+        Those that were offered but not merged count as `kind`, which is "rejected" or "lost", for
+        `reason`. The rest are lost: for `OVERLAP` if any were offered, and otherwise for `reason`.
         """
         offered = min(max(offered, merged), tokens)
         self.tokens += tokens
@@ -78,6 +81,8 @@ class Settlement:
         self.merged = merged
         if change < 0:
             self._put("lost", reason, -change)
+        # If more tokens are merged than before, they are taken from the unmerged ones, beginning
+        # with those that a change of lineage had lost.
         for fate in sorted(self.fates, key=lambda fate: (fate != ("lost", BRANCH), fate)):
             taken = min(max(change, 0), self.fates[fate])
             self.fates[fate] -= taken
@@ -156,6 +161,7 @@ class Ledger:
         tokens = self.pending[fragment] - kept
         self.pending[fragment] = kept
         settlement = self._withdraw(fragment, version)
+        # `merged` is the version's total, of which an earlier call may have counted a part.
         already = settlement.merged
         settlement.add(tokens, min(max(merged - already, 0), tokens), offered, kind, reason)
         self._processed += settlement.revise(merged)
@@ -167,6 +173,7 @@ class Ledger:
         If we never settled that many, the others were trained between the last save and a crash.
         """
         known = self._recent[fragment].get(version)
+        # There is nothing to record, or the settlement has been folded and cannot be revised.
         if known is None and (not merged or version <= self._folded_until[fragment]):
             return
         if known is None or merged != known.merged:
@@ -230,7 +237,8 @@ class Ledger:
     def totals(self, closed: Collection[int] = ()) -> Totals:
         """Returns the sums, in which the pending tokens of `closed` fragments count as lost.
 
-        Those tokens are not settled, because an amendment may resume the run.
+        A fragment is closed if the run has finished and the learner holds its last version. Its
+        tokens are not settled, because the owner may still extend the run.
         """
         late = sum(self.pending[fragment] for fragment in closed)
         split: dict[str, dict[str, int]] = {"rejected": {}, "lost": {}}
@@ -270,6 +278,7 @@ class Ledger:
         self._put_rare_reasons_together()
         marks = self._marks[fragment] = self._marks[fragment][-MARKS_MAX:] or [(oldest - 1, 0)]
         newest = max(oldest, marks[-1][0]), marks[-1][1] + old.merged
+        # The newest mark moves along until it lies `RECORDS_KEPT` versions after the one before.
         if len(marks) > 1 and oldest <= marks[-2][0] + RECORDS_KEPT:
             marks.pop()
         marks.append(newest)
@@ -277,6 +286,7 @@ class Ledger:
     def _put_rare_reasons_together(self) -> None:
         old = self._old.fates
         named = [fate for fate in old if fate[1] != OTHER_REASONS]
+        # Within the limit, the count is not positive, and `nsmallest` returns nothing.
         rare = heapq.nsmallest(len(named) - REASONS_KEPT, named, key=lambda fate: (old[fate], fate))
         for kind, reason in rare:
             tokens = old.pop((kind, reason))
@@ -308,6 +318,7 @@ class Ledger:
         ]
         ledger._folded_until = [int(version) for version in saved["forgotten"]]
         for fragment, flat in enumerate(saved.get("marks", ())[: len(ledger.pending)]):
+            # Zipping one iterator with itself turns the flat list back into pairs.
             ledger._marks[fragment] = list(zip(*[map(int, flat)] * 2, strict=True))
         ledger._old = _loaded(saved["old"])
         ledger._merged = ledger._old.merged

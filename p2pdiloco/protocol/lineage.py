@@ -6,6 +6,14 @@ which goes back to the initial weights, whose digest is in the run spec.
 
 After a network partition there can be two chains. Every node then adopts the one with the greater
 `Weight`. This module only defines and checks records; it fetches and applies nothing.
+
+The fields of a record from `progress` on are optional, and most depend on the kind of run:
+
+- In a *robust* run (`security.robust`), contributors sign their counts, and a merge's norm is
+  limited; see `merge_limits.py`.
+- In a run that *counts by invite* (`security.by_invite`), all keys of one invite are one member. A
+  merge is *witnessed* if members of two invites have signed its `Subject`; see `witnesses.py`.
+- In a *two-stage* merge, *aggregators* first merge a group of members each; see `group_record.py`.
 """
 
 import enum
@@ -61,7 +69,8 @@ class Signer(Protocol):
 class Weight(NamedTuple):
     """The rank of a lineage. Weights are compared field by field, and the greater one wins.
 
-    `epoch` and `tokens_witnessed` are 0 unless the run counts by invite.
+    A lineage that follows a later rollback by the owner has a higher `epoch`, and so beats any
+    amount of work. `epoch` and `tokens_witnessed` are 0 unless the run counts by invite.
     """
 
     epoch: int = 0
@@ -162,6 +171,7 @@ class Record:
     refused: Annotated[tuple[Refused, ...], Field(max_length=CONTRIBUTORS_MAX)]
     term: Count
     attempt: Count
+    """`term` and `attempt` identify the election that the synchronizer has won."""
     tokens_total: Count
     reason: Sentence
     synchronizer: PeerText
@@ -273,6 +283,7 @@ class Record:
         claims = [num for group in self.groups for num in group.claims]
         claims = sorted(claims or (part.tokens for part in self.contributors))
         left = self.tokens
+        # A claim counts in full if it is at most an equal share of the tokens that are left.
         while len(claims) > 1 and claims[0] * len(claims) <= left:
             left -= claims.pop(0)
         return min(self.tokens_of(peer), left // len(claims))
@@ -405,7 +416,11 @@ class Chain:
         return record.digest if record else None
 
     def judge(self, record: Record) -> Verdict:
-        """Returns how a record relates to this chain."""
+        """Returns how a record relates to this chain.
+
+        A record that is `AHEAD` may be of this lineage or of another; only the missing records can
+        tell.
+        """
         if self.digest_at(record.version) == record.digest:
             return Verdict.KNOWN
         if record.version == self.version + 1 and record.parent == self.digest:
@@ -447,7 +462,10 @@ def versions_to_pin(head: Record, snapshots: Iterable[int]) -> range:
 
 
 def check_links(records: Sequence[Record], fragment: int, check: Callable[[Record], None]) -> None:
-    """Raises PeerError unless `records` are of this fragment, and each follows the one before."""
+    """Raises PeerError unless `records` are of this fragment, and each follows the one before.
+
+    `check` is called on each record first, and raises PeerError for one that is invalid by itself.
+    """
     for record in records:
         check(record)
         if record.fragment != fragment:

@@ -4,6 +4,11 @@ News of a member is either a heartbeat from it, or a *sighting* in another node'
 member times out after the mean interval between its news plus four mean deviations, which is TCP's
 rule for retransmissions (RFC 6298).
 
+This node's *view* is the members that it knows. A member is *ready* if it holds the whole model and
+takes part in rounds, which makes it a *candidate* in the election of a synchronizer. Its
+*incarnation* grows with each restart. This module also picks the recipients of our heartbeats, and
+the sightings that they carry.
+
 Heartbeats slow down as the swarm grows, so no size of swarm needs a setting of its own. The work
 per event is constant, because dictionaries are ordered by recency and large swarms are sampled.
 """
@@ -81,6 +86,7 @@ class Member:
     peer: PeerId
     since: float
     incarnation: int = 0
+    """The incarnation in the newest news, or 0 before any."""
     sequence: int = 0
     last_news: float = float("-inf")
     interval_s: float = HEARTBEAT_S
@@ -110,6 +116,7 @@ class Member:
             # The gap before a restart is left out. It shows how long the member was away, and not
             # how often it sends news.
             gap = min(now - self.last_news, SUSPECT_MAX_S * slowness)
+            # The weights 1/4 and 1/8 are those of RFC 6298.
             self.deviation_s += 0.25 * (abs(gap - self.interval_s) - self.deviation_s)
             self.interval_s += 0.125 * (gap - self.interval_s)
         self.left = self.left and news.incarnation == known
@@ -142,13 +149,13 @@ class Membership:
     """The members by id, the one with the newest news last."""
     revision: int = 0
     changed: dict[PeerId, None] = field(default_factory=dict)
-    """The members whose candidacy may have changed. The strategy clears it."""
+    """The members whose candidacy may have changed, as an ordered set. The strategy clears it."""
     _voices: dict[PeerId, Member] = field(default_factory=dict)
     """The members that sent a direct heartbeat; the newest comes last."""
     trusts_hearsay: bool = True
     """Whether a sighting can add a member. If not, it must speak to us or be discovered first."""
     ignored: frozenset[PeerId] = frozenset()
-    """The members whose claims about their learners do not count."""
+    """The members that are flagged as faulty, whose claims about their learners do not count."""
     own_mb_s: float | None = None
     """Our uplink if heartbeats are spaced out on slow links, and otherwise None; see `stretch`."""
     round_trip_s: float = 0.0
@@ -160,6 +167,7 @@ class Membership:
     recently said itself.
     """
     _unmet_peer: PeerId | None = None
+    """The last peer that a sighting named but could not add; see `take_unmet_peer`."""
 
     # ---------------------------------------------------------------- news
 
@@ -180,6 +188,7 @@ class Membership:
         if not member or (last and heartbeat.number <= last.number):
             return False
         slowness = self.slowness
+        # No incarnation is -1, so a first direct heartbeat always counts as one after a restart.
         self._news(member, heartbeat, last.incarnation if last else -1, now, slowness)
         member.heartbeat = replace(heartbeat, sightings=())
         member.heard_at = now
@@ -201,6 +210,8 @@ class Membership:
             if member is None or incarnation < member.incarnation:
                 continue
             if incarnation > member.incarnation or sequence > member.sequence:
+                # In a run that counts by invite, a recent direct heartbeat outranks the sighting,
+                # which then only shows that the member is alive.
                 if self.member_of and now < member.heard_at + SUSPECT_MAX_S * slowness:
                     if member.left:
                         continue
@@ -254,6 +265,7 @@ class Membership:
             self.drop(member.peer)
 
     def _silent_for(self, seconds: float, now: float) -> Iterator[Member]:
+        """Yields the members without news for this long, which are at the front of `members`."""
         return takewhile(lambda m: now - max(m.since, m.last_news) > seconds, self.members.values())
 
     def _forget_one(self, now: float) -> bool:
@@ -309,6 +321,7 @@ class Membership:
         """
         if self.own_mb_s is None:
             return 1
+        # An uplink of 0 has not been measured, and does not count as slow.
         slower = min(self.own_mb_s or math.inf, uplink_mb_s or math.inf)
         return max(1, round(min(STRETCH_MAX, BRISK_MB_S / slower)))
 
@@ -380,6 +393,7 @@ class Membership:
         num = len(self.members)
         drawn: list[PeerId] = []
         if num > SIGHTINGS_MIN:
+            # Half of the sightings are drawn, and the other half are the newest.
             num = max(SIGHTINGS_MIN, min(num // FANOUT, SIGHTINGS_MAX)) // 2
             drawn = rng.sample(list(members), num)
         alive = (m for m in reversed(members.values()) if m.alive(now))
@@ -396,7 +410,10 @@ def _drawn(names: list[PeerId], num: int, rng: random.Random) -> list[PeerId]:
 
 
 def weight(uplink_mb_s: float) -> float:
-    """Returns an uplink's weight in elections: the nearest power of two, within bounds."""
+    """Returns an uplink's weight in elections: the nearest power of two, within bounds.
+
+    An uplink that has not been measured, and so is 0, counts as 1 MB/s.
+    """
     if uplink_mb_s <= 0:
         return 1.0
     return float(2.0 ** round(math.log2(min(max(uplink_mb_s, 2**-4), 2**4))))

@@ -1,5 +1,10 @@
 """The owner's orders, which form a signed and numbered log that every member passes on.
 
+An *order* is a command with which the owner controls a run after signing its spec. It revokes
+members or invites, amends the learning rates or the run's length, rolls the model back, starts the
+run, or finishes it. `OrderLog` verifies orders, and answers which of them are in force.
+`order_gossip.py` spreads them.
+
 Each order has its own signature, and the log is simply the sorted set of all orders. If an owner
 restores a backup and uses a number twice, both orders count, and every node sorts them alike.
 """
@@ -28,11 +33,13 @@ TARGETS_MAX = 400
 """The most targets in a rollback, which is the most fragments that a run can have."""
 
 _DOMAIN = b"p2pdiloco order\0"
+"""Begins the signed bytes, so that an order's signature is valid for no other purpose."""
 _FINGERPRINT_BYTES = 10
 
 InviteKey = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 """The public key of an invite, in hex."""
 Verify = Callable[[PeerId, bytes, bytes], bool]
+"""Takes the signer's peer id, the data and the signature."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +174,8 @@ def targets_of(order: Order | None) -> tuple[Target, ...]:
 def applies_to(order: Order, version: int, epoch: int) -> bool:
     """Returns whether an amendment applies to this version.
 
-    After a later rollback, it applies to all versions.
+    `epoch` is the number of the newest rollback. An amendment from before that rollback applies to
+    all versions.
     """
     return amendment_of(order).from_version <= version or order.number < epoch
 
@@ -188,11 +196,14 @@ class OrderLog:
         self._known: set[Order] = set()
         self._amendments: list[Order] = []
         self._members: dict[str, Order] = {}
+        """The order that has revoked each peer id."""
         self._invites: dict[str, list[tuple[Order, frozenset[bytes]]]] = {}
+        """For each revoked invite, its revocations, each with the fingerprints that it exempts."""
 
     def issue(self, body: OrderBody, now: float, sign: Callable[[bytes], bytes]) -> Order:
         """Numbers, signs and adds an order. Raises PeerError for a wrong key or value."""
         number = self.orders[-1].number + 1 if self.orders else 1
+        # Packing and unpacking checks the bounds of the fields, as every receiver will.
         order = unpack_order(Order(number, int(now), body).pack())
         order = replace(order, signature=sign(order.bytes_to_sign(self._run_id)))
         self.add(order)
@@ -216,7 +227,10 @@ class OrderLog:
         return True
 
     def revocation_of(self, peer: str, invite: str | None = None) -> Order | None:
-        """Returns the order that bans this peer, by its key or by the `invite` that it shows."""
+        """Returns the order that bans this peer, by its key or by the `invite` that it shows.
+
+        Without `invite`, only the orders that name the peer itself are found.
+        """
         order = self._members.get(peer)
         if order:
             return order
@@ -269,6 +283,7 @@ class OrderLog:
 
 
 def _checksum(orders: Iterable[Order]) -> int:
+    """Returns the XOR of the orders' hashes, so that XOR also adds or removes an order."""
     total = 0
     for order in orders:
         total ^= int.from_bytes(hashlib.blake2b(order.signature, digest_size=7).digest())

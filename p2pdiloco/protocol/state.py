@@ -3,6 +3,12 @@
 `CoreState` holds the fragments, the membership and the ledger, and collects the actions that the
 parts request. The state of single components, such as the learner or the end of the run, is defined
 in `state_parts.py`. A strategy may extend `CoreState`, as `QuorumState` does.
+
+A *register* is what the node knows about one fragment. Its *chain* holds the merge records of the
+*lineage* that the node follows, and the newest of them is the *head*. *Orders* are the owner's
+signed commands. A *key* is a peer id; in a run that *counts by invite*, the keys of one invite are
+one member. H is the number of inner steps between two merges of a fragment, and tau the number that
+a merge may take.
 """
 
 import random
@@ -86,6 +92,7 @@ class RoundOutcome:
     synchronizer: PeerId
     contributors: tuple[PeerId, ...]
     outcome: str
+    """One of "merged" and "given up", or in gossip "mixed" and "alone"."""
     reason: str
     at: float
     duration_s: float | None
@@ -121,6 +128,7 @@ class CoreState:
     tokens_per_s: float = 0.0
     loss: float | None = None
     uplink_mb_s: float = 0.0
+    """Our uplink in megabytes per second, or 0 until it is known."""
     learner_alive: bool = False
     settling: bool = False
     """Whether the node has been asked to join no more rounds; see `SettleAsked`."""
@@ -148,6 +156,7 @@ class CoreState:
     standstill: Standstill = field(default_factory=Standstill)
     trial: Trial = field(default_factory=Trial)
     change: LineageChange | None = None
+    """The replacement of our model by another lineage, while that is under way."""
     end: RunEnd = field(default_factory=RunEnd)
 
     # Kept by `verdicts.py` and the auditor.
@@ -197,7 +206,11 @@ class CoreState:
         return is_steady and self.change is None
 
     def returns_to_fallback(self, fragment: int) -> bool:
-        """Returns whether reloading the fragment from our disk takes the fallback, if any."""
+        """Returns whether reloading the fragment from our disk takes the fallback, if any.
+
+        The fallback is the old model, which is kept during a trial or a change of lineage. The
+        owner's rollback never returns to it.
+        """
         if fragment in self.going_back:
             return False
         return self.change is None or self.change.is_given_up or fragment in self.trial.heads
@@ -225,6 +238,7 @@ class CoreState:
 
     @property
     def pauses_learner(self) -> bool:
+        """Whether the learner must not step, because the run has yet to start or is at its end."""
         return self.awaits_start or self.is_ending
 
     def shares_machine(self, heartbeat: Heartbeat | None) -> bool:
@@ -281,6 +295,7 @@ class CoreState:
         return next((r for key, r in self.proofs.items() if self.invite_of(key) == invite), None)
 
     def is_revoked(self, peer: PeerId) -> bool:
+        """Returns whether an order bans this very key. The shell refuses revoked invites."""
         return self.orders is not None and self.orders.revocation_of(peer) is not None
 
     @property
@@ -300,6 +315,7 @@ class CoreState:
         order = self.rollback
         if order is None:
             return not head.epoch
+        # The target itself was merged before the order, and so still has an earlier epoch.
         return head.epoch == order.number or head.digest == targets_of(order)[fragment].digest
 
     @property
@@ -329,7 +345,10 @@ class CoreState:
         self.do(Note(text))
 
     def refuse(self, reason: str, peer: PeerId | None = None) -> None:
-        """Counts a refusal, and bans `peer` for a while if one is given."""
+        """Counts a refusal, and bans `peer` for a while if one is given.
+
+        The ban of a peer that is banned already is not extended.
+        """
         reason = sentence(reason)
         if reason not in self.refusals and len(self.refusals) >= REFUSALS_KEPT:
             rarest = min(
@@ -353,6 +372,7 @@ class CoreState:
 
     def may_follow(self, peer: PeerId) -> bool:
         """Returns whether to ask for the peer's heads. The strategy then judges what it offers."""
+        # Once the bootstrap peer has sealed the final model, no other peer is followed.
         if not self.cooled_down(peer) or self.end.sealed_by not in (None, peer):
             return False
         member = self.membership.members.get(peer) if self.is_ending else None
@@ -390,6 +410,7 @@ class CoreState:
     @property
     def ready(self) -> bool:
         """Whether this node holds every fragment and takes part in rounds."""
+        # An observer never sets `_whole`, and so is never ready.
         if not self._whole and not self.config.is_observer:
             self._whole = all(r.chain for r in self.registers)
         is_behind = self.going_back or self.trial.is_put_off
@@ -419,6 +440,7 @@ class CoreState:
     def _may_train(self, member: Member) -> bool:
         if member.heartbeat:
             return member.alive(self.now) and not member.heartbeat.is_observer
+        # Without a heartbeat, a peer that serves the initial weights is taken not to train.
         if member.peer in self.config.genesis_donors:
             return False
         is_just_discovered = self.now < member.since + SUSPECT_MAX_S
@@ -448,6 +470,8 @@ class CoreState:
 
     def pace_least_steps(self, heard: Iterable[Heartbeat]) -> int:
         """Returns the fastest learner's `least_steps`, capped at the most that it could choose."""
+        # A step time of 0 means that the learner is not stepping, and a heartbeat sends 0 for a
+        # `least_steps` of 1.
         learners = [(self.step_s, self.least_steps), *((h.step_s, h.least_steps) for h in heard)]
         step_s, steps = min((each for each in learners if each[0]), default=(0.0, 1))
         return min(max(1, steps), self.config.batch_rule.most_steps(self._run_steps(step_s)))
@@ -463,6 +487,8 @@ class CoreState:
         if self.step_s > 0:
             steps.append(self.step_s)
         return statistics.median_low(steps) if steps else 0.0
+
+    # The next four methods are defaults, which a strategy's own state may override.
 
     @property
     def last_merge_s(self) -> float:
@@ -486,7 +512,11 @@ class CoreState:
         return register.steps if register.installed == register.version else 0
 
     def offset(self, register: FragmentProgress) -> int:
-        """Returns by how many steps the newest merge was behind schedule."""
+        """Returns by how many steps the newest merge was behind schedule.
+
+        The next period is shorter by that much. It is 0 unless the run lets busy machines put
+        merges off and then makes up for the delay; see `pacing/schedule.py`.
+        """
         times = self.config.times
         chain = register.chain
         if chain is None or not self.config.keeps_appointments:
@@ -501,7 +531,11 @@ class CoreState:
         return register.paced[1]
 
     def window(self, register: FragmentProgress) -> schedule.Window:
-        """Returns the range of steps in which the next round should open."""
+        """Returns the range of steps in which the next round should open.
+
+        With a plan, the round usually opens one update early, because snapshots are taken between
+        updates.
+        """
         times = self.times
         p = register.index
         if self.plan and not self.config.keeps_appointments:

@@ -3,6 +3,14 @@
 A message is one msgpack map of at most `MESSAGE_BYTES_MAX` bytes. Every field has a type and a
 bound, which pydantic checks on arrival. A message does not name its sender, because the transport
 authenticates that. Tensors never travel in messages.
+
+Every node sends a `Heartbeat` periodically. In a round, the synchronizer sends `RoundOpened`, each
+member answers with `ContributionReady` or `RoundDeclined`, and `Committed` announces the merge. A
+two-stage merge adds `GroupOpened`, whose receiver is the *aggregator* of a group. Runs that gossip
+send `Mixing` instead. `Ordered` passes on the owner's signed commands, the *orders*.
+
+Fields that later releases added are mostly `OMITTED_IF_EMPTY`, so that older runs keep their bytes.
+The type `Seconds` also serves for rates, as any bounded number that is not negative.
 """
 
 from dataclasses import dataclass
@@ -44,6 +52,8 @@ PROTOCOL_VERSION_MAX = 10
 - Version 8 adds a common start, the outer EMA, and the rules of 0.4.
 - Version 9 adds the rules of 0.5.
 - Version 10 adds the critical batch and the rules of 0.6.
+
+The *rules* of a release are its way of timing the rounds, which a run selects with `sync.rules`.
 """
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
@@ -63,6 +73,7 @@ TALLIES_MAX = 32
 READING_SPANS_MAX = 3
 """The most spans of each kind in a `Reading`. Most of the time there is one, of six bytes."""
 NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")]
+"""A node's name. The pattern excludes control characters."""
 
 
 class Head(NamedTuple):
@@ -79,6 +90,7 @@ class Head(NamedTuple):
 
     @property
     def weight(self) -> Weight:
+        # Without tokens there is no merge record, and the weight equals that of an empty chain.
         tie_break = -int(self.digest, 16) if self.tokens_total else 0
         return Weight(self.epoch, self.tokens_witnessed, self.tokens_total, tie_break)
 
@@ -150,7 +162,10 @@ class Heartbeat:
     heads: Annotated[tuple[_ShortHead, ...], Field(max_length=FRAGMENTS_MAX)]
     sightings: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX)]
     attempts: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)] = ()
-    """For each fragment, the highest attempt seen in the term of its next version."""
+    """For each fragment, the highest attempt seen in the term of its next version.
+
+    A term is a synchronizer's lease on some versions, and an attempt is one election within it.
+    """
     asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
     """In a paced run, the fragments whose merge would now disturb the sender's other work."""
     kind: Literal["heartbeat"] = "heartbeat"
@@ -178,6 +193,7 @@ class Heartbeat:
     ] = ()
     """A sample of the members' token counts; see `Tally`."""
     reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
+    """The sender's report on the training data, in a run that divides it among the members."""
     batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """A digest of an attached script's first batches. Earlier releases ignore it."""
     is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
