@@ -1,14 +1,28 @@
 """Plans adaptive rounds from the measured uplinks and step times.
 
+The *period* is the time between two merges of a fragment. `plan_rounds` takes the shortest period
+that the spec, the duration of a merge and the uplinks allow, and then the highest *density*, the
+share of the values that a payload carries, that fits into it.
+
 A plan consists of H (the steps in a period), tau (the steps that a merge may take), the grace
 window, and the density of the payloads. Steps are counted at the *pace*, which is the step time of
-the fast learners.
+the fast learners. With `inner.autoscale`, the plan also scales the learner's batch and rates.
 
 Every node plans for itself, and the plans need not agree. The synchronizer's plan decides when its
 rounds open and close, and each payload states its own density.
 
 Rounds are sized to fill the uplinks; see `link_budget.py`. Some runs of earlier releases use
 `fixed_share.py` instead.
+
+Some terms recur below:
+
+- The *rules* of a release are its way of timing rounds, which a run keeps through `sync.rules`.
+- An *update* is one step of the optimizer, and may count as several inner steps. The batch is
+  *divided* if the spec's batch counts as more than one, so that a learner can take a part of it.
+- A *spreader* is a member that passes a merge on to all others, in place of the synchronizer.
+- A merge is *streamed* if it goes down a tree whose nodes pass it on while it arrives.
+- A run is *paced* if busy machines may put a merge off by `slack_steps`. That has nothing to do
+  with the pace.
 """
 
 import math
@@ -98,6 +112,7 @@ class Payloads:
     dense_bytes: int = 0
     """The size of all values in the run's codec, if that is dense."""
     rules: Rules = "0.3"
+    """The run's `sync.rules`, from which the plan's `features` follow."""
 
     @property
     def features(self) -> Features:
@@ -151,6 +166,7 @@ class Scale:
     run_s: float
     """How long the whole run takes at the swarm's speed."""
     rates_follow_length: bool = False
+    """Whether the learning rates rise in a short run, as they do for a new language model."""
     rates_follow_members: bool = True
     steers: bool = True
     """Whether the batch and the rates follow the plan. Those of an attached script do not."""
@@ -190,6 +206,7 @@ class RoundPlan:
     wait_s: float = 0.0
     """The time of a round's uploads, where learners wait for them."""
     keeps_fast_pace: bool = False
+    """Whether no round is lengthened for a slow learner or uplink, as under the rules of 0.6."""
     usual_density: float | None = None
     """The density of a member with the planned uplink. Our own `density` may be lower."""
     synchronizer_density: float | None = None
@@ -205,7 +222,10 @@ class RoundPlan:
 
     @property
     def slow_step_s(self) -> float:
-        """The step time beyond which a learner offers its last snapshot."""
+        """The step time beyond which a learner offers its last snapshot.
+
+        A round does not wait for such a learner to finish the update that it is in.
+        """
         slow_s = SLOW_RATIO * self.lead_steps * self.pace_s
         if self.keeps_fast_pace:
             as_fast_s = AWAITED_RATIO * self.lead_steps * self.pace_s
@@ -242,11 +262,14 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
     is_divided = measured.scale and measured.scale.batch_steps > 1
     pace_share = PACE_SHARE_DIVIDED if is_divided else PACE_SHARE
     pace_s = pace_of(measured.steps_s, pace_share)
+    # The links can be filled only with a sparse codec and a measured uplink. Otherwise `budget` is
+    # None, and `fixed_share.py` sizes the rounds.
     fills_links = measured.scale and payloads.density and measured.uplinks
     budget = _budget_of(least, payloads, measured) if fills_links else None
     least_s = _shortest_period_s(least, budget, measured, pace_s)
     period_s = least_s
     period_reason = "fixed, because the run paces its merges"
+    # Before the rules of 0.5, a paced run keeps the shortest period.
     if payloads.features.always_fills_links or not least.slack_steps:
         bounds = _period_bounds(least, budget, payloads, measured, pace_s)
         period_s, period_reason = max((least_s, "the fewest steps that the run allows"), *bounds)
@@ -273,6 +296,7 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
         keeps_fast_pace=payloads.features.keeps_fast_pace,
     )
     if budget and measured.own_uplink and plan.keeps_fast_pace:
+        # The usual density is the one that we would choose if we had the planned uplink.
         usual = replace(measured, own_uplink=_planned_uplink(measured))
         usual_density, _ = _density(budget, payloads, usual, least_s, period_s)
         plan = _with_own_upload(replace(plan, usual_density=usual_density), payloads, measured)
@@ -331,6 +355,7 @@ def scaled(plan: Plan, scale: Scale) -> Plan:
     run_steps = scale.run_s / plan.pace_s
     if not scale.rates_follow_length:
         batches = scaling.rated_batches(batches, run_steps)
+        # An endless run gets no higher rates for being short.
         run_steps = math.inf
     members = scale.effective_members if scale.rates_follow_members else 1.0
     return replace(
@@ -392,6 +417,8 @@ def _shortest_period_s(
     scale = measured.scale
     if scale is None:
         return steps_s
+    # The period is at least H updates. It grows towards H whole batches as far as the links, or
+    # `DIVIDED_MIN_S`, require.
     room_s = budget.period_s(DENSITY_FILLED, _planned_uplink(measured)) if budget else math.inf
     updates_s = scale.pace_least_steps * steps_s
     return max(updates_s, min(scale.batch_steps * steps_s, max(room_s, DIVIDED_MIN_S)))
@@ -406,10 +433,13 @@ def _period_bounds(
 ) -> list[tuple[float, str]]:
     """Returns the lower bounds on the period, each with its reason."""
     sync_s = measured.sync_s
+    # This is the shortest period in which training hides a merge.
     hidden_s = SYNCS_PER_FULL_PERIOD * sync_s if budget else fixed_share.hidden_s(sync_s, pace_s)
     bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
     scale = measured.scale
     if scale and scale.batch_steps > 1 and not payloads.features.keeps_fast_pace:
+        # The period leaves time for the slowest learner that is within `INCLUDED_RATIO` of the
+        # pace.
         slow_max_s = INCLUDED_RATIO * pace_s
         slow_s = max(each for each in (pace_s, *measured.steps_s) if each <= slow_max_s)
         if slow_s > SLOW_RATIO * pace_s:
@@ -446,6 +476,7 @@ def _density(
     """Returns the density that fills our uplink, and the reason.
 
     An uplink above the planned one is not filled, because all members have to download our values.
+    `least_s` is the shortest period that the run allows, and `period_s` the planned one.
     """
     density = payloads.density
     own = measured.own_uplink
@@ -453,6 +484,8 @@ def _density(
         return None, "the run's codec is dense"
     if not own:
         return density, "the run's setting; this uplink is not measured yet"
+    # `room_s` is the time that the payloads may fill. Lengthening the period beyond `PERIOD_LONG_S`
+    # adds nothing to it.
     room_s = min(period_s, max(least_s, PERIOD_LONG_S))
     if budget is None:
         return fixed_share.density_for(payloads.num_values, density, own, measured.uplinks, room_s)

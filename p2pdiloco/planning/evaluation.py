@@ -4,12 +4,14 @@ A learner stops training while it evaluates, so its evaluations share a *budget*
 of the time since its first step. An evaluation that can wait starts only once the budget covers it,
 so the share is kept whenever the run ends.
 
-The evaluations of the merged model during a run form its *curve*, and the *base* is the model
-before training. A run that is too short for a curve on the full sample gets its curve on a part of
-the sample. The final result always uses the full sample.
+The evaluations of the merged model during a run are the *points* of its *curve*, and the *base* is
+the model before training. A run that is too short for a curve on the full sample gets its curve on
+a part of the sample. The final result always uses the full sample. A *check* evaluates unwitnessed
+work, which is merges that no second member has signed, before the node accepts it.
 
 The bootstrap peer asks `next_evaluation` about the merged model, and each member asks
-`next_local_evaluation` about its own model.
+`next_local_evaluation` about its own model. The bootstrap peer has no learner. It borrows that of
+the owner's node, which is then *lent*, or else evaluates in a *child* process.
 """
 
 import enum
@@ -139,6 +141,7 @@ class Facts:
     """The share of the sample that the evaluations so far have used."""
     has_base: bool = False
     num_base_tries: int = 0
+    """How often an evaluation of the base has been tried."""
     has_base_failed: bool = False
     """Whether evaluating the base has failed. It is then evaluated together with the next model."""
     has_curve: bool = False
@@ -170,6 +173,7 @@ class TimeAccount:
         self.sample_tokens = 0
         """The size of the full sample, with tokens counted in the same way as a step's."""
         self._first_step_at = math.inf
+        """When the first step began. Until then it is infinite, so that no time has elapsed."""
         self._trained_s = 0.0
         self._trained_tokens = 0
         self._spent_s = 0.0
@@ -209,6 +213,7 @@ def next_evaluation(facts: Facts, now: float) -> Decision:
     if facts.is_check_waiting:
         return Decision(Job.CHECK, "unwitnessed work waits for its check")
     if facts.lacks_result:
+        # This share is only for the curve's last point, which must match the earlier ones.
         last_point = facts.sample_share if facts.has_curve else FULL_SAMPLE
         return Decision(Job.FINAL, "the run has ended", last_point)
     if facts.costs is None:
@@ -242,6 +247,7 @@ def next_local_evaluation(facts: LocalFacts, now: float) -> Decision:
 
 def time_share(run_s: float) -> float:
     """Returns the share of the time that evaluations may take in a run of this length."""
+    # The shortness is 1 up to `SHORT_RUN_S`, and falls to 0 at `LONG_RUN_S`.
     shortness = min(1.0, max(0.0, (LONG_RUN_S - run_s) / (LONG_RUN_S - SHORT_RUN_S)))
     return LONG_RUN_SHARE + shortness * (SHORT_RUN_SHARE - LONG_RUN_SHARE)
 
@@ -258,7 +264,8 @@ def expected_points(run_s: float, evaluation_s: float) -> int:
     """Forecasts the points of the curve between the base and the final model."""
     num_due = math.ceil(max(1 / POINT_PROGRESS, run_s / POINT_PERIOD_S))
     num_paid = round(time_share(run_s) * run_s / evaluation_s) if evaluation_s else math.inf
-    return int(max(0, min(num_due - 1, num_paid - 2)))  # The last point is the final model.
+    # The last point that is due is the final model. The budget pays for that and for the base too.
+    return int(max(0, min(num_due - 1, num_paid - 2)))
 
 
 def learner_check_period_s(check_s: float) -> float:
@@ -310,5 +317,6 @@ def _sample_share(facts: Facts, costs: Costs) -> float:
         return affordable if affordable >= GROWTH_RATIO * present else present
     if not facts.has_base:
         return affordable
+    # Only the base has been evaluated, so the size can still be corrected, but only once.
     is_off = max(affordable / present, present / affordable) >= CORRECTION_RATIO
     return affordable if is_off and facts.num_base_tries < 2 else present

@@ -1,5 +1,15 @@
 """Chooses gossip's period and density from measured links and step times.
 
+In gossip, each node averages its parameters with a few partners in the background, which is called
+*Mix1*. In some runs, learners also stop to average their outer gradients, which is *Mix2*. The
+*last mix* averages the members' models at the end of the run. A partner that returns regularly
+keeps a copy of our parameters, and is sent only the *difference* from that copy. The *density* is
+the share of a difference's values that is sent.
+
+The period is the shortest that the spec, the slowest learner and the median uplink allow. Mix1 then
+gets the highest density that fits our own uplink, and Mix2 takes place as often as the run's share
+of waiting time allows.
+
 Every node makes its own plan. Partners find each other by the number of their round, so the period
 depends only on measurements that all members hear. If two plans differ all the same, a round still
 ends when the median member has finished it. Each node chooses its own density, because a payload
@@ -84,17 +94,20 @@ class MixSizes:
     def num_partners(self, num_members: int) -> int:
         """Returns the number of partners in one Mix1. A node that is alone plans for one."""
         by_topology = {"pairwise": 1, "hypercube": 1, "exponential": 2, "ring": 2}
+        # The other topologies are the global ones, which mix with a whole group.
         most = by_topology.get(self.mix, self.group_max - 1)
         return max(1, min(num_members - 1, most))
 
     def sends_differences(self, num_members: int) -> bool:
         """Whether a node can remember all of its partners, and so send them differences."""
+        # This is log2 of the number of members, rounded up.
         num_hops = (num_members - 1).bit_length()
         num_distinct_partners = {
             "hypercube": num_hops,
             "exponential": min(2 * num_hops, num_members - 1),
             "ring": 2,
         }
+        # The other topologies are never sent differences.
         return num_distinct_partners.get(self.mix, math.inf) <= RETURNING_MAX
 
     def is_sparse(self, num_members: int) -> bool:
@@ -140,6 +153,7 @@ def plan_mixes(
     own_uplink = max(UPLINK_MIN, measured.own_uplink or _median_uplink(measured))
     room_bytes = LINK_SHARE * own_uplink * steps * pace_s - least.num_fragments * CONTROL_BYTES
     density, density_reason = _mix1_density(sizes, num_members, room_bytes, measured.own_uplink)
+    # A dense Mix1 has no density, and `mix1_bytes` ignores the one that stands in for it.
     mix1_s = HANDSHAKE_S + sizes.mix1_bytes(num_members, density or DENSITY_USUAL) / own_uplink
 
     mix2 = _plan_mix2(least, sizes, measured, num_members, steps * pace_s)
@@ -218,6 +232,7 @@ def _plan_mix2(
     with partners, on the highest density that still fits."""
     group_size = min(num_members, sizes.outer_group)
     if group_size == 1 and not sizes.partner_mix2_values:
+        # The run has no Mix2, or this node is alone.
         return _Mix2(wait_s=0.0, rounds=1)
     uplink = _median_uplink(measured)
     handshakes_s = least.num_fragments * HANDSHAKE_S
