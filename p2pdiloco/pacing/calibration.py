@@ -1,5 +1,8 @@
 """Learns how much a sync delays the requests that this machine serves.
 
+A *sync* is this node's part in one round: its transfers and its merge. An answer is *late* if its
+latency exceeds the server's target, and *quiet* describes the answers that met no sync.
+
 Each answered request gives a sample: its latency, the load when it arrived, and whether a sync was
 under way. For a given load, the model predicts a bound on the latency with and without a sync, and
 the share of answers that a sync would make late.
@@ -10,7 +13,7 @@ follows the bound's own errors, by adaptive conformal inference (Gibbs and Cande
     level <- level + rate * (wanted share of misses - was missed)
 
 In the long run, the share of misses is then right however the latencies behave. The status page
-shows that share.
+shows that share. This level is unrelated to the *load levels*, which are bins of similar loads.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -43,6 +46,7 @@ That is about ten syncs. Under the prior, the best moment is the one with the fe
 EXTRA_MIN = 0.01
 """The least share of answers that a sync makes late, so that the quietest safe moment wins."""
 OUTCOMES_KEPT = 500
+"""`Coverage.share` is computed over this many of the newest answers."""
 CHANGE_ANSWERS = 100
 """A change of the machine is detected in this many of the newest answers without a sync.
 
@@ -93,6 +97,7 @@ class Coverage:
     """Tracks how often a bound has held, and adapts the level of its quantile."""
 
     level: float = MISSES_WANTED
+    """The share of the samples above the bound. A miss lowers it, and so raises the bound."""
     outcomes: deque[bool] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))
 
     def add(self, held: bool) -> None:
@@ -136,6 +141,7 @@ class LatencyModel:
 
     def __init__(self) -> None:
         self.relearned = 0
+        """How often the model was reset because the machine had changed."""
         self.num_answers = 0
         self._forget()
 
@@ -167,8 +173,10 @@ class LatencyModel:
         if not latencies:
             return None
         level = self.coverage[syncing].level
+        # After too many misses, no finite bound is promised until the level has recovered.
         if level <= 0.0:
             return inf
+        # The conformal quantile counts the next answer as one more sample.
         rank = ceil((1.0 - level) * (len(latencies) + 1))
         return latencies[min(max(rank, 1), len(latencies)) - 1]
 
@@ -210,6 +218,7 @@ class LatencyModel:
         for level in range(LEVELS):
             quiet = self._cells[level, False]
             syncing = self._cells[level, True]
+            # A level counts only if it has samples both with and without a sync.
             nums.append(len(syncing) if len(quiet) else 0)
             extras.append(syncing.late(target_s) - quiet.late(target_s) if nums[-1] else 0.0)
         overall = _shrunk_mean(fsum(map(mul, nums, extras)), sum(nums), EXTRA_GUESSED)

@@ -1,8 +1,11 @@
 """Predicts how many answers a sync would make late if it began now, and if it waited.
 
-A sync disturbs the requests of the coming seconds, not those of the past ones. WA-DiLoCo takes them
-from a known schedule of bursts. We predict them by a regression on the recent load, fitted to this
-machine's own history.
+A *sync* is this node's part in one round. Its *cost* is the number of answers, of a server on this
+machine, that it pushes beyond their latency target. The *window* is the time in which it may begin.
+
+A sync disturbs the requests of the coming seconds, not those of the past ones. The paper WA-DiLoCo
+takes them from a known schedule of bursts. We predict them by a regression on the recent load,
+fitted to this machine's own history.
 
 The value of waiting is found by least-squares optimal stopping (Longstaff and Schwartz, 2001).
 Going backwards from the end of the window, a sync begins wherever its predicted cost is at most the
@@ -32,6 +35,7 @@ RIDGE = 1.0
 _JITTER = 1e-8
 """Keeps the regression solvable under a constant load."""
 SYNCS_KEPT = 8
+"""The usual duration of a sync is the median of this many."""
 SYNC_GUESSED_S = 3
 """The assumed duration of a sync, until one has been observed."""
 GAP_S = 2
@@ -99,6 +103,7 @@ class SyncProfile:
         for second, num_answers, num_late in self._seconds:
             answers[second] += num_answers
             late[second] += num_late
+        # Adding 1 keeps every share above zero, even before any answer was late.
         overall = (late.total() + 1) / (answers.total() + 1)
         shares = [
             (late[second] + EVEN_ANSWERS * overall) / (answers[second] + EVEN_ANSWERS)
@@ -140,12 +145,17 @@ class LoadForecast:
         num_answers: int = 0,
         num_late: int = 0,
     ) -> None:
-        """Records one second, in which `rate` requests arrived and `num_answers` were answered."""
+        """Records one second, in which `rate` requests arrived and `num_answers` were answered.
+
+        `level` is the load level of `calibration.level_of`, and `active` the number of answers in
+        progress.
+        """
         before = self._averages or [rate] * len(MEMORIES_S)
         self._averages = [
             rate + exp(-1 / memory_s) * (average - rate)
             for memory_s, average in zip(MEMORIES_S, before, strict=True)
         ]
+        # The constant feature gives the regression its intercept.
         self._seconds.append(_Second(level, rate, active, (1.0, active, *self._averages)))
         self._sync.add(syncing, num_answers, num_late)
         self._unfitted_s += 1
@@ -162,11 +172,14 @@ class LoadForecast:
         self._weights = [regression.fit(costs)]
         self._unfitted_s = 0
         predicted = [_dot(row, self._weights[0]) for row in rows]
+        # For each past second, `outcomes` is the cost that the stopping rule would have met, had it
+        # been allowed the longest wait that is fitted so far.
         outcomes = costs
         for shorter_s, wait_s in pairwise(WAITS_S):
             if wait_s > len(costs) / 2:
                 break
             skipped = wait_s - shorter_s
+            # The last seconds have no successors, so their own outcomes stand in.
             waited = outcomes[skipped:] + outcomes[-skipped:]
             weights = regression.fit(waited)
             self._weights.append(weights)
@@ -180,6 +193,7 @@ class LoadForecast:
         if not self._weights:
             return None
         features = self._seconds[-1].features
+        # A wait of one second is always allowed for, so that `later` is not `now` again.
         usable = self._weights[: bisect_right(WAITS_S, max(1.0, left_s))]
         now = max(0.0, _dot(features, usable[0]))
         later = max(0.0, _dot(features, usable[-1]))
@@ -207,6 +221,8 @@ class _Regression:
         gram = [[_dot(a, b) for b in self._columns] for a in self._columns]
         for i, column in enumerate(self._columns):
             variance = max(0.0, gram[i][i] / len(rows) - fmean(column) ** 2)
+            # Scaling the penalty by the variance standardizes the feature, and spares the
+            # intercept.
             gram[i][i] += RIDGE * variance + _JITTER * (1.0 + gram[i][i])
         self._inverse = _inverse(gram)
 

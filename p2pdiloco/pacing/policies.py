@@ -1,5 +1,9 @@
 """Policies that choose the moment of a sync within its window.
 
+A *sync* is this node's part in one round, which may slow the machine's other work. Its *window* is
+the range of inner steps in which it must come. The window opens when the merge is due, usually
+after H steps, and closes when the run's slack is used up.
+
 A policy looks at one moment and answers "sync" or "wait", with a reason. `decide` keeps every
 policy within the window.
 
@@ -40,7 +44,9 @@ class Pressure:
     link: float = 0.0
     serving: float = 0.0
     checkpoint: float = 0.0
+    """1 while the learner saves a checkpoint or the node waits for its disk, and otherwise 0."""
     owner: float = 0.0
+    """The share of the processors that other programs use. It is named for the machine's owner."""
 
     @property
     def highest(self) -> tuple[float, str]:
@@ -208,6 +214,7 @@ class CostHistory:
 
     costs: deque[float] = field(default_factory=lambda: deque(maxlen=COSTS_KEPT))
     _known: tuple[float, float, float] | None = None
+    """The cached result of `known`."""
 
     def add(self, cost: float) -> None:
         self.costs.append(cost)
@@ -219,6 +226,7 @@ class CostHistory:
             mean = fmean(self.costs)
             dear = [cost for cost in self.costs if cost > mean]
             cheap = [cost for cost in self.costs if cost <= mean] or [mean]
+            # A spell ends wherever a cheap moment follows a dear one.
             ends = sum(a > mean >= b for a, b in pairwise(self.costs))
             spell_s = len(dear) / max(1, ends)
             self._known = fmean(cheap), fmean(dear) if dear else mean, spell_s
@@ -229,6 +237,7 @@ class CostHistory:
         cheap, dear, spell_s = self.known()
         if not spell_s:
             return cheap
+        # This is the chance that the spell outlasts the wait, if its length is exponential.
         lasts = exp(-left_s / spell_s)
         return (1 - lasts) * cheap + lasts * dear
 
