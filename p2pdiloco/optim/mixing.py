@@ -1,7 +1,12 @@
 """Factored gossip: two mixes and a private outer step in place of a merge.
 
-Factored Gossip DiLoCo (arXiv 2606.22768). In round t worker i holds its start theta_i and its own
-outer momentum s_i:
+This module has the arithmetic of gossip, in which there is no synchronizer and each *worker*, or
+node, keeps a model of its own. A *mix* is a weighted average of a worker's vector and those of its
+partners, whose weights are the worker's `Row` of the mixing matrix. `Part` and `end_tensors` let
+the second mix cover only some of the tensors.
+
+The method is Factored Gossip DiLoCo (arXiv 2606.22768). In a round, worker i holds its *start*
+theta_i, the parameters from which it trains, and its own outer momentum s_i:
 
     A_i   = Mix1({theta_j})_i        parameters at the start of the round, mixed while it trains
     D_i   = theta_i - local_i        after H inner steps
@@ -41,8 +46,12 @@ are 43 % of the paper's model."""
 def disagreement_limit(
     rho1: float, rho2: float, learning_rate: float = 1.0, momentum_factor: float = 0.0
 ) -> float:
-    """Mean squared distance of workers to their mean before the mixes, in drifts of one round, once
-    it has settled; the drifts are independent noise.
+    """Returns the mean squared distance of the workers from their mean, in the steady state.
+
+    The distance is taken before the mixes. Its unit is one round's *drift*, which is the change
+    that a worker's inner steps make, modelled as independent noise. `rho1` and `rho2` are the
+    shares of the squared disagreement that Mix1 and Mix2 leave: 0 for an exact average, 1 for no
+    mix. Only tests and benchmarks call this function.
 
     Plain steps of rate 1 give the paper's 1 + rho2 / (1 - rho1). The outer step is derived here:
     private momentum s remembers differences that Mix1 has taken out of the starts x, so with
@@ -80,6 +89,8 @@ def mix_parameters(
     own: Vector, row: Row, exchanged: Mapping[PeerId, Exchanged], step: float = 1.0
 ) -> Vector:
     """Computes Mix1: own + step sum_j w_j (theirs_j - mine_j), over the successful exchanges.
+
+    `step` is the share of the way to the weighted average that the mix goes.
 
     Writing the mix as a sum of differences has three benefits. Parameters that agree stay unchanged
     to the last bit. A missing partner acts as the identity. And the sum over all workers is
@@ -126,9 +137,10 @@ def finish_round(
 
 @dataclass(frozen=True, slots=True)
 class Continuation:
-    """`finish_round` as an affine function of a worker's local values, known before they are.
-    Without a Mix2 the outer gradient is start - local, and Nesterov's step is then affine in
-    `local`:
+    """The outer step of a round without a Mix2, prepared while the learner is still training.
+
+    The outer gradient is then start - local, where `local` is the learner's values at the end of
+    the round. The result of `finish_round` is therefore affine in `local`:
 
         theta' = A - lr (D + mu s')                     with s' = mu s + D,  D = theta - local
                = [A - lr (1 + mu) theta - lr mu^2 s]  +  lr (1 + mu) local
@@ -178,6 +190,7 @@ def end_tensors(slots: Iterable[TensorSlot]) -> frozenset[str]:
 
 
 def _layer(slot: TensorSlot) -> int | None:
+    """Returns the number of the tensor's layer, or None for an embedding or a name without one."""
     match = re.search(r"(?:^|\.)(\d+)\.", slot.name)
     return int(match[1]) if match and not slot.is_embedding else None
 
@@ -192,6 +205,7 @@ class Part:
 
     def take(self, whole: Vector) -> Vector:
         """Returns a copy of this part of the vector `whole`, as float32[layout.size]."""
+        # numpy cannot concatenate an empty list, so an empty part is an empty slice.
         return np.concatenate([whole[span] for span in self.spans] or [whole[:0]])
 
     def put(self, whole: Vector, part: Vector) -> Vector:
@@ -229,6 +243,7 @@ def complete_mix(
         partner: Exchanged(part.take(link.theirs), part.take(link.mine))
         for partner, link in starts.items()
     }
+    # The first call goes the rest of Mix1's way, and the second mixes what was added to the copies.
     mixed = mix_parameters(part.take(gossiped), row, copies, 1 - step)
     mixed = mix_parameters(mixed, row, differences)
     return part.put(gossiped, mixed)

@@ -1,5 +1,17 @@
 """The node's copy of the swarm's parameters, and the arithmetic on it.
 
+For each fragment, the replica holds the *anchor*, which is the swarm's current value, and the outer
+optimizer's momentum. A merge passes through it in three steps:
+
+- A member encodes its *outer gradient*, the anchor minus its learner's values, as a *contribution*.
+- The synchronizer checks the contributions, merges them, and encodes the result once.
+- Every node applies that payload to its anchor with the *outer step*.
+
+A *wire* is a codec. A sparse one sends only the share `density` of the values, and the rest stays
+in the member's *error buffer* for its next contribution. The density `DENSE` asks for all values. A
+fragment that `holds_buffers` is unrelated to that: it has state without gradients, such as the
+statistics of batch normalization.
+
 Every replica applies the same payloads in the same order and gets the same bits; `state_digest`
 detects a divergence. The arithmetic may take seconds, so it runs in one worker thread. States are
 immutable, so any thread may read them. They take 8 bytes per parameter, or 4 in a run without
@@ -111,7 +123,14 @@ class Replica:
         does not reach or from rollouts with equal rewards. Otherwise such a fragment would never
         merge, and the run could not end.
 
-        `trend_decay` is the decay of the outer EMA.
+        `error_decay` is the share of the error buffer that enters the next contribution, and
+        `error_lookahead` the share that also stays in the learner's weights.
+
+        With `autoscales`, the outer step grows with the number of members, and the last merge may
+        be dense. With `scales_outer_only`, it grows further, because the inner rates do not.
+
+        `trend_decay` is the decay of the outer EMA, a moving average of the merged outer gradients
+        that takes the place of the momentum. With 0 there is none.
 
         With `mixes_codecs`, any payload of a sparse run may be dense, and is applied like a sparse
         payload.
@@ -170,6 +189,7 @@ class Replica:
         return self.wire
 
     def _wires_of(self, fragment: int) -> tuple[WireFormat, WireFormat]:
+        """Returns the codecs that a payload of the fragment may have: the usual and the dense."""
         return self.wire_of(fragment), self.wire_of(fragment, DENSE)
 
     def open(self, fragment: int, payload: Buffer) -> EncodedVector:
@@ -189,7 +209,9 @@ class Replica:
         return self._error_lookahead * factor
 
     def _rule_of(self, fragment: int, density: float | None = None) -> MergeRule:
-        is_last = density == DENSE and self._merge_rule == "normalized"  # the learners' mean
+        """Returns the merge rule, which for buffers is always the plain mean."""
+        # A dense last merge is to give the mean of the learners, so it is not normalized.
+        is_last = density == DENSE and self._merge_rule == "normalized"
         return "mean" if is_last or self.fragments[fragment].holds_buffers else self._merge_rule
 
     def state_bytes(self, fragment: int) -> int:
@@ -238,6 +260,8 @@ class Replica:
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         lengths: list[float] = []
         decay = self._error_decay - (self._error_lookahead if lookahead is None else lookahead)
+        # The *candidate* is the sum from which the values to send are chosen. `measured` appends
+        # the norm of each of its pieces to `lengths`.
         parts = candidates(differences(base.anchor, local), error, decay)
         candidate = self.scratch.collect(measured(parts, lengths), local.size)
         factor = self._clip_factor(math.hypot(*lengths), base)
@@ -283,14 +307,18 @@ class Replica:
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float | None = None
     ) -> bytes:
         """Merges (outer gradient, weight) pairs and encodes the result once for all replicas."""
-        if self._rule_of(fragment) == "senders":  # up to sqrt(n) times as long as its longest part
+        # The rule `senders` can give up to sqrt(n) times the longest part's norm, so it is clipped.
+        if self._rule_of(fragment) == "senders":
             return self.aggregate(fragment, parts, density)
         return self._merged(fragment, parts, self._merge_density(density, len(parts)))
 
     def aggregate(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float | None = None
     ) -> bytes:
-        """Works like `merge`, but always clips the result, so that it is a valid contribution."""
+        """Works like `merge`, but always clips the result, so that it is a valid contribution.
+
+        In a two-stage merge, a group's aggregator contributes this result to the synchronizer.
+        """
         size = self.fragments[fragment].size
         density = self._merge_density(density, len(parts))
         payload = self._merged(fragment, parts, density)
@@ -328,6 +356,7 @@ class Replica:
         density: float | None,
     ) -> bytes:
         """Works like `aggregate`, but bounds each contribution."""
+        # An infinite length asks for the exact limit instead of its lower bound.
         limit = OFFERED_SHARE_MAX * self._norm_limit(self._newest(fragment), math.inf)
         return self.merge_robustly(fragment, deltas, parts, density, limit).payload
 
@@ -357,6 +386,7 @@ class Replica:
         )
 
     def _merge_density(self, wanted: float | None, num_parts: int) -> float:
+        """Returns the density to which a merge is cut. Without `wanted`, it follows the spec's."""
         if wanted == DENSE and self._may_be_dense:
             return DENSE
         return _clamped(wanted or merge_density(self._density, num_parts))
@@ -372,6 +402,7 @@ class Replica:
     ) -> FragmentState:
         """Returns the state after a merge, for the caller to `put`.
 
+        `rate` replaces the spec's outer learning rate, and `members` is the result of `members_of`.
         A run whose periods vary must pass the record's `period_steps`. Raises as `_base` does for
         `version - 1`. Raises PayloadError if the payload is malformed, exceeds the norm limit, or
         leads to values that are not finite.
@@ -396,7 +427,7 @@ class Replica:
                 state = self._apply_to(base, payload, record.period_steps, rate, members, declared)
         finally:
             if state is None or state.digest != record.state_digest:
-                verify_digest(base)
+                verify_digest(base)  # This raises StateDamagedError if our own state is to blame.
         return state
 
     def _apply_to(
@@ -412,9 +443,12 @@ class Replica:
         version = base.version + 1
         delta = self.open(fragment, payload)
         length = norm_of_parts(delta.sent_values())
-        self._check_norm(length / 2, base)  # quantizing twice may lengthen it
+        # A merge may have twice a contribution's norm, because quantizing it again may lengthen it.
+        self._check_norm(length / 2, base)
         if declared_norm is not None and not is_declared_norm(length, declared_norm):
             raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
+        # Unless a sparse run mixes codecs, a dense payload is its last merge. Like a merge of
+        # buffers, that is applied at a rate of 1 and without momentum, to give the learners' mean.
         is_last = delta.is_sparse != self.is_sparse and not self.mixes_codecs
         is_mean = self.fragments[fragment].holds_buffers or is_last
         if rate is None:
@@ -445,6 +479,8 @@ class Replica:
         momentum = self._outer_momentum
         decay = self._trend_decay
         if decay:
+            # `rate` includes the outer factor, which must not scale the EMA too. The momentum is a
+            # decayed sum, and 1 - decay turns it into the average.
             share = scaling.trend_gain(members) / self._outer_factor(members)
             return OuterStep(rate, decay, lookahead=share * (1.0 - decay))
         if self._paced_inner_steps is None:
@@ -507,6 +543,7 @@ class Replica:
 
     def _check_norm(self, length: float, state: FragmentState) -> None:
         limit = self._norm_limit(state, length)
+        # The negation also refuses a length that is NaN.
         if not length <= limit:
             verify_digest(state)  # a corrupt local state must not be blamed on the peer
             raise PayloadError(
