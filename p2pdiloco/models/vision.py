@@ -1,7 +1,11 @@
-"""Image classifiers: presets, any transformers configuration, any checkpoint.
+"""Builds image classifiers, from a preset, a transformers configuration or a checkpoint.
 
-The *head* is the top-level modules behind the backbone, usually `classifier`. The run carries
-the configuration, with the classes, and the image processor in `model/`.
+On the owner's machine, these functions choose the size of a new model's images, give the model the
+run's classes, and save its configuration in the run's folder `model/`, which also holds the image
+processor. Each member then rebuilds the same model from there with `rebuild_classifier`.
+
+The *head* is the top-level modules behind the backbone, usually `classifier`. A *side* is the width
+and height of a square image, in pixels.
 """
 
 import copy
@@ -76,6 +80,7 @@ def side_for(spec: ModelSpec, usual_side: int) -> int:
         side = max(CONVOLUTION_SIDE_MIN, side)
     patch = table.get("patch_size")
     step = patch if isinstance(patch, int) and patch > 0 else _patches_per_side(side)
+    # The side is rounded up to a multiple of `step`, so that it can be cut into whole patches.
     return step * -(-side // step)
 
 
@@ -139,6 +144,7 @@ def pretrained_classifier(
 
     The output layer is initialized anew, unless the checkpoint has exactly those classes.
     """
+    # A model without weights is enough to find the names of the head's modules.
     with torch.device("meta"):
         head = _head_of(new_classifier(copy.deepcopy(config), seed))
     with torch.random.fork_rng(devices=[]):
@@ -151,7 +157,11 @@ def pretrained_classifier(
 
 
 def adapt(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> "PeftModel":
-    """Adds LoRA below the head, which is trained whole and in float32."""
+    """Adds LoRA below the head, which is trained whole and in float32.
+
+    The model is changed in place. A hook casts the head's inputs, since the frozen layers below it
+    may have a lower precision.
+    """
     head = _head_of(model)
     for name in head:
         model.get_submodule(name).float().register_forward_pre_hook(_in_float32)
@@ -160,6 +170,8 @@ def adapt(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> "PeftModel":
 
 def merged_buffers(model: PreTrainedModel) -> dict[str, torch.Tensor]:
     """Returns the buffers that the run merges, such as the statistics of batch normalization."""
+    # An adapter's base is frozen, so none of its buffers are merged. Otherwise only the persistent
+    # ones are, which `state_dict` lists.
     saved = () if has_adapter(model) else model.state_dict().keys()
     return {
         name: buffer
@@ -195,6 +207,7 @@ def rebuild_classifier(
 
 
 def _table(spec: ModelSpec) -> dict[str, Any]:
+    """Returns a copy of a new model's configuration keys, from its preset or its `config` table."""
     if spec.preset:
         return dict(_PRESETS[spec.preset])
     return dict(spec.config or {})
@@ -212,6 +225,7 @@ def _patch_for(side: int) -> int:
     """Returns the divisor of `side` that is nearest to the ideal patch size, or else that size
     itself."""
     ideal = min(16, side // _patches_per_side(side))
+    # The candidates range from two thirds of the ideal size, rounded up, to just under twice it.
     near = [size for size in range(-(-2 * ideal // 3), 2 * ideal) if side % size == 0]
     return min(near, key=lambda size: abs(size - ideal), default=ideal)
 
@@ -248,6 +262,7 @@ def _head_of(model: PreTrainedModel) -> list[str]:
 
 
 def _reset_outputs(model: PreTrainedModel, head: Sequence[str]) -> None:
+    """Initializes anew each linear layer of the head that has one output for each class."""
     for layer in (each for name in head for each in model.get_submodule(name).modules()):
         if isinstance(layer, torch.nn.Linear) and layer.out_features == model.config.num_labels:
             torch.nn.init.normal_(layer.weight, std=NEW_HEAD_STD)
@@ -260,4 +275,5 @@ def _in_float32(_: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[t
 
 
 def _fixed_tensors(model: PreTrainedModel, spec: RunSpec) -> dict[str, torch.Tensor]:
+    """Returns the tensors that are neither trained nor in the base: LoRA's frozen A matrices."""
     return a_matrices(model) if spec.adapter and spec.adapter.freeze_a else {}
