@@ -1,7 +1,16 @@
 """The recipes of new runs: one function for each kind of run.
 
-A recipe maps `table.key` to a value; any other key has the spec's default. A variant starts from
-its base and overrides keys.
+A *draft* is a run spec that is not signed yet, and a *recipe* holds the settings that a draft gets
+for the keys that it leaves out. A recipe maps `table.key` to a value; any other key has the spec's
+default. A variant starts from its base and overrides keys. Begin with `recipe_for`, which combines
+the other functions.
+
+Two keys name a release. A draft's `defaults` selects that release's recipes, and `sync.rules`,
+which a recipe sets, selects its way of timing the rounds.
+
+A recipe is *scaled* if it turns on `inner.autoscale`, with which the batch and the learning rates
+follow the period and the swarm's size. A draft with `model.module` is a *script's* run, where the
+members' own training scripts replace the learner. The trait `has_sequences` marks a language model.
 """
 
 from typing import Any, TypeAlias
@@ -19,6 +28,7 @@ Learners drift apart fastest when they start from random weights.
 """
 
 SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum": 0.9}
+"""Muon's settings in a run with autoscale."""
 
 
 def recipe_for(draft: RunSpec) -> Recipe:
@@ -36,6 +46,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
     if adapts_text:
         recipe |= text_adapter()
     if draft.sync.pacing != "fixed":
+        # The run is *paced*: a busy machine may put a merge off by up to `sync.slack_steps`.
         recipe |= widest_window(recipe["sync.inner_steps"])
     return recipe
 
@@ -303,7 +314,8 @@ def script() -> Recipe:
 def script_gossip() -> Recipe:
     """Returns the recipe of scripts that gossip.
 
-    It keeps the paper's fixed rounds, since adaptive gossip has to steer its learners.
+    It keeps the fixed rounds of Factored Gossip DiLoCo, since adaptive gossip has to set its
+    learners' batch and rates.
     """
     return secured() | {"security.robust": False}
 
@@ -311,8 +323,8 @@ def script_gossip() -> Recipe:
 def gossip(base: Recipe, is_new: bool) -> Recipe:
     """Returns `base` with the rounds of adaptive gossip. `is_new` marks an untrained model.
 
-    Mix1 and the outer step both undo a node's deviation from its partners. They overshoot once the
-    outer rate and the half step of Mix1 add up to 2.
+    Mix1, which averages the parameters of partners, and the outer step both undo a node's deviation
+    from its partners. They overshoot once the outer rate and the half step of Mix1 add up to 2.
     """
     return _without_merges(base) | {
         "outer.learning_rate": 1.2 if is_new else 1.0,
@@ -330,7 +342,8 @@ def gossip(base: Recipe, is_new: bool) -> Recipe:
 def factored(base: Recipe, is_new: bool) -> Recipe:
     """Returns `base` with the rounds of factored gossip.
 
-    Mix2 averages only the largest values. The rest stays with the node, and travels with Mix1.
+    Mix2, for which learners wait, averages only the largest values of the outer gradients. The rest
+    stays with the node, and travels with Mix1.
     """
     return gossip(base, is_new) | {"sync.wire": "sparse", "sync.merge": "mean"}
 

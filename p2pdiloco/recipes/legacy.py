@@ -1,8 +1,16 @@
 """Resolves drafts without the key `defaults`, as release 0.3.0 did.
 
+A *draft* is a run spec that is not signed yet, and resolving it fills in the keys that it leaves
+out. A draft that tunes nothing usually gets sparse, adaptive rounds with autoscale, which lets the
+batch and the learning rates follow the swarm. A draft that tunes the rounds is taken to be written
+for an earlier release: 0.1.0 had fixed rounds, and 0.2.0 adaptive rounds without autoscale.
+
 Existing files rely on this behaviour, so it must not change. The keys that such a file sets decide
 which parts of the 0.3 recipes in `kinds.py` it gets, and whether it keeps the rounds of 0.1.0 or
 0.2.0. `release_0_2.py` resolves a file as 0.2.0 itself did.
+
+Throughout, pydantic's `model_fields_set` tells which keys a draft sets, and `started` is the spec
+of the run that was already made from the draft, if there is one.
 """
 
 from collections.abc import Mapping
@@ -31,13 +39,16 @@ SCALED_SPARSE = table_of(kinds.scaled(), "sync", "wire", "error_decay", "error_l
 SCALED_OUTER = table_of(kinds.scaled(), "outer")
 
 _MERGE_KEYS = {"merge", "keep_in_flight", "error_decay", "error_lookahead"}
+"""A draft that sets one of these keys of [sync] gets no autoscale, unless it asks for it."""
 ROUND_KEYS = {"wire", "merge", "inner_steps", "overlap_steps", "pacing", "adaptive"}
+"""Setting one of these keeps fixed rounds, unless adaptive, sparse or scaled ones are asked for."""
 
 
 def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
     """Fills in the keys that the draft leaves out.
 
-    If the draft's run has `started`, those keys get the run's values.
+    If the draft's run has `started`, those keys get the run's values. A key that has been filled
+    counts as set from then on, so the first value that it gets stays.
     """
 
     def fill(table: str, values: Keys) -> None:
@@ -95,6 +106,7 @@ def unscaled_sparse(draft: RunSpec) -> dict[str, Keys]:
     else:
         sync.update(ERROR_FEEDBACK)
         rate = 0.5 if draft.traits.classifies_images else 0.7
+    # `_periods` chooses the number of fragments only for a new model.
     if "num_fragments" in periods:
         sync["error_lookahead"] = 0.25
     return {"sync": sync, "outer": {"learning_rate": rate, "momentum": 0.0}}
@@ -103,7 +115,7 @@ def unscaled_sparse(draft: RunSpec) -> dict[str, Keys]:
 def selecting_keys(draft: RunSpec) -> list[str]:
     """Returns the draft's keys that select an earlier algorithm.
 
-    They are keys of [outer] or [sync], or `inner.schedule`.
+    They are keys of [outer] or [sync], or `inner.schedule`. A warning names them to the user.
     """
     sync = draft.sync
     if sync.gossips:
@@ -166,8 +178,10 @@ def is_sparse(draft: RunSpec, autoscales: bool) -> bool:
 def _periods(draft: RunSpec) -> Keys:
     """Returns the period, and for a new model the number of fragments, that suit sparse rounds."""
     sync = draft.sync
+    # A run that may put merges off keeps its period.
     if sync.slack_steps:
         return {}
+    # A period needs a step for each fragment, and must be longer than the overlap.
     if sync.strategy != "quorum" or draft.model.checkpoint or draft.model.module:
         return {"inner_steps": max(6, sync.num_fragments, sync.overlap_steps + 1)}
     is_vision = draft.traits.classifies_images
@@ -199,6 +213,7 @@ def vision_inner(draft: RunSpec) -> Keys:
     """Returns the keys of [inner] for a new image classifier."""
     is_tuned = draft.inner.model_fields_set & {"optimizer", "learning_rate"}
     recipe = kinds.vit() if kinds.is_vit(draft.model) and not is_tuned else kinds.vision()
+    # Only what the classifier's recipe changes in the base recipe is taken.
     overrides = dict(recipe.items() - kinds.scaled().items())
     return table_of(overrides, "inner")
 
@@ -208,8 +223,10 @@ def _gossip(draft: RunSpec) -> dict[str, Keys]:
     sync = draft.sync
     given = sync.model_fields_set
     if not sync.gossips:
+        # The value stays the same, but naming the key lets a started run supply its own.
         return {"sync": {"mix_wire": sync.mix_wire}}
     if draft.model.module or _papers_gossip_keys(draft):
+        # `with_defaults` would otherwise go on to make the rounds of a sparse draft adaptive.
         return {"sync": {"adaptive": False}} if sync.is_sparse else {}
     is_factored = sync.strategy == "factored" and not given & {"wire", "merge"}
     make_recipe = kinds.factored if is_factored else kinds.gossip
@@ -224,6 +241,7 @@ def _gossip(draft: RunSpec) -> dict[str, Keys]:
 def _papers_gossip_keys(draft: RunSpec) -> list[str]:
     """Returns the draft's keys that keep gossip in the paper's fixed rounds.
 
+    The paper is Factored Gossip DiLoCo. An empty list means that the draft gets adaptive rounds.
     The files of earlier releases all name a schedule other than `linear`, and no `autoscale`.
     """
     if "schedule" in draft.inner.model_fields_set and not draft.steers_learners:
