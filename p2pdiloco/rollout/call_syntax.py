@@ -1,5 +1,9 @@
 """Infers a model's tool-call syntax by having its chat template render known probe calls.
 
+A *probe* is a call whose name, keys and values are made-up words, which can be found again in the
+rendered text. Everything around them is the model's syntax, from which `CallSyntax` builds a parser
+for the model's answers. A turn with two calls has this form:
+
     before  BODY  between  BODY  after
 
 A body is a JSON object with name and arguments (Hermes, Qwen, Llama 3), a name followed by JSON
@@ -32,11 +36,14 @@ OTHER_VALUE = "vb73059"
 """The probe call is NAME(KEY=VALUE, OTHER_KEY=OTHER_VALUE)."""
 
 _PIECE = re.compile(r"<[^<>\s]+>|\[[A-Z_/]+\]|\w+|\S")
+"""One piece of a delimiter: a tag like <tool_call> or [TOOL_CALLS], a word, or a single symbol."""
 _WORD = r"([\w.\-]{1,128})"
+"""Captures the name of a function or of an argument."""
 _BARE_START = re.compile(r"\A\s*(?:<\|\w+\|>)?")
 """Llama 3 may put a special token before a call that has no other mark."""
 _SPACE = re.compile(r"\s*")
 _PYTHON_CONSTANTS: dict[str, JsonValue] = {"True": True, "False": False, "None": None}
+"""Python's spellings, which are accepted for a bare value that is not JSON."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +64,7 @@ class Call:
             raise ValueError("a call needs the name of a function")
         if not isinstance(arguments, dict) or _is_too_deep(arguments):
             raise ValueError(f"arguments must be an object of at most {DEPTH_MAX} levels")
+        # This is called only for its ValueError, on NaN, infinity or a lone surrogate.
         json.dumps(arguments, allow_nan=False, ensure_ascii=False).encode()
         return cls(name, arguments)
 
@@ -83,6 +91,7 @@ class CallSyntax:
         """Calls begin with this text. If it is empty, only a whole answer can be a call."""
         self._before = _pattern(one[:start]) if self.mark else _BARE_START
         self._after = _pattern(one[end:])
+        # `_between` stays None if a turn can have only one call.
         self._between = None
         if two is not None and two.count(NAME) == 2:
             end = self._body.read(two, _body_of(two)[1], ())[1]
@@ -92,6 +101,7 @@ class CallSyntax:
         """Returns the text around the calls, and the calls. A malformed call stays in the text."""
         calls: list[Call] = []
         around = ""
+        # The text before `kept` has been added to `around`, or was a call.
         kept = 0
         position = 0
         for _ in range(CALLS_MAX):
@@ -161,7 +171,8 @@ class _NameAndJson:
 class _NameAndPairs:
     """A call written as a name, followed by tagged keys and values.
 
-    Values are bare text, and the tool's schema tells which of them are JSON.
+    Values are bare text, and the tool's schema tells which of them are JSON. An example is
+    `<function=NAME><parameter=KEY>VALUE</parameter></function>`.
     """
 
     def __init__(self, probe: str) -> None:
@@ -169,6 +180,8 @@ class _NameAndPairs:
         if len(parts) < 6:
             raise ValueError("it leaves out the arguments")
         after_name, after_key, after_value, _, after_last = parts[1:6]
+        # The text after either value begins with what closes a value. After the first value, the
+        # rest is what opens a key.
         before_key = without_shared_start(after_value, after_last)
         value_end = after_value.removesuffix(before_key)
         if not value_end.strip() or not before_key.strip():
@@ -177,6 +190,7 @@ class _NameAndPairs:
         self._key = re.compile(rf"{_spaced(before_key)}\s*{_WORD}{_spaced(after_key)}")
         self._value_end = _pattern(value_end)
         self._padding = after_key[len(after_key.rstrip()) :], value_end[: _skip_space(value_end, 0)]
+        """The white space that the template puts around a value, which is not part of it."""
 
     def read(self, text: str, start: int, tools: Sequence[JsonValue]) -> tuple[Call, int]:
         name = _required(self._name.match(text, start))
@@ -202,6 +216,7 @@ def _body_of(probe: str) -> tuple[_Body, int]:
             if found == arguments and brace.start() > name_at:
                 gap = probe[name_at + len(NAME) : brace.start()]
                 return _NameAndJson(re.compile(_WORD + _spaced(gap))), name_at
+            # `index` raises ValueError if this object is not the call, and the next brace is tried.
             keys = list(found)
             values = list(found.values())
             body = _JsonObject(keys[values.index(NAME)], keys[values.index(arguments)])
@@ -212,6 +227,7 @@ def _body_of(probe: str) -> tuple[_Body, int]:
 def _json_object(text: str, start: int) -> tuple[dict[str, JsonValue], int]:
     if not text.startswith("{", start):
         raise ValueError("expected a JSON object")
+    # `strict=False` accepts control characters, such as raw line breaks, inside strings.
     return json.JSONDecoder(strict=False).raw_decode(text, start)
 
 
@@ -230,6 +246,7 @@ def _typed(value: str, schema: JsonValue) -> JsonValue:
             return value
         case {"type": list(kinds)} if "string" in kinds:
             return value
+        # An option allows a string if it leaves the text "0" unparsed.
         case {"anyOf": list(options)} if any(_typed("0", each) == "0" for each in options):
             return value
     try:

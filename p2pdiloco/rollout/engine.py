@@ -3,11 +3,19 @@
 In each step, `schedule` decides which tokens the model sees, `run` computes their logits, and
 `postprocess` commits the tokens that the sampling rule picks. A sequence contributes its pending
 tokens, which are a chunk of its prompt or its newest token. The newest token may be followed by a
-speculative draft.
+speculative *draft*, which is a guess at the next tokens. The same pass checks the guess, and the
+tokens that were guessed right are committed without passes of their own.
+
+Each running sequence has a *row* of the KV cache, with one *slot* for each token. A *prefix* is the
+keys and values of earlier text, which the cache keeps for later requests that begin with it. To
+*score* a prompt is to report the log-probabilities of its own tokens.
 
 In an exact engine, tokens depend only on the weights, prompt, sampling parameters, trajectory and
 position (verify.py). No optimization may change them. An engine that is not exact adds the same
-noise to logits in the model's own precision, so rounding decides near ties.
+noise to logits in the model's own precision, so rounding decides near ties. An exact one leaves
+them to its `referee`, a tie-breaker that recomputes the logits in float64.
+
+Shapes: N positions that need logits, V vocabulary.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -139,6 +147,7 @@ class Engine:
         self.busy_s = 0.0
         self.num_drafted = 0
         self.num_held = 0
+        """The draft tokens that were accepted. `Running.num_held` counts cached tokens instead."""
 
     @property
     def has_work(self) -> bool:
@@ -198,6 +207,7 @@ class Engine:
         if self._recomputes:
             self.scheduler.recompute()
         for running in self.scheduler.running:
+            # A row that still holds keys and values of the old weights must not become a prefix.
             running.is_stale = running.num_held > 0
         self._num_swaps += 1
         if not has_adapter(self.model) or self._num_swaps % _ADAPTER_SWAPS_PER_PROBE == 0:
@@ -249,6 +259,7 @@ class Engine:
             if self._drafter is not None:
                 self._drafter.stop(requeued.request.id)
         rows = list(enumerate(self.scheduler.running))
+        # A sequence is decoding if only its newest token has yet to pass through the model.
         decoding = [(row, running) for row, running in rows if running.num_pending == 1]
         works = self._decoding(decoding)
         budget = self._chunk_tokens
@@ -286,6 +297,7 @@ class Engine:
         settled: list[tuple[_Work, list[Token]]] = []
         start = 0
         for work in works:
+            # The draft's slots count only once `_commit` knows which of its tokens were accepted.
             work.running.num_held = work.segment.end - len(work.draft)
             if work.num_wanted:
                 span = slice(start, start + work.num_wanted)
@@ -320,6 +332,7 @@ class Engine:
         return max(1, self._limits.chunk_tokens >> self._num_halvings)
 
     def _limit(self, num_halvings: int) -> None:
+        """Sets the limits on the cache, the rows and the prompt chunks, halved this many times."""
         self._num_halvings = num_halvings
         self.cache.num_slots_allowed = self.cache.num_slots_max >> num_halvings
         self.scheduler.num_rows_max = max(1, self._limits.num_rows_max >> num_halvings)
@@ -337,6 +350,7 @@ class Engine:
         """Records a step's duration. Steps that mix decoding and prefill update no speed."""
         self.busy_s += seconds
         num_tokens = sum(len(work.segment.tokens) for work in works)
+        # Decoding needs the logits of all its tokens, and prefill those of the last at most.
         if all(work.num_wanted == len(work.segment.tokens) for work in works):
             self.pace.decoded(len(works), num_committed, seconds)
             self.costs.observe(len(works), num_tokens, seconds)
@@ -397,6 +411,8 @@ class Engine:
         lengths = paying_lengths(chances, batch, seconds)
         pairs = zip(chances, lengths, strict=True)
         expected = batch + sum(sum(path[:length]) for path, length in pairs)
+        # Without drafts, the expected tokens would take this long. The saving tells `_searching`
+        # whether the search for drafts is worth its time.
         plain_s = seconds(batch, batch) * expected / batch
         saved_s = plain_s - seconds(batch, batch + sum(lengths))
         self._searching.took(num_due, self._clock() - started, saved_s)
@@ -424,6 +440,7 @@ class Engine:
         for work, part_NV in zip(works, parts[::2], strict=True):
             if work.num_scored:
                 request = work.running.request
+                # The logits at each position score the token after it.
                 first = work.running.num_scored + 1
                 tokens = request.prompt[first : first + work.num_scored]
                 scores = score(part_NV, tokens, request.num_alternatives, self.version)
@@ -445,6 +462,7 @@ class Engine:
     ) -> list[Choice]:
         """Returns the tokens to commit for one sequence, and updates the statistics of drafts."""
         request = work.running.request
+        # A choice that is marked as certain is never given to the tie-breaker.
         if request.constraint or not request.breaks_ties:
             choices = [replace(choice, certain=True) for choice in choices]
         elif len(work.running.tokens) == 1:  # Errors here can exceed the margin (verify.py).
@@ -454,6 +472,7 @@ class Engine:
         )
         self.num_drafted += len(work.draft)
         self.num_held += len(settled) - 1
+        # The whole guess is compared, so that a draft that was not tried is learnt from too.
         guess = work.guess
         for token, chance, length, choice in zip(
             guess.tokens, guess.chances, count(guess.match_length), settled, strict=False
@@ -472,11 +491,14 @@ class Engine:
         )
 
     def _commit(self, work: _Work, settled: Sequence[Token]) -> Progress:
+        """Appends the settled tokens to their sequence, up to the end of its answer."""
         running = work.running
         num_before = len(running.tokens)
         finish = running.commit([token.token for token in settled])
         new = running.tokens[num_before:]
+        # The row holds the accepted draft tokens, but not yet the newest token.
         running.num_held += len(new) - 1
+        # The prompt has just been computed, so other requests can reuse it from now on.
         if num_before == len(running.request.prompt):
             self.scheduler.keep(work.segment.row)
         if self._drafter is not None:

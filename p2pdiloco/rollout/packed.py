@@ -1,10 +1,13 @@
 """One forward pass over the new tokens of many sequences, without padding.
 
-A transformers model runs on one row of T tokens, in which the sequences follow each other with
-explicit positions. Its matrix products therefore see no padding. Only attention tells the sequences
-apart: our attention function (`ATTENTION`, installed by `prepare`) writes the new keys and values
-into the cache, and attends group by group. A group is a span of cache rows whose queries are padded
-to one width.
+A transformers model runs on a single input of T tokens, in which the sequences follow each other
+with explicit positions. Its matrix products therefore see no padding. Only attention tells the
+sequences apart: our attention function (`ATTENTION`, installed by `prepare`) writes the new keys
+and values into the cache, and attends group by group.
+
+Each sequence has a *row* of the KV cache, with one *slot* for each token (rows.py), and its new
+tokens are a *segment*. A *group* is a span of rows whose queries are padded to one width, and a
+*place* is one entry of that padded grid.
 
 An architecture works if its tokens interact only through causal attention, with or without a
 sliding window. model_check.py refuses all others.
@@ -12,7 +15,7 @@ sliding window. model_check.py refuses all others.
 Called without a `packed` argument, the same model is a plain causal model.
 
 Shapes: T new tokens of the pass, R rows of a group, W its width, L its longest context, H heads,
-K key-value heads, D head size, V vocabulary.
+K key-value heads, D head size, V vocabulary, P = R * W places of a group.
 """
 
 import sys
@@ -71,12 +74,14 @@ class _Group:
     def view(self, window: Window | None, like: Tensor) -> tuple[slice, Tensor | None]:
         """Returns the slots that any query sees, and their mask.
 
-        The mask is None if every query sees all of these slots.
+        The mask is None if every query sees all of these slots. It has the device and dtype of
+        `like`, and is computed once for all layers with the same sliding window.
         """
         if window not in self._views:
             lowest = min(map(min, self.positions))
             first = first_seen(lowest, window)
             mask = None
+            # No mask is needed if every query is at the last position.
             if lowest < self.length - 1:
                 position_RW = torch.tensor(self.positions, device=like.device)
                 mask = causal_mask(position_RW, first, self.length, window, like.dtype)
@@ -132,6 +137,7 @@ class Packed:
         """Returns the group of these segments, whose tokens begin at `offset` in the pass."""
         device = self._rows.device
         first = min(s.row for s in segments)
+        # Rows in between that have no segment here are all padding.
         num_rows = max(s.row for s in segments) + 1 - first
         width = max(len(s.tokens) for s in segments)
         source = [[0] * width for _ in range(num_rows)]
@@ -204,7 +210,11 @@ def forward(
 
 
 def _window(local_size: int | None = None, **_options: object) -> Window | None:
-    """Implements transformers' mask interface. Only it shows reliably if a layer has a window."""
+    """Implements transformers' mask interface. Only it shows reliably if a layer has a window.
+
+    In place of a mask it returns the `Window`, which transformers passes on to `_attention` as
+    `attention_mask`.
+    """
     return None if local_size is None else Window(local_size)
 
 

@@ -1,6 +1,8 @@
 """The sampling rule, which picks a token from logits and says whether rounding could change it.
 
-With canonical logits z, the token at a position is
+Another node must be able to reproduce every sampled token. The rule is therefore defined on the
+*canonical* logits z, which a plain float64 pass over the sequence alone would give, and on noise
+that follows from the request's seed and the name of its trajectory. The token at a position is
 
     argmax over kept i of  z_i + T * G_i(seed, trajectory, position)
 
@@ -13,14 +15,14 @@ An engine does not have z itself, because float32 logits vary in the last bits w
 batch. `decide` takes logits that are each within `margin` of z, and reports whether every z that
 close gives the same token. The tie-breaker (verify.py) decides the uncertain tokens.
 
-A run with tolerant verification has no z. Each worker applies the rule to its own logits with a
-margin of 0, and a verifier uses `compare` to measure how far the tokens fall short. Neither needs
-float64.
+A run with tolerant verification (`rl.verification`) has no z. Each worker applies the rule to its
+own logits with a margin of 0, and a verifier uses `compare` to measure how far the tokens fall
+short. Neither needs float64.
 
 Log-probabilities are those of a trainer that divides logits by the temperature (as TRL does):
 log softmax(z / T), with neither top-k nor top-p; for T = 0 those of T = 1.
 
-Shapes: N decisions, V tokens in the vocabulary, C contenders among them.
+Shapes: N decisions, V tokens in the vocabulary, C contenders among them, R largest logits in order.
 """
 
 import math
@@ -97,6 +99,7 @@ def _mixed(keys_N: Tensor, vocabulary: int) -> Tensor:
 
 
 def _noise(mixed: Tensor, dtype: torch.dtype) -> Tensor:
+    """Takes SplitMix64's last step, and turns the first 52 bits of the result into Gumbel noise."""
     bits = _shifted(mixed ^ _shifted(mixed, 31), 12)
     log_u = bits.to(dtype).add_(0.5).mul_(2.0**-52).log_()
     if dtype != torch.float64:  # For the largest noise, u would round to 1.
@@ -161,10 +164,15 @@ def _spans(logits_NV: Tensor) -> Iterator[slice]:
 def _decide(
     logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int], margin: float
 ) -> list[Choice]:
+    """Implements `decide` for one chunk of rows.
+
+    To save time, the noise is computed only for the *contenders*, the tokens that could win.
+    """
     cut = _Cut.of(samplings, logits_NV)
     keys_N = torch.tensor(keys, dtype=torch.int64, device=logits_NV.device)
     mixed_NV = _mixed(keys_N, logits_NV.shape[1])
     largest_N = logits_NV.amax(dim=1)
+    # Below this floor, the largest quiet noise cannot make up for the distance to the top logit.
     floor_N = largest_N - cut.temperature_N * (_QUIET_MAX - _NOISE_MIN) - 2 * margin
     tokens_C = _contenders(logits_NV, mixed_NV, floor_N)
     logits_NC = logits_NV[:, tokens_C]
@@ -174,6 +182,7 @@ def _decide(
         scores_NC.masked_fill_(logits_NC < cut.least_kept(logits_NV, margin)[:, None], -math.inf)
     best_N1, winner_N1 = scores_NC.max(dim=1, keepdim=True)
     chosen_N = logits_NC.gather(1, winner_N1)[:, 0]
+    # The winner is certain if no other score is within two margins, since both logits may move.
     certain_N = (best_N1 - scores_NC <= 2 * margin).sum(dim=1) == 1
     if cut.applies:
         certain_N &= cut.surely_keeps(chosen_N, logits_NV, margin)
@@ -193,6 +202,7 @@ def _contenders(logits_NV: Tensor, mixed_NV: Tensor, floor_N: Tensor) -> Tensor:
     A token with quiet noise and a logit below the floor clearly loses to the largest logit,
     whatever noise that has.
     """
+    # The shift gives -1 exactly if the first 8 bits are set, that is, if the noise is not quiet.
     is_out_NV = (logits_NV < floor_N[:, None]).logical_and_((mixed_NV >> 56) != -1)
     return is_out_NV.all(dim=0).logical_not_().nonzero()[:, 0]
 
@@ -209,8 +219,9 @@ class _Cut:
     top_k_N: Tensor
     top_p_N: Tensor
     k_max: int
-    """The largest top_k of a row."""
+    """The largest top_k among the rows that it cuts, or 0 if it cuts none."""
     p_min: float
+    """The smallest top_p of a row, which is 1 if no row has a top-p cut."""
 
     @classmethod
     def of(cls, samplings: Sequence[Sampling], logits_NV: Tensor) -> "_Cut":
@@ -252,6 +263,8 @@ class _Cut:
         in_top_k_N = torch.where(self.top_k_N < vocabulary, kth_N - 2 * margin, -math.inf)
         if self.p_min == 1:
             return in_top_k_N
+        # The nucleus is made as large as the margin allows, so that no token that might be in it is
+        # cut.
         weights_NV = self._weights(ranked_NR, ranked_NR[:, :1])
         mass_N = weights_NV.masked_fill(ranked_NR < in_top_k_N[:, None], 0).sum(dim=1)
         target_N = self.top_p_N * mass_N * (2 * margin / self.divisor_N).exp()
@@ -261,6 +274,7 @@ class _Cut:
 
     def surely_keeps(self, chosen_N: Tensor, logits_NV: Tensor, margin: float) -> Tensor:
         """Returns whether each chosen token is kept, however the logits move within the margin."""
+        # In the worst case, every token within two margins overtakes the chosen one.
         ahead_NV = logits_NV > chosen_N[:, None] - 2 * margin
         in_top_k_N = ahead_NV.sum(dim=1) <= self.top_k_N
         if self.p_min == 1:
@@ -284,4 +298,5 @@ class _Cut:
         return weights_NV.masked_fill(logits_NV <= beyond_N[:, None], 0).sum(dim=1)
 
     def _weights(self, logits_NV: Tensor, largest_N1: Tensor) -> Tensor:
+        """Returns the probabilities at the row's temperature, relative to the likeliest token's."""
         return ((logits_NV - largest_N1) / self.divisor_N[:, None]).exp()

@@ -1,7 +1,8 @@
 """Drafts tokens from earlier text: SuffixDecoding (arXiv 2411.04975).
 
-If the end of a sequence has occurred before, what followed it then is a good guess at what follows
-now. Each request searches its own text, and the texts that the swarm has finished.
+A *draft* is a guess at a sequence's next tokens, which the engine checks in one pass. If the end of
+a sequence has occurred before, which is a *match*, what followed it then is a good guess at what
+follows now. Each request searches its own text, and the texts that the swarm has finished.
 
 A draft follows the most frequent continuation. With count(w) the number of occurrences of w, the
 chance of token t after w is count(wt) / count(w), and the chance of a path is the product over its
@@ -34,6 +35,7 @@ new automaton.
 It bounds the work per token on text like "aaaa". Matches themselves may be longer.
 """
 NUM_GENERATIONS = 4
+"""The number of automata among which the remembered texts are divided."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +141,7 @@ class SuffixDrafter:
             self._num_unread -= len(self._unread.popleft())
 
     def _take_in(self, tokens: Sequence[int]) -> None:
+        """Indexes a piece of a response, and begins a new generation if the newest has no room."""
         self._num_unread -= len(tokens)
         newest = self._generations[-1] if self._generations else None
         if newest is None or newest.num_tokens + len(tokens) > self._generation_tokens:
@@ -158,8 +161,11 @@ class _Automaton:
 
     def __init__(self) -> None:
         self.next: list[dict[int, int]] = [{}]
+        """For each state, the state to which each following token leads."""
         self.link = [-1]
+        """Each state's *suffix link*: the state of its longest suffix that ends in more places."""
         self.length = [0]
+        """The length of each state's longest string."""
         self.count = [0]
         """The occurrences of each state."""
         self.num_tokens = 0
@@ -185,7 +191,9 @@ class _Automaton:
             state = self.link[state]
 
     def _step(self, token: int) -> int:
+        """Adds a token by the standard online construction, and returns the text's new state."""
         known = self.next[self.last].get(token)
+        # An earlier text already contains the whole current text with this token.
         if known is not None:
             return self._with_length(known, self.last, token)
         new = self._add(self.length[self.last] + 1, {}, 0)
@@ -236,6 +244,7 @@ class _Cursor:
         """Appends a token to the text."""
         automaton = self.automaton
         self._settle()
+        # The match is shortened until the token can follow it.
         while self.state > 0 and token not in automaton.next[self.state]:
             self.state = automaton.link[self.state]
             self.length = automaton.length[self.state]
@@ -329,6 +338,7 @@ class _Text:
                 yield _Match(own, state, own.length[state], own.count[state] - 1)
 
     def _follow(self, generations: Iterable[_Automaton]) -> None:
+        """Keeps one cursor for each generation, and drops those of evicted generations."""
         known = {id(cursor.automaton): cursor for cursor in self._cursors}
         self._cursors = [
             known.get(id(automaton)) or self._new_cursor(automaton) for automaton in generations

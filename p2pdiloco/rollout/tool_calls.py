@@ -1,5 +1,9 @@
 """Writes tools into a prompt, and parses their calls, in a model's own format.
 
+A chat template does not declare how it treats tools. `ToolFormat` finds out by rendering *probes*:
+short chats with made-up words, which it then looks for in the text. A template *shows* what appears
+there, and *ignores* the rest.
+
 Calls are parsed by the tokenizer's `response_template` if it has one, and otherwise by the syntax
 in which the chat template writes them. Either parser must read a probe call back exactly.
 
@@ -55,7 +59,9 @@ _ASKED: Message = {"role": "user", "content": _QUESTION}
 _ANSWERED: Message = {"role": "assistant", "content": _ANSWER}
 _PROBE = Call(NAME, {KEY: VALUE, OTHER_KEY: OTHER_VALUE})
 _TYPED_PROBE = Call(NAME, {KEY: "7", OTHER_KEY: 7})
+"""A call that reads back only if the parser tells the string "7" from the number 7."""
 _JSON_ARGUMENTS = re.compile(rf'\{{\s*"{KEY}"\s*:\s*"{VALUE}"\s*\}}')
+"""Matches the JSON object {KEY: VALUE}, with any white space."""
 _SCHEMAS: JsonValue = {
     KEY: {"type": "string", "description": "A text."},
     OTHER_KEY: {"type": "integer", "description": "A number."},
@@ -75,7 +81,10 @@ class Render(Protocol):
     def __call__(
         self, messages: Sequence[Message], tools: Sequence[JsonValue], *, opens_turn: bool
     ) -> str:
-        """Applies the chat template. Raises ValueError if the template refuses the messages."""
+        """Applies the chat template. Raises ValueError if the template refuses the messages.
+
+        With `opens_turn`, the text ends with the header of the assistant's next turn.
+        """
 
 
 class _Reader(Protocol):
@@ -157,7 +166,7 @@ class ToolFormat:
             return _with_calls_as_text
         exchange = [_ASKED, _calling("", [_PROBE], "")]
         if self._shows(VALUE, exchange):
-            return list
+            return list  # The template writes calls itself, so the messages are only copied.
         if self._shows(VALUE, _with_arguments_as_text(exchange)):
             return _with_arguments_as_text
         if "<tool_call>" in prompt:
@@ -174,6 +183,8 @@ class ToolFormat:
 
     def _turn(self, calls: Sequence[Call]) -> str:
         """Returns the text that the model writes for these calls, without its end token."""
+        # The turn is rendered with a plain answer and with the calls. What both have in common at
+        # the start is the turn's header, which the model does not write.
         plain, calling = (
             self.render([_ASKED, turn], _TOOLS, opens_turn=False).rpartition(_QUESTION)[2]
             for turn in (_ANSWERED, _calling("", calls, ""))
@@ -183,6 +194,7 @@ class ToolFormat:
         return turn[: end.start()] if end else turn
 
     def _reader_of(self, tokenizer: PreTrainedTokenizerBase, prompt: str, one: str) -> _Reader:
+        """Returns the parser of calls. `one` is the text of a turn with one probe call."""
         has_parser = getattr(tokenizer, "response_template", None) is not None
         if has_parser and self._write_calls is not _with_calls_as_text:
             header = self.render([_ASKED, _ANSWERED], _TOOLS, opens_turn=False)
@@ -190,10 +202,11 @@ class ToolFormat:
         try:
             two = self._turn([_PROBE, _PROBE])
         except ValueError:
-            two = None
+            two = None  # The template refuses two calls in one turn.
         return CallSyntax(one, two)
 
     def _checked(self, reader: _Reader) -> _Reader:
+        """Returns the parser if it reads a probe call back exactly. Raises ValueError otherwise."""
         if reader.read(self._turn([_TYPED_PROBE]), _TOOLS)[1] != [_TYPED_PROBE]:
             raise ValueError("that does not read back as it was")
         return reader
@@ -228,6 +241,7 @@ def involves_tools(messages: Sequence[Message]) -> bool:
 
 
 def _calling(content: str, calls: Sequence[Call], answer: str) -> Message:
+    """Returns an assistant's message with these calls, whose ids are hashes of `answer`."""
     entries: list[JsonValue] = [
         {
             "type": "function",
@@ -271,6 +285,8 @@ def _with_call_ids(messages: Sequence[Message]) -> list[Message]:
 
 
 def _with_arguments_as_text(messages: Sequence[Message]) -> list[Message]:
+    """Turns each call's arguments into a JSON string, for a template that expects one."""
+
     def rewritten(call: Message) -> JsonValue:
         function = _function_of(call)
         return call | {"function": function | {"arguments": _text(function.get("arguments"))}}
@@ -286,6 +302,7 @@ def _with_arguments_as_text(messages: Sequence[Message]) -> list[Message]:
 
 
 def _with_calls_as_text(messages: Sequence[Message]) -> list[Message]:
+    """Writes calls and results in Hermes' tags. Consecutive results form one user's message."""
     written: list[Message] = []
     for are_results, group in groupby(messages, key=lambda each: each.get("role") == "tool"):
         if are_results:
