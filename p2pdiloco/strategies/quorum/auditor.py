@@ -3,6 +3,10 @@
 A record lists the signed contributions from which it was made, so anybody who fetches them can
 prove a false merge. A node never believes another's dispute, but repeats the audit itself. Each
 member draws its own sample of merges, which the synchronizer cannot foresee.
+
+A proof *convicts* its synchronizer at once. Two other faults cannot be proven: withholding the
+inputs of an audit, and merging without the other members. For those this node adds up *evidence*,
+and suspects the member once the sum reaches 1 (`protocol/suspicion.py`).
 """
 
 from collections import Counter, deque
@@ -104,11 +108,13 @@ class Auditor:
         others = [peer for peer in listed if peer == node.me or peer in node.membership.members]
         if is_news:
             self._judge_exclusion(register, record, is_alone=not others)
+        # The other contributors audit a merge. If it has none, any member may.
         if others and node.me not in others:
             return
         wanted = AUDITS_PER_ODD_MERGE if self._stands_out(register, record) else AUDITS_PER_MERGE
         if cosine is not None and self._is_unlike_ours(record.fragment, cosine):
             wanted = AUDITS_PER_UNLIKE_MERGE
+        # Each possible auditor draws by itself, so that `wanted` audits are expected in all.
         if node.rng.random() * node.count_members(others or node.membership.members) < wanted:
             self.audit(record)
 
@@ -137,6 +143,7 @@ class Auditor:
             return
         check_record(record, node.config.run_id, node.signer)
         has_turn = all(audit.accuser != sender for audit in self._running.values())
+        # A flaw that shows in the record itself needs no audit.
         flaw = validation_error(record, node.config, node.signer)
         if flaw:
             self.convict(record, flaw)
@@ -152,10 +159,12 @@ class Auditor:
         if event.flaw:
             self.convict(record, event.flaw)
             return
+        # The intersection forgets peers that are no longer members, which bounds the set.
         self._passed_audit = {
             *self._passed_audit,
             record.synchronizer,
         } & node.membership.members.keys()
+        # A passed audit cancels the evidence of two withheld ones.
         node.evidence.add(Finding(record.synchronizer, "withholding", -2 * WITHHELD))
         if accuser:
             node.refuse("it disputed a merge that is right", accuser)
@@ -223,6 +232,7 @@ class Auditor:
             return True
         parent = register.chain.record(record.version - 1) if register.chain else None
         leaps = parent is not None and record.tokens > TOKENS_LEAP * parent.tokens
+        # A norm above half its limit is unusual. A limit of 0 means that there is none.
         return leaps or 2 * record.norm > record.norm_limit > 0
 
     def _is_unlike_ours(self, fragment: int, cosine: float) -> bool:
@@ -244,6 +254,7 @@ class Auditor:
         was_invited = register.invited_to[0] == record.version
         had_work = register.offered_for == record.version if was_invited else register.steps > 0
         if not is_alone:
+            # A merge with other members cancels the evidence of three without them.
             node.evidence.add(Finding(record.synchronizer, "exclusive", -3 * ALONE))
             self._is_included = record.tokens_of(node.me) > 0
         elif had_work and node.config.adaptive and self._is_included:

@@ -7,6 +7,11 @@ through these steps:
 2. The shell prepares the contribution.
 3. We report to the synchronizer that the contribution is ready to be pulled.
 4. When the learner receives the next version, its tokens are settled in the ledger.
+
+To *settle* tokens is to book them as merged, rejected or lost. A *register* is what this node knows
+of one fragment: `version` is that of the node's state, `installed` is the one that the learner
+holds, and `fence` is the highest (term, attempt) of an election that we have seen. In a round of
+two stages, an aggregator invites us, and `upstream` names the synchronizer above it.
 """
 
 from p2pdiloco.display import short_id
@@ -52,6 +57,8 @@ def round_opened(
         decline(node, sender, round_id, reason, "" if message.upstream else message.parent)
         return None
     is_same_base = offer and (offer.parent == message.parent or not node.config.is_robust)
+    # If the round has invited us before, we keep our offer. But if we have already reported that
+    # offer to another opening of the round, a new contribution is made.
     if offer and offer.round == round_id and is_same_base:
         is_repeated = (offer.synchronizer, offer.opening) == (sender, message.opening)
         if is_repeated or not offer.report:
@@ -102,7 +109,8 @@ def release_held_offers(node: QuorumState) -> None:
 def _time_invitation(node: QuorumState, register: QuorumRegister, message: RoundOpened) -> None:
     """Records when we were invited.
 
-    A merge is timed from its last opening, to leave out outages.
+    A merge is timed from its last opening, to leave out outages. In RL, the first invitation to a
+    version also measures the step's work, and renews the plan.
     """
     if register.invited_to[0] != message.round.version:
         node.launch_seen_at = node.now
@@ -120,7 +128,8 @@ def reason_not_to_join(
 ) -> str | None:
     """Returns why we cannot take part in the round at all, or None if we can.
 
-    Raises PeerError if the round's id is invalid.
+    A sender that is behind or on another lineage is sent our newest record. Raises PeerError if the
+    round's id is invalid.
     """
     round_id = message.round
     chain = register.chain
@@ -198,8 +207,9 @@ def decline(
 ) -> None:
     """Declines the round.
 
-    If `parent` is our head, a slow member still signs the round as a witness. So does a member
-    whose share of the rollouts was empty.
+    `parent` is the digest of the record on which the round builds, or "" if we are not to sign. If
+    it is our head, a member with a slow learner or uplink still signs the round as a witness. So
+    does a member whose share of the rollouts was empty.
     """
     register = node.registers[round_id.fragment]
     witness = None
@@ -207,6 +217,7 @@ def decline(
     is_at_work = lacks_step and node.is_slow and not node.standstill.is_stalled
     is_at_work |= reason is DeclineReason.SLOW_UPLINK
     if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
+        # Steps without any tokens mean that our share of the rollouts was empty.
         is_at_work = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent
     is_on_trial = register.index in node.trial.fragments
@@ -233,10 +244,12 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
         failed(node, events.ContributionFailed(offer.round, DeclineReason.NO_NEW_STEP))
         return
     offer.preparing = True
+    # We grant a request for a dense contribution only if the run is ending here too.
     is_dense = offer.is_dense and node.ends_dense(register)
     density = node.density(register.index, is_dense=is_dense)
     is_busy = node.config.features.keeps_fast_pace and node.now < node.learner.busy_until
     is_stepping = not node.learner.is_resting or (is_busy and not node.learner.at_loop_end)
+    # A slow learner in the middle of an update offers its last snapshot.
     at_once = node.is_slow and is_stepping
     node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
 
@@ -282,6 +295,7 @@ def learner_stopped(node: QuorumState, reason: str) -> None:
         offer = register.offer
         if register.installed is not None:
             _settle(node, register, register.installed + 1, LEARNER_DIED)
+        # If settling has cleared an offer whose round may still be open, we decline that round.
         if offer and not register.offer and offer.round.version > register.version:
             decline(node, offer.synchronizer, offer.round, DeclineReason.DIED)
         register.installed = None

@@ -3,6 +3,15 @@
 A *catch-up* loads a snapshot if necessary, and then applies merges up to a donor's head. The same
 mechanism applies the next merge in normal operation, and serves a node that joins, that has slept,
 that was on the losing side of a partition, or whose replica has diverged.
+
+The usual case is short: a merge record is announced (`committed`), the shell downloads and applies
+its merge, and the learner gets the result (`state_reached`). In any other case we first ask a
+*donor*, a peer that holds the state, for its *lineage*, which is its chain of records
+(`records_fetched`). `offers.judge` decides whether we may follow that lineage.
+
+A *register* is what this node knows of one fragment, and its `pursuit` is the catch-up under way.
+Our state is *distrusted* while it must be reloaded. A record is *doubted* if its merge led us to
+another state than it names, and *disbelieved* if that happens again after the reload.
 """
 
 from collections.abc import Sequence
@@ -71,6 +80,7 @@ class Follower(StateFetcher):
         register.revert = revert
         self._distrust(register)
         register.asked = None
+        # We ask the rival on trial, or the peer that sealed the final model, or else our own disk.
         self.ask(register, self.check.rivals.on_trial or self.node.end.sealed_by or self.node.me)
 
     # ---------------------------------------------------------------- learning of newer versions
@@ -86,6 +96,7 @@ class Follower(StateFetcher):
             return  # Gossip brings each record several times, and we check its signature only once.
         if node.config.by_invite and record.epoch != node.epoch:
             return  # One of us lacks a rollback order, which the next heartbeat will reveal.
+        # Each of these three checks raises PeerError for an invalid record.
         check_record(record, node.config.run_id, node.signer)
         check_groups(record, node.signer)
         check_new(self.auditor, register.chain, [record])
@@ -118,10 +129,12 @@ class Follower(StateFetcher):
             return
         if record.tokens_total != chain.tokens_total + record.tokens:
             raise PeerError(f"tokens_total of {record.version} does not add up")
+        # The record is judged as if its sender had offered it as a lineage.
         page = events.RecordsFetched(sender, register.index, (record,), ())
         if self._admitted(register, page) != page.records:
             return
         self.synchronizer.give_up(register, f"{short_id(record.synchronizer)} committed it first")
+        # A fragment that is waiting for records already counts towards the limit on downloads.
         if register.busy or not self._is_full():
             stream_s = self._stream_s(sender, record) if is_streamed else 0.0
             self._start_catch_up(register, None, (record,), sender, stream_s=stream_s)
@@ -166,7 +179,10 @@ class Follower(StateFetcher):
                 self.ask(register, sender)
 
     def _will_be_told(self, register: QuorumRegister, sender: PeerId, version: int) -> bool:
-        """Returns whether to wait for the next record, so that few ask the synchronizer for it."""
+        """Returns whether to wait for the next record, so that few ask the synchronizer for it.
+
+        The first heartbeat that announces the version starts the wait.
+        """
         node = self.node
         is_genesis = version == 0 and node.config.features.tree_broadcast  # It has no record.
         if version != register.version + 1 or is_genesis or self._is_small():
@@ -211,7 +227,11 @@ class Follower(StateFetcher):
     def _admitted(
         self, register: QuorumRegister, offer: events.RecordsFetched
     ) -> tuple[Record, ...] | None:
-        """Has an offered lineage judged, and returns the records to follow now, or None."""
+        """Has an offered lineage judged, and returns the records to follow now, or None.
+
+        This also acts on the judgement: it may begin a trial of unwitnessed work, or back off from
+        the donor.
+        """
         match offers.judge(self.node, offer, self.check.rivals):
             case offers.Follow(records):
                 return records
@@ -243,6 +263,7 @@ class Follower(StateFetcher):
         node = self.node
         try:
             plan = plan_catch_up(
+                # A revert ignores our chain, since even a lighter lineage may replace it.
                 None if register.revert else register.chain,
                 event.records,
                 self._credible(register, event),
@@ -310,6 +331,12 @@ class Follower(StateFetcher):
         lineage: tuple[Record, ...] | None = None,
         stream_s: float = 0.0,
     ) -> None:
+        """Asks the shell to load `snapshot`, if there is one, and then to apply `records`.
+
+        `lineage` holds all admitted records of the donor `source`, and defaults to `records`. A
+        `stream_s` above 0 is the time allowed for receiving the merge as a stream. Our own round of
+        the fragment is given up.
+        """
         lineage = records if lineage is None else lineage
         target = lineage[-1] if lineage else None
         vouching = [r for r in lineage if snapshot and r.version <= snapshot.version]
@@ -345,6 +372,7 @@ class Follower(StateFetcher):
         ]
         holders = node.rng.sample(holders, len(holders))
         maker = [target.synchronizer] if target else []
+        # Two of the places are kept for the source and the synchronizer.
         ranked = [*maker, *holders] if self._is_small() else [*holders[: DONORS_MAX - 2], *maker]
         donors = dict.fromkeys([source, *ranked, *node.config.genesis_donors])
         return tuple(d for d in donors if d != node.me)[:DONORS_MAX]
@@ -357,6 +385,7 @@ class Follower(StateFetcher):
         register = self.node.registers[event.fragment]
         pursuit = register.pursuit
         assert pursuit, f"fragment {event.fragment} was not being caught up"
+        # A step without a record has loaded the snapshot.
         if event.record is None:
             self._adopt(register, pursuit, event.version)
         else:

@@ -1,5 +1,9 @@
 """Adopts another member's unwitnessed work on *trial*, and keeps it if the held-out loss allows.
 
+A merge is *unwitnessed* if the members of only one invite have signed it, as when somebody has
+trained alone overnight. That invite is the work's *maker*. The *fallback* is our model from before
+the trial, and a *register* is what this node knows of one fragment.
+
 A trial passes through these stages, and then returns to IDLE:
 
     PREPARING   keeps the current model as the fallback, and evaluates it
@@ -11,6 +15,9 @@ The learner keeps training between the two evaluations. But a fragment on trial 
 rounds, because our signature in a round would vouch for the unchecked work.
 
 `offers.judge` decides which work is worth a trial. A rival's lineage is tried in the same way.
+
+A *rival* is a member that refuses our own unwitnessed work, and has a lighter lineage of its own.
+Its lineage is kept only if its loss is lower than ours.
 """
 
 import enum
@@ -109,6 +116,7 @@ class ModelCheck:
         self.stage = Stage.IDLE
         self.rivals = Rivals(node)
         self._trial = node.trial
+        """The part of the trial that other components read; `_progress` is the private part."""
         self._fallback = fallback
         self._revert = revert
         self._ask = ask
@@ -141,6 +149,8 @@ class ModelCheck:
         if self.node.end.sealed_by:  # A sealed model needs no check.
             return False
         is_waiting = register.index in self._progress.donors and self.stage is not Stage.FOLLOWING
+        # The first two fields of a weight are the epoch and the witnessed tokens. A head that is
+        # ahead in those is not ignored.
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
     def take(self, register: QuorumRegister, work: LoneWork, page: events.RecordsFetched) -> bool:
@@ -163,6 +173,7 @@ class ModelCheck:
             self._progress.donors[register.index] = page.peer
             return False
         self._trial.heads.setdefault(register.index, head_of(register.chain))
+        # Of this fragment's unchecked records, those that we hold stay, and the new ones are added.
         held = register.chain.records if register.chain else ()
         kept = [r for r in self._trial.unchecked.values() if r.fragment != register.index]
         kept += [r for r in held if r.digest in self._trial.unchecked]
@@ -209,6 +220,8 @@ class ModelCheck:
         self._evaluation_s = node.now - self._asked_at
         if self.stage in (Stage.IDLE, Stage.RETURNING):
             return
+        # During FOLLOWING, the result is that of the first evaluation, which has overlapped the
+        # fetching. It is useless if the evaluated model already contained unchecked work.
         has_moved = any(digest in self._trial.unchecked for digest in event.digests)
         if self.stage is Stage.FOLLOWING and (event.failure or has_moved):
             self._fetches_early = False
@@ -219,6 +232,7 @@ class ModelCheck:
             self._progress.before = event
             self._fetches_early = True
         elif any(event.digests[r.index] != head_of(r.chain).digest for r in self._on_trial):
+            # A fragment on trial has moved since the evaluation began, so that is repeated.
             self._progress.evaluate_at = node.now
         elif self._progress.before and self._progress.before.precision != event.precision:
             self._begin_revert(
@@ -309,6 +323,7 @@ class ModelCheck:
             self._progress.fetched = set()
             self._progress.num_failures = 0
             for register in self.rivals.contested:
+                # Only a fragment that is being reverted accepts a lighter lineage like the rival's.
                 self._revert(register, 1, "the work of a member that refuses ours is on trial")
             while self._progress.donors:
                 fragment, donor = self._progress.donors.popitem()
@@ -404,6 +419,7 @@ class ModelCheck:
         if self.rivals.on_trial and (before is None or after is None or not after < before):
             self._begin_revert("the other member's unwitnessed work is no better than ours")
             return
+        # Without two losses that can be compared, the work is kept.
         if before is None or after is None or not math.isfinite(before):
             self._trial.refusal = ""
             self._end()

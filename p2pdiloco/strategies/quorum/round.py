@@ -10,6 +10,11 @@ The round is given up if it gets no quorum in time, or if less than a quorum cou
 
 Every decision comes with a sentence that explains it. The same sentence goes into the merge record,
 the log and the status page.
+
+To be *invited* to a round has nothing to do with an *invite*, which is the owner's permission to
+join the run. A merge is *witnessed* if members of two invites have signed it, so a round may need a
+"second member" beside its quorum. In a round of two stages, *aggregators* first merge groups of
+members, each in a `Round` of its own.
 """
 
 import enum
@@ -45,6 +50,7 @@ class Pulled:
     tokens: int
     steps: int
     invite: str = ""
+    """The contributor's invite, or "" in a run that does not count members by invite."""
 
 
 @dataclass
@@ -69,15 +75,18 @@ class Round:
     """The members whose reports had arrived when the round closed."""
     pulled: dict[PeerId, Pulled] = field(default_factory=dict)
     quorum_at: float | None = None
+    """When the quorum was reached. This and `grace_until` are None while there is no quorum."""
     grace_until: float | None = None
     pull_deadline: float = 0.0
     closed: float = 0.0
+    """When the gathering ended."""
     reason: str = "just opened"
     groups: Mapping[PeerId, tuple[PeerId, ...]] = field(default_factory=dict)
     """The members of each aggregator's group. In a two-stage round only aggregators are invited."""
     upstream: PeerId | None = None
     """In the round of one group: the synchronizer, to which the aggregator reports the `result`."""
     result: ContributionReady | None = None
+    """The aggregator's report of its group's merge, once that is made."""
     is_final: bool = False
     """Whether the round merges the last work of the run, and therefore waits for everybody."""
     is_dense: bool = False
@@ -109,6 +118,7 @@ class Round:
                 tokens=got.tokens,
                 steps=got.steps,
                 attestation=self.reports[peer].attestation,
+                # Contributors of the same invite get the same number.
                 member=invites.index(got.invite),
             )
             for peer, got in sorted(self.pulled.items())
@@ -144,7 +154,10 @@ class Round:
         return [p for p in self.invited if p not in self.reports and p not in self.refused]
 
     def report(self, peer: PeerId, report: ContributionReady, now: float) -> bool:
-        """Records a report, and returns whether it completes the quorum."""
+        """Records a report, and returns whether it completes the quorum.
+
+        A report is ignored if we have begun to download that member's contribution.
+        """
         if peer not in self.invited or peer in self.requested:
             return False
         if self.stage is not RoundStage.GATHERING:

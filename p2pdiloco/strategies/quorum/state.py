@@ -2,6 +2,15 @@
 
 It answers three questions: what the current plan is, who holds the *lease* to make each fragment's
 next version, and whether a fragment's round is due.
+
+The *plan* is the period and the density that an adaptive run derives from the measured step times
+and uplinks. A lease names the elected synchronizer, with its term and attempt (`election.py`). The
+state also decides how our learner takes part if it is slow, and how the run's last merges are made.
+
+A *register* is what this node knows of one fragment. Its `chain` holds the merge records, of which
+the newest is the *head*, and its `fence` is the highest (term, attempt) seen. A *key* is one node's
+identity, and all keys of an *invite* may count as one member. The parameter `ready` lists other
+nodes that can contribute, each with its last heartbeat, whereas `self.ready` says whether we can.
 """
 
 import statistics
@@ -94,6 +103,7 @@ class QuorumState(CoreState):
     _seats: election.Seats = field(default_factory=election.Seats)
     """The candidates grouped by invite, in a run that counts by invite."""
     _leads: claims.Leads = field(default_factory=dict)
+    """A cache of the members' speeds as their merges show them, which `replan` clears."""
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
     _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
     """For each fragment, a cached lease with the version and the fence that it follows from."""
@@ -105,11 +115,13 @@ class QuorumState(CoreState):
     """The invites whose unwitnessed work has failed its check here."""
     speeds: Speeds = field(default_factory=Speeds)
     deferrals: dict[int, Deferral] = field(default_factory=dict)
+    """The unwitnessed merges that are put off, by fragment."""
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
     work_s: float = 0.0
     """In an RL run: how long after our receipt of a version the last round opened."""
     _too_slow_since: float = inf
+    """Since when our uplink has been too slow for the rounds; infinite while it is not."""
 
     @cached_property
     def trust(self) -> OpenTrust:
@@ -135,7 +147,10 @@ class QuorumState(CoreState):
         return {*own, *(invite for invite, _ in self.merge_partners())}
 
     def replan(self) -> None:
-        """Adapts the rounds to the newest measurements."""
+        """Adapts the rounds to the newest measurements.
+
+        This also takes the node out of the rounds, or back into them, depending on its uplink.
+        """
         self._leads.clear()
         if not self.config.adaptive:
             return
@@ -159,6 +174,7 @@ class QuorumState(CoreState):
             self.plan = plan_waits(times, self.config.adaptive, measured, num_members, self.work_s)
         elif measured.steps_s:
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
+        # The plan names a needed uplink only if ours is too slow.
         self._review_help(bool(self.plan and self.plan.needed_uplink and self.step_s))
 
     def _review_help(self, is_too_slow: bool) -> None:
@@ -176,6 +192,10 @@ class QuorumState(CoreState):
         return [self.uplink_of(self.me), *others]
 
     def with_capped_speeds(self, ready: Heard) -> Heard:
+        """Returns the heartbeats to plan with, in which unproven speeds are capped (`claims.py`).
+
+        In a run with several invites, only the fastest key of each member is kept.
+        """
         if not self.has_several_invites:
             return ready
         return claims.with_capped_speeds(self, ready, self._leads)
@@ -213,6 +233,7 @@ class QuorumState(CoreState):
         payloads = self.config.adaptive
         if not payloads:
             return None
+        # Until there is a plan, the spec's density applies.
         planned = (self.plan or payloads).density
         if not planned:
             return None
@@ -240,6 +261,7 @@ class QuorumState(CoreState):
         offer = register.offer
         head = register.chain.head if register.chain else None
         is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
+        # The product is the number of *turnovers*: how often each value was sent, on average.
         return density is not None and bool(is_decided or register.version * density < least)
 
     def _is_at_end(self) -> bool:
@@ -279,7 +301,11 @@ class QuorumState(CoreState):
 
     @property
     def is_slow(self) -> bool:
-        """Whether rounds take this learner's last snapshot instead of waiting for its next."""
+        """Whether rounds take this learner's last snapshot instead of waiting for its next.
+
+        While the run trains, that is so if the learner's updates are much slower than the pace, if
+        it has stalled, or if it is an attached script whose training loop has ended.
+        """
         if self.plan is None or self.config.rolls_out:
             return False
         is_outpaced = self.least_steps * self.step_s > self.plan.slow_step_s
@@ -332,6 +358,7 @@ class QuorumState(CoreState):
             return False
         drain_s = DRAIN_GATHERINGS * self.gather_s() + 2 * self.last_merge_s
         is_late = self.now > self.end.since + drain_s
+        # A dense merge also collects what earlier sparse merges have left in the error buffers.
         has_unsent = self.learner_alive and register.version > 0 and self.ends_dense(register)
         learners = self._learners(register, ready)
         return not is_late and any(steps or has_unsent for steps, _, _ in learners)
@@ -417,6 +444,8 @@ class QuorumState(CoreState):
 
     def drawing(self, fragment: int, term: int, attempt: int) -> election.Drawing:
         """Returns the election for this attempt."""
+        # An adaptive run has an election for each fragment. Otherwise the fragments of one slot
+        # share an election.
         slot = election.slot_of(fragment, len(self._candidates))
         turn = election.Turn(term, attempt, fragment if self.config.adaptive else slot)
         if turn not in self._drawings:
@@ -462,6 +491,7 @@ class QuorumState(CoreState):
             if first and self.is_eligible(first):
                 return first, term, attempt
         order = self.drawing(p, term, last).in_order()
+        # If nobody is eligible, the lease stays with the winner of the last attempt.
         return next(filter(self.is_eligible, order), order[0]), term, last
 
     def deputies(self, register: QuorumRegister) -> list[PeerId]:
@@ -481,6 +511,7 @@ class QuorumState(CoreState):
         deferral = self.deferrals.get(register.index)
         if deferral:
             return deferral.is_due and deferral.parent == self.heads[register.index].digest
+        # Capping may leave one heartbeat for each member, whereas `keys` keeps that of every node.
         keys = ready
         ready = self.with_capped_speeds(keys)
         if self._is_due_for_end(register, ready):
@@ -502,6 +533,10 @@ class QuorumState(CoreState):
     def _is_due_by_plan(
         self, plan: adaptive.RoundPlan, register: QuorumRegister, ready: Heard
     ) -> bool:
+        """Returns whether the round is due by the plan.
+
+        If enough learners ask for time, each must first take the plan's slack in further steps.
+        """
         learners = self._learners(register, ready)
         num_asking = sum(asks for _, asks, _ in learners)
         is_put_off = num_asking > schedule.DEFERRING_SHARE * len(learners)
@@ -532,12 +567,14 @@ class QuorumState(CoreState):
         opens = self.window(register).opens
         others = stepping[self.learner.is_resting :]  # Ours comes first, and is dropped if resting.
         are_done = all(num >= opens for num, _ in others)
+        # The round opens once half the swarm's speed rests, or the others have done their steps.
         return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
     def _waits_for_stragglers(self, register: QuorumRegister, ready: Heard) -> bool:
         """Returns whether to wait for slower RL learners.
 
-        They get as long again as the median took.
+        They get as long again as the median took. The caller has found the median learner done, so
+        the first wait on a version records that time in `register.median_done`.
         """
         steps = [num for num, _ in self.learners(register, ready)]
         is_here = register.installed == register.version

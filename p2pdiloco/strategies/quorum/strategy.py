@@ -1,4 +1,14 @@
-"""The quorum strategy, which routes events and messages to a node's roles."""
+"""The quorum strategy, which routes events and messages to a node's roles.
+
+For each version of a fragment, an elected *synchronizer* merges what the *contributors* have
+learnt, and every other node applies that merge as a *follower*. This module also decides which
+peers get our step counts, words the status sentence, and keeps our *requests for time*, by which a
+busy machine asks to have a round put off.
+
+A *register* is what this node knows of one fragment, and its `offer` is our contribution to a
+round. A *lease* names the synchronizer of a fragment's next version. `beats` is true once per
+heartbeat period. `Strategy` documents the methods that `Node` calls.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -45,6 +55,7 @@ class QuorumStrategy(Strategy):
         self.synchronizer = Synchronizer(state)
         self.fetcher = Follower(state, self.synchronizer)
         self._beats = self._renewed = False
+        """Whether a heartbeat was due before this event, and whether the elections changed then."""
         self._early_invitations: dict[int, tuple[PeerId, RoundOpened]] = {}
         """For each fragment, an invitation that arrived before the merge on which it builds."""
 
@@ -57,6 +68,7 @@ class QuorumStrategy(Strategy):
 
     @property
     def holds_learner(self) -> bool:
+        """Whether the learner has contributed to a synchronous round, and awaits its merge."""
         return self.state.config.blocks and any(
             r.offer and r.offer.preparing and r.offer.report and r.installed == r.version
             for r in self.state.registers
@@ -66,6 +78,7 @@ class QuorumStrategy(Strategy):
     def is_drained(self) -> bool:
         state = self.state
         ready = state.membership.ready(state.now)
+        # Once the bootstrap peer has sealed the final model, no further work is merged.
         if state.end.sealed_by:
             return not self.fetcher.check.is_busy
         if self.fetcher.auditor.is_busy or self.fetcher.check.is_busy:
@@ -173,6 +186,7 @@ class QuorumStrategy(Strategy):
             case events.StreamFailed(peer):
                 self.fetcher.stream_failed(peer)
             case events.DispatcherIdle(reason):
+                # The event occurs only in RL, whose runs have a single fragment.
                 synchronizer.skip_synchronizer(state.registers[0], reason)
             case events.CodeFailed(reason) if not state.stands_aside:
                 state.aside_until = state.now + ASIDE_S
@@ -226,6 +240,8 @@ class QuorumStrategy(Strategy):
 
         In a small swarm, where every node hears every other anyway, it returns only the
         synchronizers of rounds that may be waiting for us.
+
+        Our *deputies* are the peers that would take over our rounds if we failed.
         """
         state = self.state
         is_sparing = state.config.features.saves_bandwidth and state.membership.tells_all(state.now)
@@ -280,6 +296,7 @@ class QuorumStrategy(Strategy):
         """
         state = self.state
         round_id = message.round
+        # An invitation is normally for our version + 1, so here one merge is missing.
         is_early = round_id.version == state.registers[round_id.fragment].version + 2
         if is_early and state.config.fills_links and state.ready:
             self._early_invitations[round_id.fragment] = sender, message
@@ -336,6 +353,7 @@ class QuorumStrategy(Strategy):
             self.announce_due(register)
 
     def _asks_for_time(self, register: QuorumRegister) -> bool:
+        """Returns whether the pacing policy wants the fragment's next round put off."""
         state = self.state
         opens, closes = state.window(register)
         if register.installed is None or register.installed != register.version:

@@ -1,5 +1,15 @@
 """The synchronizer role, which opens, closes and commits rounds.
 
+When a fragment is due, its elected synchronizer invites the members, gathers their reports,
+downloads their contributions, has the shell merge them, and signs the merge record (`round.py`).
+Every node also watches the other synchronizers, and moves on to the next *attempt* of the election
+if one leaves a due fragment unmerged.
+
+A large swarm merges in two stages. The synchronizer then invites only *aggregators*, each of which
+uses this class to run a round within its group. Such a round has an `upstream`, which is the
+synchronizer that gets its result. A *register* is what this node knows of one fragment, and its
+`fence` is the highest (term, attempt) seen.
+
 A synchronizer holds no state that another node could not rebuild. If it dies, the next attempt
 opens its round again, and the contributors still have their tokens.
 """
@@ -33,7 +43,10 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.timing import GROUP_PATIENCE, timing_of
 
 WITNESSES_MAX = 16
-"""The number of members whose steps start the timeout. A rough median will do, as that is long."""
+"""The number of members whose steps start the timeout. A rough median will do, as that is long.
+
+These members have nothing to do with the witnesses that sign a merge.
+"""
 REPEAT_S = 2.0
 """A member that has not answered for this long is invited again at each of its heartbeats."""
 REOPEN_S = 1.0
@@ -179,6 +192,7 @@ class Synchronizer:
         if not due:
             self.explanation = self._why_none_is_due(free, ready)
             return
+        # The fragment opened longest ago goes first, so that a failing one starves no other.
         register = min(due, key=lambda r: (r.opened_at, r.version, r.index))
         if self._gives_way(register, ready):
             self.explanation = "another fragment's round goes first"
@@ -203,6 +217,7 @@ class Synchronizer:
         return any(
             (other.version, other.index) < (register.version, register.index)
             and other.index not in ours
+            # No round for its next version has invited us yet.
             and other.invited_to[0] <= other.version
             and node.is_due(other, ready)
             for other in node.registers
@@ -230,6 +245,8 @@ class Synchronizer:
         round_id = RoundId(register.index, chain.version + 1, term, attempt)
         groups = self._groups(round_id)
         invited = list(groups) or self._invited(register)
+        # The last merge needs only one member. A two-stage round counts its members after the
+        # downloads, in `_members_needed`.
         quorum = 1 if groups or node.is_ending else node.times.quorum
         num = node.count_members(invited)
         if num < quorum:
@@ -237,6 +254,7 @@ class Synchronizer:
             return
         needs_witness = not groups and turns.needs_witness(node, register)
         invites = {peer: node.invite_of(peer) for peer in invited} if needs_witness else {}
+        # `invites` is empty unless the merge must be signed by members of two invites.
         if len(set(invites.values())) == 1:
             self.explanation = "waiting for a second member"
             return
@@ -340,7 +358,10 @@ class Synchronizer:
             round_.grace_until = self.timing.grace_until(round_, quorum_s)
 
     def declined(self, peer: PeerId, message: RoundDeclined) -> None:
-        """Takes a member's refusal, which may carry its signature as a witness."""
+        """Takes a member's refusal, which may carry its signature as a witness.
+
+        If the member has seen a later attempt, a synchronizer adopts it. An aggregator does not.
+        """
         register = self.node.registers[message.round.fragment]
         round_ = register.round
         if round_ and round_.id == message.round and peer in round_.invited:
@@ -368,6 +389,7 @@ class Synchronizer:
             for peer in round_.waiting_for:
                 if not node.is_alive(peer):
                     round_.decline(peer, "died or left while the round was open")
+        # A member that declines but signs as a witness may have completed the quorum.
         if round_.bystanders and round_.reaches_quorum(node.now):
             self._begin_grace(round_)
         admitted, round_.reason = round_.decide(node.now)
@@ -421,6 +443,7 @@ class Synchronizer:
             return
         for peer in open_pulls:
             round_.pull_failed(peer, "its outer gradient did not arrive in time")
+        # Screening may remove the contributions of suspects from `round_.pulled`.
         self.node.trust.screen(round_)
         num = round_.num_members if round_.groups else round_.count_members(round_.pulled)
         quorum = self._members_needed(register, round_) if round_.groups else round_.quorum
@@ -428,6 +451,7 @@ class Synchronizer:
             self._fail_round(register, round_, "no second member was pulled")
             return
         if num < max(1, quorum):
+            # The plan must learn how slow the downloads were, although no merge results.
             if open_pulls:
                 self.node.add_sync_time(self.node.now - round_.opened)
             self._fail_round(register, round_, f"{num} of {quorum} needed were pulled")
@@ -509,6 +533,7 @@ class Synchronizer:
         """
         node = self.node
         before_s = self._awake_at_s
+        # This is the wall clock, because the monotonic one may stand still during a sleep.
         self._awake_at_s = node.now + node.clock_offset_s
         has_slept = self._awake_at_s - before_s > SLEPT_HEARTBEATS * node.membership.heartbeat_s
         if has_slept and node.config.by_invite:
