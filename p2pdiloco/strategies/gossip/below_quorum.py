@@ -11,6 +11,10 @@ every H steps, pairs of learners move their own values of a fragment towards eac
 Partners must have the same anchor. A round gets its number from the node that starts it. When the
 quorum returns, contributions are made as usual from the blended values, so there is still only one
 lineage.
+
+A *register* is what this node knows of one fragment. `links` are a round's exchanges with its
+partners, and `told` is a partner's report on one of them. An exchange ends as "whole", which
+counts, or as "void", which does not (`pair_exchange.py`).
 """
 
 from collections.abc import Sequence
@@ -108,6 +112,7 @@ class BelowQuorum:
         return steps >= self.node.config.times.inner_steps
 
     def _begin(self, register: FragmentProgress, number: int) -> None:
+        """Begins round `number` if we have a partner in it. The number is used up either way."""
         node = self.node
         fragment = register.index
         peers = [peer for peer in node.ready_peers if self._has_same_anchor(register, peer)]
@@ -162,6 +167,7 @@ class BelowQuorum:
             self._advance(round_)
             is_ready = round_.stage is not BlendStage.TAKING
             return [round_.links.link(sender)] if needs_reply and is_ready else []
+        # We are not in this exchange. A sender that still waits is told that it is void.
         return [] if told.stage in ("whole", "void") else [told._replace(stage="void")]
 
     def _joins(self, sender: PeerId, told: Link) -> bool:
@@ -180,6 +186,7 @@ class BelowQuorum:
             self.node.do(FetchMix(round_.links.mix, peer))
 
     def _tell(self, peer: PeerId, links: Sequence[Link], round_: LocalRound) -> None:
+        """Sends our reports, but only once our copy is taken, since a report offers that copy."""
         if round_.stage is not BlendStage.TAKING:
             self.node.send(peer, Mixing(tuple(links)))
 

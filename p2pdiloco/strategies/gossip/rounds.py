@@ -21,6 +21,10 @@ grace window. Both ends leave out an exchange that is late. The paper does not t
 
 In an adaptive run, `planning/gossip.py` chooses H, the densities, and the rounds that have a Mix2.
 The last round of such a run waits for nobody, because `last_mix.py` follows it.
+
+A *register* is what this node knows of one fragment. A `Row` holds our partners and their weights
+in one mix. `links` are the exchanges with those partners, and `told` is a partner's report on one
+of them. An exchange ends as "whole", which counts, or as "void", which does not.
 """
 
 import statistics
@@ -148,6 +152,7 @@ class Gossiper:
     # ---------------------------------------------------------------- getting a state
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Takes in the sender's token counts, and lets the fetcher look for a state to copy."""
         self.node.tally.take(heartbeat.tallies if self.node.orders else ())
         self.follower.heartbeat(sender, heartbeat)
 
@@ -181,6 +186,8 @@ class Gossiper:
             needs_reply = links.heard(sender, told)
             self._fetch(links, sender)
             return [links.link(sender)] if needs_reply else []
+        # The report is on no exchange that we have open. If it is on an earlier round whose outcome
+        # the sender lacks, we tell it that outcome.
         if told.round == round_.round or told.stage in ("whole", "void"):
             return []
         return [told._replace(stage="whole" if self._was_counted(sender, told) else "void")]
@@ -308,7 +315,12 @@ class Gossiper:
         return topology(node.me, [node.me, *members], round_number, self.plan.seed)
 
     def _is_due(self, register: FragmentProgress) -> bool:
-        """Whether the fragment's round should end as soon as its Mix1 is settled."""
+        """Whether the fragment's round should end as soon as its Mix1 is settled.
+
+        The usual cause is that the median learner has taken the round's steps. The round also ends
+        if most others are in a later one, if we have waited too long for them, or if the run is
+        over.
+        """
         node = self.node
         own_steps = node.local_steps(register)
         if not own_steps or node.settling or node.standstill.is_stalled or not node.learner_alive:
@@ -432,6 +444,7 @@ class Gossiper:
         planned = self.node.plan
         interval = planned.mix2_rounds if isinstance(planned, MixPlan) else 1
         topology = self.plan.blocks(register.index)
+        # Only every `interval`-th round has a Mix2.
         if topology is None or (round_.round + 1) % interval:
             return ALONE
         if self.plan.has_partner_mix2:
@@ -508,6 +521,7 @@ class Gossiper:
         round_ = self.rounds[register.index]
         finishing = round_ if round_ and round_.stage is GossipStage.FINISHING else None
         if finishing and event.version == finishing.next_version:
+            # Carried tokens are in our state only, and count as merged once a partner mixes it.
             node.ledger.carry(register.index, event.version)
             if node.orders:
                 node.tally.add(node.me, event.tokens)
@@ -532,6 +546,7 @@ class Gossiper:
         node = self.node
         register = node.registers[event.fragment]
         round_ = self.rounds[register.index]
+        # Gossip has no merge records, so the chain is only a version and the digest of its state.
         register.chain = Chain(event.version, event.state_digest)
         register.newest_seen = event.version
         if register.installed == event.version:
@@ -582,6 +597,7 @@ class Gossiper:
         return RoundOutcome(
             fragment=round_.starts.mix.fragment,
             version=round_.next_version,
+            # Gossip has no election.
             term=0,
             attempt=0,
             synchronizer=node.me,

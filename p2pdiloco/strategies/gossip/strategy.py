@@ -1,4 +1,12 @@
-"""The gossip strategy: plans its rounds, and routes events to them."""
+"""The gossip strategy: plans its rounds, and routes events to them.
+
+No node merges for the others. Each has a state of its own, which it mixes with a few partners in
+every round (`rounds.py`). At the end of an adaptive run, the members average their models in a
+*last mix* (`last_mix.py`), whose exchanges have the part "local". In any run, all then *adopt* one
+member's state, so that they finish with the same model (`adoption.py`).
+
+`Strategy` documents the methods that `Node` calls.
+"""
 
 import statistics
 from collections import deque
@@ -114,6 +122,7 @@ class GossipStrategy(Strategy):
     @property
     def tokens_merged(self) -> int:
         """The tokens of all members' finished rounds, as far as we have heard of them."""
+        # The tally counts each token once for every fragment.
         return self.state.tally.total // len(self.state.registers)
 
     def share_left(self, tokens: float) -> float:
@@ -171,6 +180,7 @@ class GossipStrategy(Strategy):
     def receive(self, sender: PeerId, message: Message) -> None:
         match message:
             case Heartbeat():
+                # Only merge records give a head any tokens.
                 if any(head.tokens_total for head in message.heads):
                     raise PeerError("it claims merges, but this run gossips")
                 if self.heartbeats.receive(sender, message):
@@ -185,6 +195,7 @@ class GossipStrategy(Strategy):
         adoption = self.fetcher.adoption
         if beats or not self.state.plan:
             self.state.replan()
+        # The end has three stages: our last round, the last mix if the run has one, and adoption.
         is_over = self.state.is_ending and (adoption.is_open or not self.gossiper.has_last_work)
         is_averaging = self._poll_last_mix(is_over, beats)
         adoption.is_open = is_over and not is_averaging
