@@ -2,6 +2,14 @@
 
 A violation names the seed. `tests/library/simulation/test_checkers.py` plants bugs in the core to
 show that they are caught.
+
+`World` calls the first two groups of checks as the nodes run. A simulation run calls those "on
+demand" when it expects them to hold, as after its faults have ended.
+
+A *sight* is what can be observed of a node from outside, and `promises.py` has the rules that need
+no more than that. A *lineage* is a fragment's chain of merge records, whose newest is the *head*.
+Of two lineages, nodes follow the *heavier* one. A *fence* is the (term, attempt) of a round's
+election.
 """
 
 from collections import Counter
@@ -101,9 +109,12 @@ class Checkers:
         self._samples = len(world.machines) > LOOK_ALWAYS_MACHINES
         self._committed_at: dict[str, float] = {}
         self._children: dict[tuple[int, str], str] = {}
+        """The first record that was committed on each (fragment, parent)."""
         self._states: dict[tuple[int, str], str] = {}
+        """The first state that was seen at each (fragment, head)."""
         self._positions: dict[tuple[PeerId, int], _Position] = {}
         self._fences: dict[tuple[PeerId, int], tuple[str, tuple[int, int]]] = {}
+        """For each (machine, fragment), the head and the fence of its last contribution."""
 
     def broken(self, who: str, what: str) -> PromiseBroken:
         """Returns the exception for a violation, for the caller to raise."""
@@ -213,6 +224,7 @@ class Checkers:
             raise self.broken(
                 machine.name, "an export would read its fallback, not the final model"
             )
+        # The comparison needs real records, all of which the machine could take into account.
         if not (self.world.swarm.gossip or machine.name in self.blind or machine.forged):
             heads = [r.chain.head for r in machine.node.state.registers if r.chain]
             records = (record for head in heads for record in self.chain_of(head))
@@ -267,7 +279,8 @@ class Checkers:
     def _check_lineage(self, machine: Machine, node: Node, fragment: int) -> None:
         """Checks that a node changes lineage only for a heavier one or to repair a damaged state.
 
-        It also checks that nodes with equal heads hold equal states.
+        It also checks that nodes with equal heads hold equal states, and updates `blind` and
+        `slowest_spread_s`.
         """
         register = node.state.registers[fragment]
         chain = register.chain
@@ -301,6 +314,7 @@ class Checkers:
         chain = register.chain
         pursuit = register.pursuit
         assert chain
+        # A catch-up may pass through lighter versions, so the record that it leads to counts too.
         target = pursuit.lineage[-1] if pursuit else chain.head
         repaired = register.mended_at == machine.node.state.now if machine.node else False
         if max(_weight(target), _weight(chain.head)) <= before.weight and not repaired:
@@ -330,6 +344,7 @@ class Checkers:
     def _check_ledger(self, machine: Machine) -> None:
         sight = sight_of(machine, self.world.now)
         self.hold(machine.name, promises.ledger_adds_up(sight))
+        # The ledger counts each token once for every fragment.
         own = machine.tokens_this_life * len(machine.replica) + machine.processed_before
         if sight.tokens.processed < own:
             raise self.broken(
@@ -337,6 +352,7 @@ class Checkers:
             )
 
     def _check_not_blocked(self, machine: Machine) -> None:
+        """Checks that a learner which is stepping has not missed the end of its step."""
         learner = machine.learner
         running = learner.stepping and not learner.stalled
         if running and self.world.now > learner.next_boundary + 1e-6:
@@ -448,6 +464,7 @@ class Checkers:
             if machine.is_observer or (machine.is_faulty and has_rested):
                 continue
             step_s = machine.learner.step_s * machine.learner.slowdown
+            # Steps are counted when their update ends, so one update may be missing.
             due = PACE * (self.world.now - earlier.at) / step_s - machine.learner.update_steps
             now = sight_of(machine, self.world.now)
             self.hold(machine.name, promises.kept_training(earlier, now, steps_min=due))

@@ -1,4 +1,9 @@
-"""Faults that can be injected into a world. Misbehaving nodes are in `byzantine.py`."""
+"""Faults that can be injected into a world. Misbehaving nodes are in `byzantine.py`.
+
+Each fault is a small record that changes the world in `begin`, and most undo that in `end`.
+`schedule.py` draws faults from a seed, and schedules both calls. A fault's `name` is that of the
+machine which it strikes.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -45,6 +50,7 @@ class Crash:
         world.crash(machine)
         if self.wiped and not machine.node:
             machine.disk = Disk.empty(world.swarm.num_fragments, machine.disk.incarnation)
+            # Its ledger is gone, so the checkers must not compare it with the merge records.
             world.checkers.blind.add(self.name)
 
     def end(self, world: World) -> None:
@@ -84,6 +90,10 @@ class Stall:
     duration_s: float
     with_learner: bool = False
     life: int = -1
+    """The machine's `life` at the stall, so that `end` leaves a restarted daemon alone.
+
+    No machine has the life -1, so `end` does nothing if the daemon was down at the beginning.
+    """
 
     def begin(self, world: World) -> None:
         machine = world.machines[self.name]
@@ -111,6 +121,7 @@ class Sleep:
     def end(self, world: World) -> None:
         machine = world.machines[self.name]
         if machine.is_asleep:
+            # The second argument is the time that the clock has missed, which is 0 if it ran on.
             world.wake(machine, self.stops_clock * (self.duration_s - FALLING_ASLEEP_S))
 
 

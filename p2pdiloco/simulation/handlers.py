@@ -1,4 +1,13 @@
-"""Simulates the actions that move data: pulls, merges and catch-ups."""
+"""Simulates the actions that move data: pulls, merges and catch-ups.
+
+In a round, a member *shelves* its contribution, and the synchronizer *pulls* it, merges it with the
+others, and commits the result. Every other node then *catches up*: it downloads that merge, or a
+snapshot and several merges, from *donors*, which are peers that have them.
+
+No tensors exist here. States and payloads are digests, and only their sizes and delays are
+modelled. The handlers let virtual time pass, and answer a node with the events that the daemon
+would send.
+"""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -33,6 +42,7 @@ class Transfer:
 
     catch_up: actions.CatchUp
     item: int = -1
+    """The index of the current item, or -1 before the first call of `next_item`."""
     chunk: int = 0
     donors: list[PeerId] = field(default_factory=list)
     liars: set[PeerId] = field(default_factory=set)
@@ -54,6 +64,7 @@ class Transfer:
 
 
 def num_chunks(num_bytes: int) -> int:
+    # The double negation rounds the quotient up.
     return min(-(-num_bytes // CHUNK_BYTES), CHUNKS_MAX)
 
 
@@ -96,6 +107,7 @@ class ActionHandlers:
     def __init__(self, world: Runtime):
         self.world = world
         self.refused_bytes: Counter[str] = Counter()
+        """For each peer, how often it has served invalid data."""
         self.copies: dict[str, float] = {}
         """For each payload digest, the number of copies that its synchronizer has served."""
 
@@ -122,6 +134,7 @@ class ActionHandlers:
         self.world.handle(machine, answer)
 
     def _keep(self, machine: Machine, contribution: Contribution) -> None:
+        """Keeps a contribution for auditors, in a run that has audits."""
         if self.world.swarm.is_robust:
             keep_input(machine, contribution)
 
@@ -179,6 +192,7 @@ class ActionHandlers:
         made = Contribution(round_id, machine.name, base, *counters, num_bytes)
 
         def merged() -> None:
+            # The round may have been dropped or opened anew during the computation.
             if machine.pulled.get(round_id) is pulled:
                 machine.aggregated[round_id] = made
                 self._keep(machine, made)
@@ -205,12 +219,16 @@ class ActionHandlers:
         if machine.conduct.merges_falsely:
             payload = digest("false", payload)
         machine.merged[round_id] = after = state.apply(payload, action.outer_learning_rate)
+        # The root of the median step count stands in for the norm. A limit of 0 means none.
         norm = min(sqrt(period_of(parts)), action.norm_limit or inf)
         num_bytes = world.swarm.bytes_at(action.density)
         world.handle(machine, events.RoundMerged(round_id, payload, num_bytes, after.digest, norm))
 
     def _detect_corruption(self, machine: Machine, fragment: int) -> bool:
-        """Checks a state before it is used, and reports corruption to the node."""
+        """Checks a state before it is used, and reports corruption to the node.
+
+        Returns whether the state is corrupt.
+        """
         state = machine.replica[fragment]
         if fragment in machine.rotten and state:
             self.world.handle(machine, events.StateDamaged(fragment, state.version))
@@ -224,6 +242,7 @@ class ActionHandlers:
         machine.pulled.pop(round_id, None)
 
     def _put(self, machine: Machine, record: Record, state: State) -> None:
+        """Makes `state` current, and writes its merge to the disk or notes that this has failed."""
         p = record.fragment
         machine.replica[p] = state
         machine.newest[p] = record
@@ -251,12 +270,14 @@ class ActionHandlers:
             answer = events.RecordsFetched(peer, fragment, (), (snapshot,))
         elif not other or not other.node:
             answer = events.RecordsFailed(peer, fragment, "unreachable")
+        # A node asks itself for records when it wants to reload a state from its own disk.
         elif other is machine and (log := _log_to_return_to(machine, fragment)):
             loaded = log.load()
             records = tuple(loaded[0].records) if loaded else ()
             answer = events.RecordsFetched(peer, fragment, records, log.offered())
         else:
             offered = other.offered(fragment)
+            # The records reach back to that of the newest snapshot, so that one vouches for it.
             after = min([action.after_version, *(s.version - 1 for s in offered[:1])])
             records = other.node.records_after(fragment, max(0, after))
             answer = events.RecordsFetched(peer, fragment, records, offered)
@@ -301,6 +322,7 @@ class ActionHandlers:
                 world.soon(machine, HOP_S, partial(self._stream_ends, machine, transfer, deadline))
                 return
         world.handle(machine, events.StreamFailed(transfer.donors[0]))
+        # The parent stays a donor, but is now the last choice.
         transfer.donors.append(transfer.donors.pop(0))
         self._next_chunk(machine, transfer)
 

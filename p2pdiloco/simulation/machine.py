@@ -2,6 +2,10 @@
 
 A state is represented by its digest, which is made from the digests of its parent and of the
 payload. So two replicas agree exactly if they applied the same merges in the same order.
+
+A *replica* is the node's copy of the merged state of each fragment. The learner trains on a copy of
+its own, and is modelled only by its counters and its timing. This module also has the cheap
+stand-ins for signatures and credentials. `learner.py` and `world.py` drive all of these.
 """
 
 import hashlib
@@ -58,7 +62,10 @@ def invite_key(label: str) -> str:
 
 @cache
 def credential_for(peer: PeerId, invite: str, expiry: int = NEVER - 1) -> Credential:
-    """Returns the credential with which `peer` proves that it holds an invite of the owner."""
+    """Returns the credential with which `peer` proves that it holds an invite of the owner.
+
+    The default expiry is the latest ordinary one, because `NEVER` marks the owner's own nodes.
+    """
     grant = Grant(invite, expiry, sign_with_key(OWNER_KEY, grant_bytes(RUN_ID, invite, expiry)))
     return Credential(peer, grant, sign_with_key(invite, credential_bytes(RUN_ID, peer, grant)))
 
@@ -138,6 +145,11 @@ class LearnerModel:
 
     The learner trains on the states in `held`. At the next step boundary it installs the states in
     `waiting`, and takes snapshots for the rounds in `asked`.
+
+    A *batch* here is a series of updates that is simulated as one event, and a *boundary* is its
+    end. `steps` and `tokens` are counted for each fragment since it was last installed. `life`
+    grows with each start, which cancels the callbacks of the process before. `stalled` is the
+    number of faults that are holding the learner up.
     """
 
     num_fragments: int
@@ -225,6 +237,7 @@ class LearnerModel:
         self.alive = False
         self.stepping = False
         self.resume = None
+        # A hang counts as one stall, which ends with the process.
         self.stalled -= self.is_hung
         self.is_hung = False
 
@@ -287,6 +300,8 @@ class Machine:
     `node` is None while the machine is down. `life` changes at each start and stop, which cancels
     pending callbacks. While the machine is `stalled`, callbacks queue up in `backlog`. While it is
     `lying`, it serves wrong bytes.
+
+    `stalled` and `lying` count the faults in force, since those may overlap.
     """
 
     name: PeerId
@@ -306,6 +321,7 @@ class Machine:
     messages_waiting: int = 0
     messages_refused: int = 0
     wake_at: float | None = None
+    """The virtual time of the one scheduled `Woke` event that is still valid."""
     replica: list[State | None] = field(default_factory=list)
     newest: list[Record | None] = field(default_factory=list)
     """The newest merge of each fragment. It is in memory, whether or not it is on the disk."""
@@ -318,7 +334,9 @@ class Machine:
     rotten: set[int] = field(default_factory=set)
     """Fragments whose state in memory is corrupted."""
     tokens_this_life: int = 0
+    """The tokens that the learner has reported since the daemon started."""
     processed_before: int = 0
+    """The ledger's total of processed tokens when the daemon started."""
     offers: dict[tuple[int, str], Offer] = field(default_factory=dict)
     """The vectors that gossip partners may fetch, by fragment and part."""
     received: dict[tuple[MixId, PeerId], float] = field(default_factory=dict)

@@ -1,7 +1,16 @@
 """Simulation runs for protocol 4 and later: random faults in robust runs and during orders.
 
+An *order* is a signed instruction of the run's owner. Those tested here revoke a member, amend the
+learning rates, or finish the run. A *robust* run screens contributions and audits merges. A "trial"
+in the names below is one simulation run, and an *outage* is a fault that leaves disks and clocks
+alone.
+
 Each run raises PromiseBroken on a violation. After every event, the checkers also verify that no
 honest member is flagged.
+
+The helpers that are named like predicates, such as `is_shut_out` and `has_ended`, return nothing.
+They raise PromiseBroken unless their condition holds, and `run_until` lets time pass until they no
+longer raise.
 """
 
 import random
@@ -21,6 +30,7 @@ from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until, suf
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.gossip.topology import everybody, hypercube
 
+# For each kind of run, a function that turns a swarm with fixed rounds into that kind.
 STRATEGIES: Mapping[str, Callable[[Swarm], Swarm]] = {
     "defaults": lambda swarm: swarm.with_defaults(1_000_000),
     "paced": lambda swarm: replace(STRATEGIES["adaptive"](swarm), slack_steps=3, by_invite=True),
@@ -137,6 +147,7 @@ def run_revocation_trial(seed: int, strategy: str = "adaptive") -> Outcome:
     run_until(world, calm_from + OUT_S, lambda: is_shut_out(world, revoked))
     outcome = Outcome(world, world.now - ORDER_AT_S)
     world.run(until=max(world.now, calm_from) + WATCHED_S)
+    # The revocation must survive a restart of every node.
     for machine in world.up:
         world.crash(machine)
         world.start(machine)
@@ -144,6 +155,7 @@ def run_revocation_trial(seed: int, strategy: str = "adaptive") -> Outcome:
     before = set(world.records)
     world.run(until=world.now + WATCHED_S)
     for record in (r for key, r in world.records.items() if key not in before):
+        # The revoked machine may go on merging by itself, but not with anybody else.
         if record.tokens_of(revoked.name) and record.num_members > 1:
             raise world.checkers.broken(revoked.name, f"it is revoked, and in {record}")
     world.crash(revoked)
@@ -180,6 +192,7 @@ def run_amendment_trial(seed: int, strategy: str = "adaptive") -> World:
     _is_in_force(world, newest)
     for record in world.records.values():
         parent = world.records.get(record.parent)
+        # No record may name an older amendment than its parent, or one that is not yet in force.
         numbers = [r.amendment.number if r and r.amendment else 0 for r in (parent, record)]
         if numbers[0] > numbers[1] or record.version < amendment_of(record.amendment).from_version:
             raise world.checkers.broken("swarm", f"{record} names the wrong amendment")
@@ -205,6 +218,7 @@ def run_ending_trial(seed: int, strategy: str = "adaptive", has_outages: bool = 
     calm_from = start_with_outages(world, rng, has_outages)
     if has_outages:
         late = next(iter(world.machines))
+        # A machine that comes back with an empty disk plays the member that joins late.
         inflict(world, [(1.0, faults.Crash(late, rng.uniform(15, ORDER_AT_S), wiped=True))])
     if not by_tokens:
         world.run(until=ORDER_AT_S)
@@ -225,6 +239,7 @@ def has_ended(world: World) -> None:
     checkers = world.checkers
     models = dict(world.final_models)
     for machine in world.up:
+        # A member that is running again has not finished. Only the observer stays up at the end.
         models.pop(machine.name, None)
         if machine.is_observer and world.node(machine.name).condition is Condition.FINISHED:
             models[machine.name] = machine.replica

@@ -1,4 +1,10 @@
-"""The simulator's bottom layer: a virtual-time event queue and machines."""
+"""The simulator's bottom layer: a virtual-time event queue and machines.
+
+`Swarm` describes what is simulated, and derives a run spec from that. `Runtime` runs callbacks in
+the order of their virtual times, and models the delays of computations, downloads and disk writes.
+`world.py` adds the nodes. An *observer* is the bootstrap peer's node, which follows the merges
+without training.
+"""
 
 import heapq
 import random
@@ -128,6 +134,7 @@ class Swarm:
     def bytes_at(self, density: float | None) -> int:
         """Returns the size of one fragment's payload."""
         if self.adaptive and density == DENSE:
+            # A dense payload has one byte for each value.
             return self.adaptive.num_values // self.num_fragments
         if self.adaptive:
             density = density or self.adaptive.density
@@ -169,6 +176,7 @@ class Swarm:
             epoch_tokens=BLOCK_TOKENS * SHARD_BLOCKS if self.deals_data else None,
         )
         spec = new.model_copy(update=keys | {"rl": RlSpec() if self.rolls_out else None})
+        # The run gets the lowest protocol version that has all the features in use.
         needs = {4: self.takes_orders, 6: self.autoscales, 7: self.by_invite}
         version = max((v for v in needs if needs[v]), default=1)
         return spec.model_copy(
@@ -197,6 +205,7 @@ class Runtime(ABC):
         for machine, label in zip(self.machines.values(), swarm.invites, strict=False):
             machine.invite = invite_key(label)
         self.records: dict[str, Record] = {}
+        """The merge records of all machines and all forks, by digest."""
         self.num_events = 0
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._serial = 0
@@ -322,6 +331,7 @@ class Runtime(ABC):
 
     @staticmethod
     def _written(machine: Machine, life: int, write: Callable[[], None]) -> None:
+        """Completes a queued write, unless the daemon has stopped since it was queued."""
         if machine.life == life:
             machine.disk.waiting -= 1
             write()

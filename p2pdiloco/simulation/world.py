@@ -1,6 +1,10 @@
 """Runs production nodes on simulated machines and executes their actions.
 
 The simulator adds plausible delays and checks invariants. Every decision is the nodes' own.
+
+`World.handle` is the centre. It gives one event to a node, carries out the actions that come back
+in place of the daemon, and runs the checkers. The results of those actions return as later events.
+The methods before it start, stop and disturb machines, and `faults.py` calls them.
 """
 
 import hashlib
@@ -63,11 +67,14 @@ class World(DataPlane):
         disk = machine.disk
         machine.life += 1
         disk.incarnation += 1
+        # A restart returns to the fallback, the model that was kept during a check or a change of
+        # lineage.
         disk.fragments = disk.fallback or disk.fragments
         disk.fallback = None
         for p, log in enumerate(disk.fragments):
             if machine.is_observer and not log.snapshots:
                 log.put_snapshot(State(0, genesis_digest(p)), ())
+        # Each entry is a (chain, state) pair, or None if the disk lacks the fragment.
         loaded = [log.load() for log in disk.fragments]
         machine.replica = [part[1] if part else None for part in loaded]
         machine.newest = [None] * len(loaded)
@@ -78,6 +85,7 @@ class World(DataPlane):
             random.Random(self.rng.getrandbits(64)),
             machine.local(self.now),
             [part[0] if part else None for part in loaded],
+            # The round trip ensures that the node has saved only what JSON can hold.
             json.loads(json.dumps(disk.saved)) if disk.saved else None,
             order_log(disk.orders) if self.swarm.takes_orders else None,
         )
@@ -182,12 +190,15 @@ class World(DataPlane):
             is_observer=machine.is_observer,
             credential=machine.credential,
             owner=OWNER_KEY,
+            # The bootstrap peer and the owner's node share a host, whose tag is 1. The tag 0
+            # stands for a host that is not shared.
             machine=int(machine.is_observer or machine.is_owners),
             adaptive=self.swarm.adaptive,
             gossip=self.swarm.gossip,
         )
 
     def _discover(self, machine: Machine, life: int) -> None:
+        """Tells the node which peers exist, and repeats that while this `life` lasts."""
         if machine.life == life:
             known = [
                 name
@@ -258,6 +269,7 @@ class World(DataPlane):
         deadline = node.deadline
         if deadline is None:
             return
+        # The extra microsecond keeps rounding from waking the node before its deadline.
         when = max(machine.clock.when(deadline), self.now) + 1e-6
         if machine.wake_at is None or when < machine.wake_at:
             machine.wake_at = when
@@ -269,6 +281,7 @@ class World(DataPlane):
             self._schedule_wake(machine, machine.node)
 
     def _wake(self, machine: Machine, when: float) -> None:
+        """Sends `Woke` at a node's deadline, unless another wake-up has replaced this one."""
         if machine.wake_at != when:
             return
         machine.wake_at = None
