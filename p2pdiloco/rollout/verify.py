@@ -22,6 +22,9 @@ Their verdicts may differ at about that rate per token.
 
 Third, in a mixture of experts, a router near a tie moves logits by more than any margin
 (routing.py). From there on, tokens may depend on the batch. Such errors do not widen the margin.
+
+A *draft* is a guess at the next few tokens, which speculative decoding checks in one pass. The
+suffix of a tensor's name gives its shape: V is the vocabulary, and N or T the positions.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -93,10 +96,13 @@ class TieBreaker:
         """Widens the margin to what the present weights need. Call it when weights have changed."""
         vocabulary: int = self._model.config.get_text_config().vocab_size
         num_tokens = min(_PROBE_TOKENS, num_positions(self._model) - 1)
+        # Any tokens will do. Multiples of a prime spread them over the vocabulary.
         tokens = [i * 7919 % vocabulary for i in range(num_tokens)]
         rounded_NV = self._rounded_logits(tokens)
         with RouterTies(num_tokens) as ties:
             exact_NV = canonical_logits(self._model, tokens, num_last=len(rounded_NV))
+        # Only the rows before the first near tie of a router are compared, but at least one. If the
+        # rows begin at the first token, its row is left out too, unless it is the only one.
         num_untied = max(1, len(rounded_NV) - num_tokens + ties.first)
         first = int(len(rounded_NV) == num_tokens and num_untied > 1)
         self._learn(_error(exact_NV[first:num_untied], rounded_NV[first:num_untied]))
@@ -108,6 +114,7 @@ class TieBreaker:
         error = _error(exact_V, rounded_V) if len(prefix) > 1 else 0.0
         self.num_verdicts += 1
         self.num_exceeded += error > self.margin
+        # In a mixture of experts, a larger error may come from a router's near tie.
         if error <= self.margin or not self._has_experts:
             self._learn(error)
         return decide(exact_V[None], [position.sampling], [position.key], margin=0.0)[0]
@@ -151,6 +158,7 @@ def canonical_logits(model: PreTrainedModel, tokens: Sequence[int], num_last: in
     """
     with _in_float64(model):
         logits: Tensor = model(**_inputs(model, tokens, num_last)).logits[0]
+    # With a `num_last` of 0, the slice keeps all rows.
     return logits[-num_last:]
 
 
@@ -213,6 +221,7 @@ def _in_float64(model: PreTrainedModel) -> Iterator[None]:
 
 
 def _widen(parameters: Sequence[nn.Parameter], undo: ExitStack, *_hook_arguments: object) -> None:
+    """Converts the parameters to float64 until `undo` is closed. It also serves as a hook."""
     for parameter in parameters:
         undo.callback(setattr, parameter, "data", parameter.data)
         parameter.data = parameter.data.double()
