@@ -1,4 +1,12 @@
-"""Reads a run spec from TOML, and explains its errors."""
+"""Reads a run spec from TOML, and explains its errors.
+
+What a user writes is a *draft*: a spec without the table `genesis`, which is added when the run is
+created. A *recipe*, which the key `defaults` selects, later fills in the keys that a draft leaves
+out. It therefore matters which keys were given, even if they have their default values.
+
+This module also overrides single keys of a draft, lists the differences between two specs, and
+checks that this release speaks a spec's protocol.
+"""
 
 import difflib
 import json
@@ -50,6 +58,7 @@ _OTHER_NAMES = {
     "model_name_or_path": "model.checkpoint",
 }
 """The names that other trainers use for our keys, so that an error can suggest ours."""
+# One repetition is a dot and a part of the key, which is bare, in double or in single quotes.
 _DEEP_KEY = re.compile(
     rf"""(\.[ \t]*+([\w-]++|"(\\.|[^"\\\n])*+"|'[^'\n]*+')[ \t]*+){{{SPEC_NESTING_MAX}}}"""
 )
@@ -130,6 +139,7 @@ def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
     data = values.get("data")
     if isinstance(data, dict):
         _complete_data(data)
+    # A task that classifies images needs another default model than the others.
     if task_traits(str(values.get("task"))).classifies_images:
         values.setdefault("model", {"preset": VISION_PRESETS[0]})
     if "genesis" in values:
@@ -153,6 +163,7 @@ def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
 def _parse_toml(text: str, source: str) -> dict[str, Any]:
     """Parses TOML of bounded depth. Raises UserError with advice on the likely mistake."""
     try:
+        # None stands for a text that is nested too deeply.
         values = None if _DEEP_KEY.search(text) else tomllib.loads(text)
         json.dumps(values, default=str)  # Raises for an integer with thousands of digits.
     except RecursionError:
@@ -200,7 +211,10 @@ def _complete_data(data: dict[str, Any]) -> None:
 
 
 def protocol_problem(version: int) -> str | None:
-    """Returns why a spec of this protocol version cannot be run here, or None."""
+    """Returns why a spec of this protocol version cannot be run here, or None.
+
+    `PROTOCOL_VERSION` is the oldest version, and `PROTOCOL_VERSION_MAX` the newest.
+    """
     if PROTOCOL_VERSION <= version <= PROTOCOL_VERSION_MAX:
         return None
     remedy = "update p2pdiloco on this machine" if version > PROTOCOL_VERSION else "ask its owner"
@@ -230,6 +244,7 @@ def describe_errors(error: ValidationError, source: str, text: str = "") -> str:
     """
     lines = []
     for index, item in enumerate(error.errors()):
+        # A validator's error may point at a whole table, so its message helps to find the line.
         about = item["msg"] if item["type"] == "value_error" else ""
         line = key_line(text, item["loc"], about) if index < LINES_SHOWN_MAX else ""
         lines.append(f"{source}: {_describe_error(dict(item))}{line}")
@@ -259,6 +274,7 @@ def _describe_error(item: Mapping[str, Any]) -> str:
 def _likely_cause(item: Mapping[str, Any]) -> str:
     """Returns advice for a value of the wrong type, to append to a message, or an empty string."""
     match item["type"], item["input"]:
+        # A number was written in quotes, such as "1_000" or "3e-4".
         case "int_type" | "float_type", str(text) if re.fullmatch(r"[-+]?[\d_.]+(e-?\d+)?", text):
             return "; write it without quotes"
         case "int_type", float(number) if number.is_integer():
@@ -269,6 +285,7 @@ def _likely_cause(item: Mapping[str, Any]) -> str:
             return "; put it in quotes"
         case "tuple_type", str() | int() | float():
             return "; put it in [ ]"
+        # A table was given a plain value, as in `model = "name"`.
         case "model_type", _ if len(item["loc"]) == 1:
             keys = ", ".join(_section_at(item["loc"]).model_fields)
             return f"; write [{item['loc'][0]}] on a line of its own, and below it keys of: {keys}"
@@ -294,6 +311,7 @@ def _nearest_keys(location: tuple[str | int, ...]) -> str:
 
 
 def _section_at(table: tuple[str | int, ...]) -> type[BaseModel]:
+    """Returns the class of the innermost table on this path of keys."""
     section: type[BaseModel] = RunSpec
     for part in table:
         section = _section_type(section, str(part)) or section
