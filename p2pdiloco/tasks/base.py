@@ -1,5 +1,9 @@
 """The interface of a task: a model, a trainer, an evaluation and an export.
 
+A *task* is what a run learns, such as text, chats or image classes. A subclass must supply
+`trainer`, and overrides `score` if it has held-out data. The base class builds the model, answers
+sample prompts, and writes the trained checkpoint with its tokenizer and chat template.
+
 The learner process, `check` and `export` use tasks only through this interface.
 """
 
@@ -88,7 +92,11 @@ class Task(ABC):
 
     @abstractmethod
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> LocalModel:
-        """Returns the loop that takes this node's inner steps."""
+        """Returns the loop that takes this node's inner steps.
+
+        `node_key` seeds the order in which this node reads the data. `fit` holds the precision and
+        the micro-batch size that suit the device.
+        """
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score | None:
         """Evaluates a fixed sample of the held-out data, or all of it if `thorough`.
@@ -131,6 +139,7 @@ class Task(ABC):
     ) -> list[tuple[str, bool]]:
         """Returns the result of `answer` for each of several prompts, all within `time_s`."""
         starts, length = [list(each.tokens) for each in prompts], self.spec.data.sequence_length
+        # One token more than `length` fits, since the last one written is never an input.
         limits = [min(each.answer_tokens_max, length + 1 - len(each.tokens)) for each in prompts]
         written = self._written(model, prompts, limits, time_s)
         return [  # Decode with the prompt, since some tokenizers drop a leading space.
@@ -216,7 +225,11 @@ class Task(ABC):
         *,
         adapter_only: bool = False,
     ) -> list[str]:
-        """Writes the run's checkpoint with these fragments as its weights. Returns warnings."""
+        """Writes the run's checkpoint with these fragments as its weights. Returns warnings.
+
+        `anchors` holds the merged values of each fragment. An adapter is added into the base's
+        weights, unless `adapter_only` asks for the adapter by itself.
+        """
         origin = Origin(self.spec, self.files)
         built, blocks_of = trained_model(self.spec, self.files, anchors)
         if adapter_only:
@@ -235,6 +248,7 @@ class Task(ABC):
         tokenizer = copy.deepcopy(self.asking_tokenizer)
         ends = self.end_tokens()
         new_ends = settings.add_end_tokens(folder, generation, ends)
+        # This is a token that ends the model's answers, but is not the tokenizer's end of text.
         end_of_turn = next((each for each in ends if each != tokenizer.eos_token_id), None)
         if end_of_turn in new_ends and "eos_token" not in str(tokenizer.chat_template):
             # Many programs stop only at the tokenizer's `eos_token`.
@@ -255,6 +269,7 @@ class Task(ABC):
             # Only a pretrained model has seen positions beyond the run's sequence length.
             tokenizer.model_max_length = spec.data.sequence_length
         ends = tokenizer.convert_ids_to_tokens(self.end_tokens())
+        # Special tokens that the model has learnt to write must not be hidden when it is decoded.
         shown = set(self.lessons.special_tokens) - set(ends)
         texts = texts_of(self.stored_examples(), tokenizer)
         if shown or not is_there or any(differences(tokenizer, texts + probes(tokenizer), folder)):

@@ -1,5 +1,9 @@
 """Verifies the transcript of an episode that a peer generated.
 
+An *episode* is one play of an RL task: a prompt, the answers of the model (the *policy*), the
+environment's replies, and a reward. Its *transcript* is all of that except for how the policy chose
+its tokens. `rules` are the settings of the step, which all nodes share.
+
 `check_transcript` needs no model and runs on every episode. It feeds the recorded answers to the
 environment, and everything else must match: prompt, replies, limits, end and reward. `resume` does
 the same for a partial episode.
@@ -178,6 +182,7 @@ def resume(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
     played = _played(episode, rules)
     if isinstance(played, Refusal):
         return played
+    # `played.episode` is set once the conversation has ended, which is too early here.
     if played.episode is not None or episode.is_cut:
         return _differs(Reason.WRONG_END, len(played.tokens), played)
     if episode.tokens != tuple(played.tokens):
@@ -189,12 +194,15 @@ def resume(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
 
 
 def _played(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
-    """Feeds the answers to a new conversation, checking the transcript up to the last one."""
+    """Feeds the answers to a new conversation, checking the transcript up to the last one.
+
+    Raises `EnvironmentFailed` if the environment fails on this machine.
+    """
     if refusal := _foreign(episode, rules):
         return refusal
     try:
         conversation = rules.conversation(episode.trajectory)
-    except EnvironmentFailed:
+    except EnvironmentFailed:  # It is a ValueError too, which the next clause must not catch.
         raise
     except ValueError:  # The prompt leaves no room for an answer, so nobody plays this task.
         return Refusal(Reason.NOT_ASSIGNED, 0)
@@ -209,6 +217,7 @@ def _played(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
         if not _has_valid_end(chosen, conversation.request()):
             return Refusal(Reason.WRONG_LENGTH, answer.end - 1)
         tokens = zip(chosen, answer.logprobs, answer.versions, strict=True)
+        # A reported failure is believed, so the environment does not see that last answer.
         is_failure = episode.has_failed and answer is episode.answers[-1]
         take = conversation.failed if is_failure else conversation.answered
         take([Token(*token) for token in tokens])
@@ -240,6 +249,7 @@ def _has_valid_end(chosen: Sequence[int], request: Request) -> bool:
 
 
 def _end_refusal(episode: Episode, conversation: Conversation) -> Refusal | None:
+    """Refuses an episode whose tokens, end or reward differ from the replayed conversation's."""
     end = len(conversation.tokens)
     if episode.tokens != tuple(conversation.tokens):
         difference = _first_difference(episode.tokens, conversation.tokens)

@@ -1,5 +1,9 @@
 """Decides which worker generates each turn of one step's rollouts.
 
+A *turn* is one answer of the model, on which an environment then acts. A *trajectory* is a series
+of turns, and the trajectories of a *group* share a prompt. The *dispatcher* is the node that hands
+out the turns of a step, and it takes each trajectory through these stages:
+
     WAITING --Place--> GENERATING --TurnFinished--> ACTING --TurnReady--> WAITING (next turn)
                                                        \\--TrajectoryEnded--> ENDED
     GENERATING, ACTING --failed, lost, too late--> WAITING (same turn); GIVEN_UP after `TRIES_MAX`
@@ -141,6 +145,7 @@ class Placement:
         self._rules = rules
         self._replicas: dict[PeerId, Replica] = {}
         self._unreported = set(ask)
+        """The workers whose first report must arrive before anything is placed."""
         self._collect_until = now + COLLECT_S
         self._installing: set[PeerId] = set()
         """Replicas that lack the step's weights. Turns placed there are only reserved."""
@@ -148,6 +153,7 @@ class Placement:
         """The end of the reservations, which is set when the first worker has the weights."""
         self._ends = now + rules.step_s_max
         self._reviewed = -math.inf
+        """When all waiting turns were last reconsidered."""
         self._new_replicas: set[PeerId] = set()
         """Replicas whose load has changed since the last placement."""
         self._new_waiting: set[int] = set()
@@ -221,6 +227,7 @@ class Placement:
                 trajectory.computed = 0
 
     def _load_reported(self, event: LoadReported, now: float) -> Iterator[Action]:
+        """Updates the worker's replica, sends its reserved turns, and notes what it holds."""
         replica = self._replicas.get(event.worker)
         if replica is None:
             replica = Replica(event.worker, event.load, event.rtt_s)
@@ -268,6 +275,7 @@ class Placement:
             yield from self._requeue(trajectory, event.reason, now)
 
     def _turn_revoked(self, event: TurnRevoked, now: float) -> Iterator[Action]:
+        """Takes the trajectory back to a turn that has failed verification, and requeues that."""
         trajectory = self._trajectory(event.turn)
         turn = event.turn.turn
         if (
@@ -286,7 +294,10 @@ class Placement:
         yield from self._requeue(trajectory, "it failed verification", now)
 
     def _on_progress(self, held: Held, worker: PeerId | None, now: float) -> Iterator[Action]:
-        """Advances the trajectory to a reported turn, or withdraws that turn if it is stale."""
+        """Advances the trajectory to a reported turn, or withdraws that turn if it is stale.
+
+        `worker` is None if the dispatcher itself has the turn's tokens.
+        """
         trajectory = self._trajectory(held.turn)
         if trajectory is None or not self._is_plausible(held, trajectory):
             return
@@ -328,6 +339,8 @@ class Placement:
             length = min(held.num_tokens, self._rules.tokens_max)
             self.expectations.grew(max(0, length - trajectory.prompt_tokens))
         trajectory.num_tokens = held.num_tokens
+        # While the environment acts, the reported length includes the answer. It replaces the
+        # prompt's length only if the turn is new to us.
         if holding is not Holding.ACTING or turn > before:
             trajectory.prompt_tokens = held.num_tokens
         if holding is Holding.READY:
@@ -359,6 +372,7 @@ class Placement:
         trajectory.deadline = now + (rules.turn_s_min if generating else rules.act_s_max)
 
     def _beyond_limits(self, trajectory: Trajectory, now: float) -> Iterator[Action]:
+        """Gives up the trajectory if it has too many turns or tokens."""
         if trajectory.turn >= self._rules.turns_max:
             yield from self._give_up(trajectory, f"more than {self._rules.turns_max} turns", now)
         elif trajectory.num_tokens > self._rules.tokens_max:
@@ -421,6 +435,7 @@ class Placement:
         trajectory.home = worker
 
     def _forget(self, trajectory: Trajectory) -> None:
+        """Removes the trajectory from every replica's residents and estimated cache."""
         for replica in self._replicas.values():
             replica.residents.discard(trajectory.id)
             replica.memory.forget(trajectory.id)
@@ -444,6 +459,7 @@ class Placement:
     def _sticky(self, waiting: Sequence[Trajectory], now: float) -> Iterator[Action]:
         """Places each turn on its previous replica, or else on the least loaded."""
         for trajectory in sorted(waiting, key=lambda t: (t.since, t.id)):
+            # No replica has the empty name, so a trajectory without a home finds none.
             replica = self._replicas.get(trajectory.home or PeerId(""))
             if replica is None:
                 replica = min(self._replicas.values(), key=lambda r: (r.num_generating, r.name))
@@ -466,7 +482,10 @@ class Placement:
             yield from self._place(self.trajectories[candidate.need.trajectory], replica, now)
 
     def _queues(self, waiting: Sequence[Trajectory], now: float) -> list[deque[Candidate]]:
-        """Returns one queue per resumed trajectory, and one per group for new trajectories."""
+        """Returns one queue per resumed trajectory, and one per group for new trajectories.
+
+        A trajectory is *resumed* from its second turn on. A group's first turns are all alike.
+        """
         resumed: list[deque[Candidate]] = []
         new: dict[int, deque[Candidate]] = {}
         for trajectory in waiting:
@@ -490,6 +509,7 @@ class Placement:
         )
 
     def _place(self, trajectory: Trajectory, replica: Replica, now: float) -> Iterator[Place]:
+        """Assigns the turn to the replica, or only reserves it while the replica is installing."""
         need = self._need(trajectory)
         computed = trajectory.computed if trajectory.home == replica.name else 0
         expected_s = max(replica.turn_s(need, now), replica.cycle_s)
@@ -511,6 +531,7 @@ class Placement:
         return Place(replica.name, turn_id(self.step, trajectory))
 
     def _need(self, trajectory: Trajectory) -> Need:
+        """Returns the size of the trajectory's current turn, and estimates of what will follow."""
         group = trajectory.group
         return Need(
             trajectory.id,
@@ -525,6 +546,7 @@ class Placement:
     def _num_wanted(self, replica: Replica) -> int:
         """Returns WAR's cap on a window: the active trajectories plus a share of the waiting."""
         waiting = sum(t.stage is TrajectoryStage.WAITING for t in self.trajectories)
+        # The double negation rounds the share up.
         return replica.num_active + -(-waiting // len(self._replicas))
 
     def _trajectory(self, turn: TurnId) -> Trajectory | None:

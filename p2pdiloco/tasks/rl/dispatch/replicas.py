@@ -8,6 +8,11 @@ speed:
         + expected turns * (link + expected tokens * seconds per token at the batch with it)
 
 The estimate covers all remaining turns, since a trajectory usually stays on its replica.
+
+A *replica* is one worker's generation engine, and `turns.py` defines turns, trajectories and
+groups. The engine has *rows*, each of which generates one sequence at a time. Its *window* limits
+how many trajectories are active (`concurrency.py`). To *prefill* is to compute the uncached tokens
+of a prompt.
 """
 
 from collections import Counter, OrderedDict
@@ -55,12 +60,14 @@ class PrefixMemory:
     def num_cached(self, need: Need) -> int:
         """Returns how many tokens of the turn's prompt are cached."""
         shared = self._tokens.get(("group", need.group), 0)
+        # A suffix is of no use without the group's prompt before it.
         own = self._tokens.get(("trajectory", need.trajectory), 0) if shared else 0
         return min(shared + own, need.num_tokens)
 
     def keep(self, need: Need, capacity: int) -> None:
         """Records that the turn's prompt is cached."""
         self._put(("trajectory", need.trajectory), need.num_tokens - need.group_tokens)
+        # The group's prompt is put last, so that it is evicted after the suffixes that need it.
         self._put(("group", need.group), need.group_tokens)
         while self._total > capacity:
             self._total -= self._tokens.popitem(last=False)[1]
@@ -104,12 +111,15 @@ class Replica:
         self._active: dict[int, _Active] = {}
         self._own_tokens = 0.0
         self._later_tokens = 0.0
+        """This and `_own_tokens` are the sums of those values of `Need` over the active turns."""
         self._groups: Counter[int] = Counter()
         """Active trajectories of each group that has any."""
         self._group_tokens = 0
+        """The total length of those groups' prompts."""
         self.cycle_s = 0.0
         """Mean time of a trajectory per turn here, environment included; 0 before it is known."""
         self._prefilled_at = 0.0
+        """When the prompts of all turns placed so far are expected to be computed."""
 
     def reported(self, load: Load, rtt_s: float) -> None:
         self.load = load
@@ -192,7 +202,11 @@ class Replica:
         self.residents.add(need.trajectory)
 
     def finished(self, need: Need, num_reused: int, num_wanted: int) -> None:
-        """Records a generated turn. `need` includes the answer; `num_wanted` caps the window."""
+        """Records a generated turn. `need` includes the answer; `num_wanted` caps the window.
+
+        `num_reused` counts the prompt's tokens that came from the cache. Their share of those that
+        were computed here before is the hit rate, by which the window adapts.
+        """
         active = self._active.get(need.trajectory)
         self.memory.keep(need, self.load.cache_tokens)
         if active is None or not active.generating:

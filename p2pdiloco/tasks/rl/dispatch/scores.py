@@ -1,5 +1,9 @@
 """Matches waiting turns to replicas with free slots.
 
+A *replica* is one worker's generation engine, and a trajectory's *home* is the replica that last
+worked on it. `pairs` repeatedly takes the pair of turn and replica that ranks highest. A *form*
+supplies the ranking: `War` follows a paper, and `Swarm` is ours, for replicas of different speeds.
+
 WAR (arXiv 2607.17299) scores pairs of request and replica:
 
     S = [t > share * ttl] * WAITING * t + TURNS * T_g + CACHE * H + IN_FLIGHT * N
@@ -123,6 +127,7 @@ class Swarm:
         cached = replica.memory.num_cached(need)
         history = need.num_tokens - need.group_tokens
         is_cached = cached > need.group_tokens + history / 2
+        # This is 0 for a new trajectory, 1 if most of its history is cached here, and else 0.5.
         resumes = 0.5 * (history > 0) * (1 + is_cached)
         is_pressed = self.order == "by use" and replica.use > USE_PRESSED
         prefers_short = is_pressed or self.order == "short first"
@@ -157,6 +162,7 @@ class Swarm:
         return penalized_s(replica) <= min(map(penalized_s, self.replicas))
 
     def _completion_s(self, candidate: Candidate, replica: Replica) -> float:
+        # Each replica is assumed to have an equal share of the waiting turns ahead of this one.
         ahead = self.num_waiting / len(self.replicas)
         is_home = candidate.home == replica.name
         return replica.completion_s(candidate.need, ahead, self.now, is_home=is_home)
@@ -179,6 +185,7 @@ def pairs(
     all replicas.
     """
     all_queues = range(len(queues))
+    # For each replica, these are the indexes of the queues that it considers.
     offers = [set(all_queues if each.name in new_replicas else new_queues) for each in replicas]
     while True:
         rankings = [
@@ -234,6 +241,7 @@ class _Ranking:
     @property
     def best(self) -> tuple[Key, int, int] | None:
         """The best pair's entry, or None if there is none."""
+        # Placements on other replicas may have emptied a queue since it was ranked here.
         while self._ranked and not self._queues[-self._ranked[-1][2]]:
             self._ranked.pop()
         return self._ranked[-1] if self._ranked else None
