@@ -275,7 +275,7 @@ def _ending(file: Path) -> str:
 def _split(name: str) -> str | None:
     """Returns the split that a word of the name stands for, as in seg_train or "Test Images"."""
     words = [word.lower() for word in _WORD.findall(name)]
-    stems = {_SPLIT_ENDING.sub("", word) or word for word in words}
+    stems = {word if word in _SPLITS else _SPLIT_ENDING.sub("", word) for word in words}
     return next((split for split in _SPLITS if split in stems), None)
 
 

@@ -16,7 +16,7 @@ from PIL import ExifTags, Image
 
 from p2pdiloco.data.images import shards as image_shards
 from p2pdiloco.data.images.decoding import decode_image
-from p2pdiloco.data.images.folders import look_like_images
+from p2pdiloco.data.images.folders import HELD_OUT_SPLITS, look_like_images
 from p2pdiloco.data.images.reader import open_images, prepare_images
 from p2pdiloco.data.images.shards import Classes, ImageShard, ImageStream, write_image_shards
 from p2pdiloco.data.limits import RowError
@@ -163,6 +163,7 @@ def test_val_is_held_out_and_a_class_that_it_lacks_gives_up_some(
         ("trainset", "valset"),
         ("TrainData", "test1"),
         ("train/train", "test/test"),
+        *(("train", split) for split in HELD_OUT_SPLITS),
     ],
 )
 def test_splits_are_recognized_by_a_word_of_their_name(
