@@ -31,7 +31,11 @@ from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE, read_model, wri
 from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.storage.files import logging_store_errors, require_free_directory
+from p2pdiloco_daemon.storage.files import (
+    logging_store_errors,
+    remove_killed_exports,
+    require_free_directory,
+)
 from p2pdiloco_daemon.system.output import queuing_children
 from p2pdiloco_daemon.system.processes.call import call_in_child
 from p2pdiloco_daemon.system.processes.forked_command import start_command
@@ -93,6 +97,8 @@ class FinalExport:
         If this run was exported to such a folder before, `out` is changed to that folder.
         """
         note = read_model(self._note_path, _Note)
+        if note:  # What a killed export has left there must not be taken for the model.
+            remove_killed_exports(Path(note.path))
         if self.out and note and _is_numbered(Path(note.path), self.out.absolute()):
             self.out = Path(note.path)
         elif self.out and _is_an_export(self.out):

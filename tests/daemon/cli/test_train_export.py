@@ -3,8 +3,11 @@
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 
 from p2pdiloco_daemon.cli import train_export
+from p2pdiloco_daemon.first_peer.directory import write_model
 from p2pdiloco_daemon.system.processes import forked_command, watchdog
 
 
@@ -31,3 +34,22 @@ def test_a_gguf_file_from_before_the_model_is_not_taken_for_its_own(tmp_path) ->
         card.write_text("---\ntags:\n- p2pdiloco\n---\n")
         os.utime(card, (age, age))
     assert train_export._place_after(tmp_path / "a", "gguf") == tmp_path / "a-gguf-2"
+
+
+def test_what_a_killed_export_has_left_is_not_taken_for_the_model(tmp_path, monkeypatch) -> None:
+    out = tmp_path / "out"
+    out.mkdir()
+    killed = (
+        "import os, pathlib, sys\n"
+        "from p2pdiloco_daemon.storage.files import unfinished_export\n"
+        "with unfinished_export(pathlib.Path(sys.argv[1])):\n"
+        "    os._exit(9)\n"
+    )
+    assert subprocess.run([sys.executable, "-c", killed, str(out)], check=False).returncode == 9
+    assert any(out.iterdir())
+    export = train_export.FinalExport(file=tmp_path / "a.toml", directory=tmp_path, out=out)
+    export._note_path.parent.mkdir(exist_ok=True)
+    write_model(export._note_path, train_export._Note(path=str(out), merges=(0, 1)))
+    export.require_place()
+    monkeypatch.setattr(forked_command, "cli_command", lambda *_: ["false"])
+    assert not asyncio.run(train_export._export(out, [], None))
