@@ -411,7 +411,7 @@ def _close_earlier(model: nn.Module, request: AttachRequest) -> None:
     For the same model it does not wait for a last merge, because the script may have loaded other
     weights into the model.
     """
-    for earlier in _OPEN:
+    for earlier in _OPEN.copy():  # Closing a swarm removes it from the list.
         if unwrapped(earlier._model) is unwrapped(model):
             earlier.close(linger=False)
         elif request.repeats(earlier._request):
