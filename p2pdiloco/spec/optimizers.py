@@ -1,4 +1,13 @@
-"""The tables [inner] and [outer] of the run spec."""
+"""The tables [inner] and [outer] of the run spec.
+
+An *update* is one step of the inner optimizer. The run counts its work in *inner steps* instead, so
+that members with different batch sizes can be compared. Unless `batch_divisor` is set, an inner
+step is one batch of `batch_size`. With a batch of 16 and a divisor of 4, it is 4 examples, and an
+update on the whole batch counts as 4 steps.
+
+`added` declares a key that is newer than the first release. Such a key is left out of the signed
+spec while it has its default, so that older nodes can still join.
+"""
 
 import math
 from typing import Literal, Self
@@ -15,11 +24,11 @@ class InnerSpec(Section):
     """`muon`: Muon for the hidden matrices and AdamW for the rest. It learns more per step, but its
     step is slow for wide models with small batches."""
     muon_learning_rate: float = added(0.01, gt=0, le=1)
-    """Muon's peak; it follows the same schedule."""
+    """Muon's peak learning rate. It has the same warm-up and schedule as AdamW's."""
     muon_momentum: Share = added(0.8)
     """The decay of Muon's momentum."""
     learning_rate: float = Field(default=3e-3, gt=0, le=1)
-    """AdamW's peak, reached after the warm-up."""
+    """AdamW's peak learning rate, reached after the warm-up."""
     betas: tuple[Share, Share] = (0.9, 0.95)
     """Decay of Adam's first and second moment."""
     dpo_beta: float = added(0.1, gt=0, le=100)
@@ -27,25 +36,32 @@ class InnerSpec(Section):
     weight_decay: float = Field(default=0.1, ge=0, le=1)
     """Decoupled from the gradient; matrices only."""
     warmup_steps: int = Field(default=20, ge=0)
-    """Steps of linear warm-up. With sync.adaptive they are the run's, otherwise each node's own."""
+    """The updates over which the learning rates rise linearly to their peaks. With sync.adaptive
+    the count follows the whole run's progress, so a late joiner does not warm up again. Otherwise
+    each node counts its own updates."""
     schedule: Literal["constant", "cosine", "linear"] = "constant"
     """The schedule after the warm-up. `linear` falls to zero at the run's end, also an amended one,
     and is constant in a run without an end."""
     decay_steps: int = Field(default=4000, ge=1)
-    """Whole batches after which `cosine` has come down to a tenth of the rate, and stays."""
+    """The length of the schedule `cosine`, including the warm-up, in batches of batch_size. The
+    learning rates have then fallen to a tenth of their peaks, and stay there."""
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
     """Sequences, conversations or images per update and node, in micro-batches as needed."""
     batch_divisor: Literal[1, 2, 4, 8, 16] = added(1)
-    """With autoscale: a member may divide batch_size by up to this, as far as its device stays busy
-    and the examples divide evenly. Steps then count the smallest of these batches."""
+    """With autoscale: the largest factor by which a member may make its batch smaller than
+    batch_size, as far as the examples divide evenly. One inner step then stands for the smallest
+    such batch, and an update on a larger one counts as several steps."""
     critical_batch_size: int = added(0, ge=0, le=1 << 16)
-    """With a divided batch: the examples of all members in an update at which a run needs twice the
-    fewest updates. Each member derives its fastest batch from this and from what an update costs
-    it, and may exceed batch_size for that. With 0 it only keeps its device busy."""
+    """With batch_divisor: the critical batch size, in examples per update of all members together.
+    Beyond it, a larger batch saves few updates; at it, a run needs twice as many as with an
+    unlimited batch. From this and the time that its updates take, each member chooses the batch
+    with which it learns fastest, which may also be larger than batch_size. With 0, a member takes
+    the smallest batch that keeps its device busy."""
     autoscale: bool = added(False)
-    """Whether batch_size and the learning rates are those of one machine alone, and are scaled up,
-    with the outer step, to suit the period and the number of members. It needs sync.adaptive, and
-    has no effect on RL and scripts, or on paced runs before the rules "0.5"."""
+    """Whether the run scales its settings to the swarm. batch_size and the learning rates are then
+    given as for one machine alone. The run scales them, and the outer step, to suit the number of
+    members and the time between merges. This needs sync.adaptive. It has no effect on RL and
+    scripts, or if sync.pacing is set and sync.rules is older than "0.5"."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -68,8 +84,14 @@ class InnerSpec(Section):
 
     @model_validator(mode="after")
     def _decay_after_warmup(self, info: ValidationInfo) -> Self:
-        is_early = self.decay_steps <= self.warmup_steps and self.is_final(info, "warmup_steps")
-        if self.schedule == "cosine" and is_early:
+        """Refuses a cosine schedule that has no batches left for its decay.
+
+        The decay runs from batch `warmup_steps` to batch `decay_steps`, so here both keys count
+        batches of `batch_size`; see `learn.local_model.learning_rate_at`.
+        """
+        if not self.is_final(info, "warmup_steps"):
+            return self  # The draft leaves the key out, and its recipe may still change it.
+        if self.schedule == "cosine" and self.decay_steps <= self.warmup_steps:
             raise ValueError(
                 f"decay_steps must be larger than warmup_steps = {self.warmup_steps}, "
                 f"got {self.decay_steps}"
@@ -85,11 +107,15 @@ class OuterSpec(Section):
     momentum: Share = 0.3
     """0 merges by plain steps."""
     trend_decay: Share = added(0.0)
-    """With inner.autoscale, in place of momentum: the decay of the outer EMA, a moving average of
-    the merges. Each step adds more of it in a larger swarm. 0 keeps none."""
+    """With inner.autoscale, in place of momentum: the decay of the outer EMA, the exponential
+    moving average of the merged outer gradients. Each outer step adds the EMA times a factor that
+    grows with the number of members. With 0 the run has no outer EMA."""
 
     @model_validator(mode="after")
     def _one_momentum(self, info: ValidationInfo) -> Self:
-        if self.trend_decay and self.momentum and self.is_final(info, "momentum"):
+        """Refuses an outer EMA beside a momentum, since a fragment stores only one of the two."""
+        if not self.is_final(info, "momentum"):
+            return self  # The draft leaves the key out, and its recipe may still change it.
+        if self.trend_decay and self.momentum:
             raise ValueError(f"trend_decay needs momentum = 0, got {self.momentum}")
         return self

@@ -3,6 +3,33 @@
 `toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange. A
 spec is a *draft* until it has the table [genesis], which describes the initial weights. From then
 on it is a *run*. The rules of a single task are in that task's definition.
+
+A *release*, such as 0.5.0, is a version of the program. Drafts and runs must mean the same under
+every later release, and three keys of the spec see to that:
+
+- `defaults` names the release whose *recipe*, a table of tuned settings, fills in the keys that a
+  draft leaves out. It matters only until signing, because a run keeps the resulting values.
+- `sync.rules` names the release whose way of timing rounds the run keeps. It is an ordinary signed
+  key, which a recipe may set.
+- `protocol_version` is a whole number that says which nodes can join. It is computed at signing, as
+  the lowest protocol that supports everything the run uses, including its rules. Older nodes
+  therefore join if they can, and otherwise tell their users to update. `PROTOCOL_VERSION` is the
+  oldest protocol, and `PROTOCOL_VERSION_MAX` the newest. `docs/reference/protocol.md` lists the
+  release that brought each.
+
+So a release chooses `defaults`, its recipe chooses the rules and other keys, and those decide the
+protocol. `RunSpec.features` turns the rules and the protocol into named behaviours.
+
+To add a key:
+
+1. Declare it in its table with `added`, and with the default that means what runs did before. If
+   new runs should get another value, set that in the newest recipe.
+2. Give it a constant below, with the protocol of the first release that knows the key.
+3. Test for it in `_settings_protocol_version` if it changes how members train or merge, or in
+   `protocol_version_with` if it describes the data or the genesis. Both raise the run's protocol,
+   but only the first also makes `takes_orders` true.
+
+A change of behaviour that has no key of its own belongs in `features.py` instead.
 """
 
 import math
@@ -37,14 +64,13 @@ KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", DEFAULTS)
 """The values that the key `defaults` may have."""
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
-"""The most tokens of an RL trajectory. At up to 12 bytes each, they must fit a message of 1 MiB."""
+"""The most tokens of an RL trajectory. At up to 12 bytes each, they must fit a message of 1 MiB.
+
+The task `rl` checks `data.sequence_length` against this.
+"""
 
 MANIFEST_PROTOCOL_VERSION = 2
-"""The protocol of a run with a manifest.
-
-A run asks for the lowest protocol that supports everything it uses. Older nodes therefore join if
-they can, and otherwise tell their users to update.
-"""
+"""The protocol of a run with a manifest."""
 
 ADAPTIVE_PROTOCOL_VERSION = 3
 """The protocol of a run with sparse payloads, adaptive rounds, kept steps or Muon."""
@@ -54,7 +80,10 @@ ORDERS_PROTOCOL_VERSION = 4
 """
 
 POLICY_PROTOCOL_VERSION = 5
-"""The protocol of an RL run that knows end tokens, or has an adapter or a task of its own."""
+"""The protocol of an RL run with a manifest, which lists the tokens that end an answer.
+
+Every RL run with an adapter or a task of its own has a manifest.
+"""
 
 STEERING_PROTOCOL_VERSION = 6
 """The protocol of a run whose rates decay towards its end, that scales its settings, or whose
@@ -69,6 +98,15 @@ outer EMA or the rules of 0.4."""
 
 RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 10}
 """The protocol that each value of `sync.rules` needs."""
+
+_DIVIDED_BATCH_PROTOCOL_VERSION = 9
+"""The protocol of a run that has inner.batch_divisor or the merge rule `normalized`."""
+
+_PROMPT_KEYS_PROTOCOL_VERSION = 9
+"""The protocol of a run that has data.labelled, data.system or several prompt columns."""
+
+_RL_BY_RULES_PROTOCOL_VERSION = 9
+"""The first protocol after 8, in which the rules decide again whether an RL run follows TRL."""
 
 CRITICAL_BATCH_PROTOCOL_VERSION = 10
 """The protocol of a run that has a critical batch."""
@@ -91,9 +129,9 @@ class RunSpec(Section):
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     defaults: str | None = added(None)
-    """The release whose recipe fills in the keys that a draft leaves out: "0.3" to "0.6", or "0.2"
-    for what 0.2.0 made of the file. Without this key a file means what it did in 0.3.0, which often
-    differs from 0.2.0. It is not part of the signed spec."""
+    """The release whose recipe, its table of tuned settings, fills in the keys that a draft leaves
+    out: "0.2" to "0.6". A file without this key is read as 0.3.0 read it. That often differs from
+    0.2.0, so a file from that release needs "0.2". The key is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order; in RL under the rules "0.5", also the
     tasks and the sampling."""
@@ -104,7 +142,7 @@ class RunSpec(Section):
     `dpo`: prefer the chosen answers of pairs; `pictures`: predict the answers of conversations
     about pictures; `vision`: classify images; or PACKAGE:NAME, the task of an installed package.
     Left out, it is text or chat, as the data suggests."""
-    task_options: ModelConfig | None = added(None)
+    task_options: ModelConfig | None = added(None)  # That type is any table of JSON values.
     """A table with the keys that the task of an installed package declares."""
     model: ModelSpec = ModelSpec(preset="tiny")
     adapter: AdapterSpec | None = added(None)
@@ -174,8 +212,8 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
-    def _gossip_needs_no_synchronizer(self) -> Self:
-        """Refuses screening and the averaging of buffers in gossip, as both need a synchronizer."""
+    def _no_key_needs_a_synchronizer_in_gossip(self) -> Self:
+        """Refuses `security.robust` and merged buffers in gossip, as both need a synchronizer."""
         if not self.sync.gossips:
             return self
         if self.security.robust:
@@ -254,9 +292,10 @@ class RunSpec(Section):
     def _mix2_wait_has_adaptive_rounds(self) -> Self:
         """Refuses `sync.mix2_wait_share` in fixed rounds.
 
-        Learners limit their waiting to that share by skipping the Mix2 of some rounds, and only
-        adaptive rounds of gossip can skip one. The check waits while a recipe may still fill in
-        the keys that it reads.
+        *Mix2* is the part of a gossip round in which learners stop and wait for each other's outer
+        gradients. They keep that time to the given share by skipping the Mix2 of some rounds, and
+        only adaptive rounds can skip one. A draft is not checked until its recipe has filled in
+        the keys that decide this.
         """
         awaits_recipe = self.defaults not in (None, "0.2")
         if awaits_recipe or not self.sync.tunes_mix2:
@@ -266,7 +305,7 @@ class RunSpec(Section):
                 "sync.mix2_wait_share needs sync.adaptive = true, because fixed rounds all have a "
                 "Mix2; remove the key"
             )
-        if not self.steers_learners:
+        if not self.steers_learners:  # Gossip has adaptive rounds only from protocol 6 on.
             raise ValueError(
                 'sync.mix2_wait_share needs inner.autoscale = true or inner.schedule = "linear", '
                 "without which the rounds of gossip are fixed and all have a Mix2; remove the key"
@@ -293,7 +332,8 @@ class RunSpec(Section):
     def architecture(self) -> ModelSpec:
         """The model that a node builds.
 
-        In a run, the checkpoint's config replaces the checkpoint, whose weights became the genesis.
+        A run that began with a checkpoint is built from the config that its genesis has stored.
+        Nodes get the weights from the run, so they do not need the checkpoint itself.
         """
         config = self.genesis.config if self.genesis else None
         return ModelSpec(config=config) if config is not None else self.model
@@ -394,7 +434,10 @@ class RunSpec(Section):
 
     @property
     def needs_protocol_3(self) -> bool:
-        """Whether the draft has sparse payloads, adaptive rounds, kept steps or Muon."""
+        """Whether the draft has sparse payloads, adaptive rounds, kept steps or Muon.
+
+        `takes_orders` and `steers_learners` are the same kind of test, for protocols 4 and 6.
+        """
         sync = self.sync
         is_sparse = "sparse" in (sync.wire, sync.mix_wire) or sync.merge == "senders"
         uses_muon = self.inner.optimizer == "muon"
@@ -402,39 +445,48 @@ class RunSpec(Section):
 
     @property
     def features(self) -> Features:
+        """The behaviours that follow from the rules and the protocol.
+
+        A draft's protocol is not computed yet, so a draft has only the features of its rules.
+        """
         return features_of(self.protocol_version, self.sync.rules, self.plans_rounds)
 
     @property
     def rounds_protocol_version(self) -> int:
-        """The protocol version that the task and the settings of the rounds need.
+        """The protocol that the task and the settings of training and merging need.
 
-        Those settings are the rules, the batch, the common start, Mix2 and the outer EMA.
+        It covers the keys of protocol 8 and later. `protocol_version_with` adds the earlier keys,
+        the data and the genesis.
         """
         return max(self.task_definition.least_protocol, self._settings_protocol_version())
 
     def _settings_protocol_version(self) -> int:
-        """Returns the protocol version that the settings of the rounds need, whatever the task."""
-        if self.inner.critical_batch_size:
-            return CRITICAL_BATCH_PROTOCOL_VERSION
-        if self.sync.tunes_mix2:
-            return MIX2_WAIT_PROTOCOL_VERSION
-        version = RULES_PROTOCOL_VERSIONS[self.sync.rules]
-        if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
-            return max(version, RULES_PROTOCOL_VERSIONS["0.5"])
+        """Returns the highest protocol that a setting of training or merging needs."""
+        needed = [RULES_PROTOCOL_VERSIONS[self.sync.rules]]
         resumes_adapter = self.adapter and self.adapter.start
-        has_key_of_protocol_8 = self.sync.wait_for or self.outer.trend_decay or resumes_adapter
-        if version > PROTOCOL_VERSION or not has_key_of_protocol_8:
-            return version
-        if self.rl and not self.features.follows_trl:
-            # In protocol 8, nodes of 0.4.0 follow TRL whatever the run's rules say.
-            return RULES_PROTOCOL_VERSIONS["0.5"]
-        return COMMON_START_PROTOCOL_VERSION
+        if self.sync.wait_for or self.outer.trend_decay or resumes_adapter:
+            needed.append(COMMON_START_PROTOCOL_VERSION)
+            # In protocol 8, RL follows TRL whatever the rules say, because 0.4.0 does. A run that
+            # does not follow TRL must therefore skip that protocol, which keeps those nodes out.
+            # `features` goes by the protocol that the spec has so far, so a run that 0.4.0 has
+            # signed stays at 8.
+            if self.rl and not self.features.follows_trl:
+                needed.append(_RL_BY_RULES_PROTOCOL_VERSION)
+        if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
+            needed.append(_DIVIDED_BATCH_PROTOCOL_VERSION)
+        if self.inner.critical_batch_size:
+            needed.append(CRITICAL_BATCH_PROTOCOL_VERSION)
+        if self.sync.tunes_mix2:
+            needed.append(MIX2_WAIT_PROTOCOL_VERSION)
+        return max(needed)
 
     @property
     def can_autoscale(self) -> bool:
-        """Whether the period is free to adapt to the links, and the node may steer its learner."""
+        """Whether the period may adapt to the links, and the node controls its batch and rates."""
         sync = self.sync
-        period_can_adapt = self.features.always_fills_links or not sync.slack_steps
+        is_paced = sync.slack_steps > 0
+        # Before the rules of 0.5, a run that paces its merges keeps the period of its spec.
+        period_can_adapt = self.features.always_fills_links or not is_paced
         return sync.strategy == "quorum" and period_can_adapt and self.traits.is_steered
 
     @property
@@ -449,7 +501,11 @@ class RunSpec(Section):
 
     @property
     def has_forecast(self) -> bool:
-        """Whether the run is of the kind for which the forecast of its speed-up was calibrated."""
+        """Whether the run is of the kind for which the forecast of its speed-up was calibrated.
+
+        That is a scaled adapter with an outer EMA and sparse payloads, in adaptive rounds under the
+        rules of 0.4 or later.
+        """
         has_fitted_payloads = self.sync.is_sparse and self.features.fits_payloads
         has_adapter_with_ema = bool(self.adapter and self.outer.trend_decay)
         return self.autoscales and has_fitted_payloads and has_adapter_with_ema
@@ -461,8 +517,12 @@ class RunSpec(Section):
 
     @property
     def steers_learners(self) -> bool:
-        """Whether the draft has a linear schedule, autoscale or its own momentum for Muon, which
-        all need protocol 6."""
+        """Whether the draft has a key of [inner] that needs protocol 6.
+
+        The name comes from the linear schedule and autoscale, with which a node changes its
+        learner's rates during the run. Muon's momentum only came with the same protocol. Whether a
+        task lets its node do that at all is `traits.is_steered`.
+        """
         inner = self.inner
         default_momentum = InnerSpec.model_fields["muon_momentum"].default
         has_own_momentum = inner.muon_momentum != default_momentum
@@ -486,13 +546,17 @@ class RunSpec(Section):
 
     @property
     def end_tokens(self) -> int | None:
-        """The number of merged tokens at which the run ends, unless the owner amends it."""
+        """The number of merged tokens at which the run ends, unless the owner amends it.
+
+        It has nothing to do with `manifest.end_tokens`, the ids of the tokens that end an answer.
+        """
         if self.end.epochs and self.genesis and self.genesis.epoch_tokens:
             return math.ceil(self.end.epochs * self.genesis.epoch_tokens)
         return self.end.tokens
 
     def protocol_version_with(self, genesis: GenesisSpec) -> int:
         """Returns the lowest protocol version that the draft needs once it has this genesis."""
+        # Each test overrides those before it, so they must stay in the order of their versions.
         version = MANIFEST_PROTOCOL_VERSION if genesis.manifest else self.protocol_version
         if self.needs_protocol_3:
             version = ADAPTIVE_PROTOCOL_VERSION
@@ -506,7 +570,7 @@ class RunSpec(Section):
             version = INVITES_PROTOCOL_VERSION
         data = self.data
         if data.labelled or data.system is not None or isinstance(data.prompt_column, tuple):
-            version = RULES_PROTOCOL_VERSIONS["0.5"]
+            version = _PROMPT_KEYS_PROTOCOL_VERSION
         if data.chosen_column or data.class_names or not data.header:
             version = DATA_KEYS_PROTOCOL_VERSION
         if genesis.manifest and genesis.manifest.has_default_system:
