@@ -1,7 +1,9 @@
 """Lets hivemind 1.1.12 be imported with torch 2.16, which has removed `torch.jit.script`.
 
 Two modules of hivemind use that decorator. While they load, torch gets a stand-in that leaves the
-function as it is. All of hivemind stays usable, and nothing is imported in advance.
+function as it is. All of hivemind stays usable.
+
+Importing this module only installs an import hook, so it loads neither torch nor hivemind.
 """
 
 import sys

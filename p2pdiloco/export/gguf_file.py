@@ -1,14 +1,18 @@
 """Converts an exported language model to GGUF, for llama.cpp and Ollama.
 
-The package `gguf` has the format, the names of the tensors and the quantizer. This module adds a
-few architectures, each compared with llama.cpp by `benchmarks.finetuning.gguf_families`.
+The package `gguf` has the format, the names of the tensors and the quantizer, but converts no
+models. This module converts the few architectures in `ARCHITECTURES`, each compared with llama.cpp
+by `benchmarks.finetuning.gguf_families`.
+
+A tensor is passed around in *blocks* of rows, so that a large one need not be in memory at once.
+GGUF's own "blocks" are something else: a model's layers, or the values that share a scale.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import gguf
 import torch
@@ -38,20 +42,33 @@ from p2pdiloco.models.run_model import BlocksOf, in_memory
 
 TEXT_ALONE = "the GGUF file has the text model alone, without towers for images or sound"
 
-ARCHITECTURES = {kind: gguf.MODEL_ARCH[name] for kind, name in architectures.ARCHITECTURES.items()}
-_TYPES = {
-    "f16": (GGMLQuantizationType.F16, gguf.LlamaFileType.MOSTLY_F16),
-    "q8_0": (GGMLQuantizationType.Q8_0, gguf.LlamaFileType.MOSTLY_Q8_0),
+ARCHITECTURES = {
+    model_type: gguf.MODEL_ARCH[name] for model_type, name in architectures.ARCHITECTURES.items()
 }
 _KEPT_IN_FLOAT32 = ("ffn_gate_inp.weight", "position_embd.weight")
 _CONFIGS = ("config.json", "adapter_config.json")
+_TEST_CHAT_QUESTIONS = 2
+"""The questions in the made-up chat on which our tokens are compared with llama.cpp's."""
+
+
+class _Quantization(NamedTuple):
+    """The type in which most tensors are stored, and the name of that choice in the header."""
+
+    tensor_type: GGMLQuantizationType
+    file_type: gguf.LlamaFileType
+
+
+_QUANTIZATIONS = {
+    "f16": _Quantization(GGMLQuantizationType.F16, gguf.LlamaFileType.MOSTLY_F16),
+    "q8_0": _Quantization(GGMLQuantizationType.Q8_0, gguf.LlamaFileType.MOSTLY_Q8_0),
+}
 
 
 def require_writable(config: PretrainedConfig, tokenizer: PreTrainedTokenizerBase) -> None:
     """Raises the errors that `write_gguf` would raise for this text model's config and
     tokenizer."""
     writer = GGUFWriter(None, config.model_type)
-    _add_sizes(writer, config)
+    _add_hyperparameters(writer, config)
     add_vocabulary(writer, tokenizer, config.vocab_size, (), adds_bos=False)
 
 
@@ -69,9 +86,14 @@ def write_gguf(
 ) -> list[str]:
     """Writes `name`-`kind`.gguf and the Modelfiles from the export in `source`. Returns warnings.
 
-    The export needs no weights if they are given as `merged`. `progress` is first called with 0.
-    `lineage` is metadata in the terms of a model card. Our tokens are compared with llama.cpp's on
-    `texts`.
+    Args:
+        kind: The quantization, "f16" or "q8_0".
+        merged: A model whose adapter is merged into its base, and the function that yields the
+            values of its tensors. With it, `source` needs no weights.
+        progress: Gets the bytes written and their total. It is first called with 0.
+        lineage: The licence and the base model, under the keys of a model card.
+        system: The system message for the Modelfiles.
+        texts: Samples on which our tokens are compared with llama.cpp's.
     """
     model, blocks_of = merged or (load_export(source), in_memory)
     tokenizer = load_tokenizer(str(source))
@@ -80,32 +102,40 @@ def write_gguf(
     architectures.require_architecture(config.model_type)
     settings = GenerationConfig.from_pretrained(source) if merged else model.generation_config
     ends = end_tokens_of(tokenizer, settings)
+    # The header lists every tensor's shape before any data. The meta device gives them for free.
+    meta_tensors = _tensors(model, lambda tensor: [tensor.to("meta")])
+    shapes = {key: joined(blocks).shape for key, blocks in meta_tensors}
+    quantization = _QUANTIZATIONS[kind]
 
     def write(types: Mapping[str, GGMLQuantizationType]) -> list[str]:
+        """Writes the whole file, and returns the names of the tensors that overflow float16."""
         writer = GGUFWriter(path, gguf.MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
         writer.add_name(name)
         _add_lineage(writer, lineage or {})
-        writer.add_file_type(_TYPES[kind][1])
+        writer.add_file_type(quantization.file_type)
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
-        _add_sizes(writer, config)
+        _add_hyperparameters(writer, config)
         add_vocabulary(writer, tokenizer, config.vocab_size, ends, adds_bos(tokenizer))
         return _write_file(writer, shapes, types, _tensors(model, blocks_of), progress)
 
-    meta_tensors = _tensors(model, lambda tensor: [tensor.to("meta")])
-    shapes = {key: joined(blocks).shape for key, blocks in meta_tensors}
-    types = {key: _type(key, shape, _TYPES[kind][0]) for key, shape in shapes.items()}
+    types = {key: _type(key, shape, quantization.tensor_type) for key, shape in shapes.items()}
     overflowing = write(types)
-    if overflowing:
+    if overflowing:  # They need float32. That changes the header and all offsets, so start again.
         path.unlink()
         write(types | dict.fromkeys(overflowing, GGMLQuantizationType.F32))
+
     warnings = write_modelfile(path, tokenizer, settings, system)
-    chat = rendered(tokenizer, system, 2) if tokenizer.chat_template else None
+    chat = rendered(tokenizer, system, _TEST_CHAT_QUESTIONS) if tokenizer.chat_template else None
     warnings += compare_with_llama_cpp(tokenizer, [*texts, chat or ""])
-    return warnings if config is model.config else [*warnings, TEXT_ALONE]
+    is_multimodal = config is not model.config  # Such a model nests the config of its text model.
+    return [*warnings, TEXT_ALONE] if is_multimodal else warnings
 
 
 def load_export(source: Path) -> PreTrainedModel:
-    """Loads a whole model, or an adapter merged into its base."""
+    """Loads a whole model, or an adapter merged into its base.
+
+    If the adapter's config names no `task_type`, one is written into that file.
+    """
     if not (has_tokenizer(source) and any((source / name).exists() for name in _CONFIGS)):
         raise UserError(
             "--gguf needs a language model with its config and tokenizer, and this run lacks a "
@@ -114,11 +144,11 @@ def load_export(source: Path) -> PreTrainedModel:
         )
     if not (source / "adapter_config.json").exists():
         return load_checkpoint(str(source))
-    return _with_adapter_merged(source)
+    return _load_and_merge_adapter(source)
 
 
-def _with_adapter_merged(source: Path) -> PreTrainedModel:
-    """Loads an exported adapter with its base, and merges the two."""
+def _load_and_merge_adapter(source: Path) -> PreTrainedModel:
+    """Loads an exported adapter with its base, and merges the two. May edit its config on disk."""
     import peft  # Importing takes a second, which other exports can save.
 
     with editing(source / "adapter_config.json") as config:
@@ -151,15 +181,15 @@ def _add_lineage(writer: GGUFWriter, lineage: Mapping[str, Any]) -> None:
         writer.add_base_model_repo_url(0, f"https://huggingface.co/{base}")
 
 
-def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:
+def _add_hyperparameters(writer: GGUFWriter, config: PretrainedConfig) -> None:
     """Adds the model's hyperparameters, and refuses settings that llama.cpp cannot reproduce."""
     length = config.max_position_embeddings
-    kind = config.model_type
+    model_type = config.model_type
     writer.add_block_count(config.num_hidden_layers)
     writer.add_embedding_length(config.hidden_size)
     writer.add_head_count(config.num_attention_heads)
     writer.add_vocab_size(config.vocab_size)
-    if kind == "gpt2":
+    if model_type == "gpt2":
         _require(config, activation_function="gelu_new", scale_attn_by_inverse_layer_idx=False)
         _require(config, scale_attn_weights=True)
         writer.add_context_length(length)
@@ -173,7 +203,7 @@ def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:
     writer.add_rope_dimension_count(_head_size(config))
     writer.add_layer_norm_rms_eps(config.rms_norm_eps)
     _add_rope(writer, config)
-    if kind == "gemma3_text":
+    if model_type == "gemma3_text":
         _add_gemma(writer, config)
     else:
         _require(config, hidden_act="silu")
@@ -181,7 +211,7 @@ def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:
         # up to the length of the window.
         length = min(length, getattr(config, "sliding_window", None) or length)
     writer.add_context_length(length)
-    if kind == "qwen3_moe":
+    if model_type == "qwen3_moe":
         _require(config, norm_topk_prob=True, decoder_sparse_step=1, mlp_only_layers=[])
         writer.add_expert_count(config.num_experts)
         writer.add_expert_used_count(config.num_experts_per_tok)
@@ -190,15 +220,17 @@ def _add_sizes(writer: GGUFWriter, config: PretrainedConfig) -> None:
 
 def _add_rope(writer: GGUFWriter, config: PretrainedConfig) -> None:
     rope = config.rope_parameters.get("full_attention", config.rope_parameters)
-    kind = rope["rope_type"]
+    rope_type = rope["rope_type"]
     writer.add_rope_freq_base(rope["rope_theta"])
     plain = {"rope_type", "type", "rope_theta", "factor", "original_max_position_embeddings"}
-    if kind in ("linear", "yarn") and rope.keys() <= plain:
-        writer.add_rope_scaling_type(gguf.RopeScalingType(kind))
+    # Llama 3's scaling needs no setting here, because `_tensors` writes it as a tensor.
+    is_llama3 = rope_type == "llama3" and config.model_type == "llama"
+    if rope_type in ("linear", "yarn") and rope.keys() <= plain:
+        writer.add_rope_scaling_type(gguf.RopeScalingType(rope_type))
         writer.add_rope_scaling_factor(rope["factor"])
-        if kind == "yarn":
+        if rope_type == "yarn":
             writer.add_rope_scaling_orig_ctx_len(rope["original_max_position_embeddings"])
-    elif kind != "default" and (kind, config.model_type) != ("llama3", "llama"):
+    elif rope_type != "default" and not is_llama3:
         raise NotConvertibleError(f"its RoPE scaling is {rope}")
 
 
@@ -207,6 +239,8 @@ def _add_gemma(writer: GGUFWriter, config: PretrainedConfig) -> None:
     num_layers = config.num_hidden_layers
     local_rope = config.rope_parameters["sliding_attention"]
     layers = ["sliding_attention" if (n + 1) % 6 else "full_attention" for n in range(num_layers)]
+    # Gemma 3 27B scales attention by the width per head, and the other sizes by `head_dim`.
+    # llama.cpp recognizes that model by its number of layers.
     is_27b = num_layers == 62
     scalar = config.hidden_size // config.num_attention_heads if is_27b else config.head_dim
     _require(config, layer_types=layers, query_pre_attn_scalar=scalar)
@@ -245,21 +279,24 @@ def _tensors(model: PreTrainedModel, blocks_of: BlocksOf) -> Iterator[tuple[str,
     embedding = model.get_input_embeddings().weight
     head = model.get_output_embeddings().weight
     yield "token_embd.weight", blocks_of(embedding)
-    for own, parameter in decoder.named_parameters():
+    for local_name, parameter in decoder.named_parameters():
         if parameter is embedding:
             continue
-        module = decoder.get_submodule(own.rpartition(".")[0])
-        for name, tensor in _converted(prefix + own, joined(blocks_of(parameter)), module, config):
+        module = decoder.get_submodule(local_name.rpartition(".")[0])
+        full_name = prefix + local_name
+        for name, tensor in _converted(full_name, joined(blocks_of(parameter)), module, config):
             gguf_name = names.get_name(name, try_suffixes=(".weight", ".bias"))
             if gguf_name is None:
-                raise NotConvertibleError(f"it has the tensor {own}")
+                raise NotConvertibleError(f"it has the tensor {local_name}")
             yield gguf_name, [tensor]
     if head is not embedding:
         yield "output.weight", blocks_of(head)
     if getattr(config, "rope_parameters", {}).get("rope_type") == "llama3":
         steps = torch.arange(0, _head_size(config), 2) / _head_size(config)
         unscaled = config.rope_parameters["rope_theta"] ** -steps
-        scaled = type(decoder.rotary_emb)(config).inv_freq  # a skeleton's has no values
+        # The module is built anew, because in a model that was loaded without its weights, its
+        # frequencies have no values either.
+        scaled = type(decoder.rotary_emb)(config).inv_freq
         yield "rope_freqs.weight", [unscaled / scaled]
 
 
@@ -267,17 +304,17 @@ def _converted(
     name: str, tensor: Tensor, module: torch.nn.Module, config: PretrainedConfig
 ) -> Iterator[tuple[str, Tensor]]:
     """Yields a tensor in llama.cpp's layout, which may split, permute, shift or transpose it."""
-    kind = ARCHITECTURES[config.model_type]
+    architecture = ARCHITECTURES[config.model_type]
     if name.endswith("experts.gate_up_proj"):
         for half, values in zip(("gate", "up"), tensor.chunk(2, dim=1), strict=True):
             yield name.replace("gate_up_proj", f"{half}_proj.weight"), values
     elif name.endswith("experts.down_proj"):
         yield f"{name}.weight", tensor
-    elif kind == gguf.MODEL_ARCH.LLAMA and (".q_proj." in name or ".k_proj." in name):
+    elif architecture == gguf.MODEL_ARCH.LLAMA and (".q_proj." in name or ".k_proj." in name):
         # llama.cpp rotates neighbours in a head, where transformers rotates its two halves
         halves = torch.unflatten(tensor, 0, (-1, 2, _head_size(config) // 2))
         yield name, halves.transpose(1, 2).flatten(0, 2)
-    elif kind == gguf.MODEL_ARCH.GEMMA3 and name.endswith("norm.weight"):
+    elif architecture == gguf.MODEL_ARCH.GEMMA3 and name.endswith("norm.weight"):
         yield name, tensor.float() + 1
     elif isinstance(module, Conv1D) and tensor.ndim == 2:
         yield name, tensor.T
@@ -285,13 +322,13 @@ def _converted(
         yield name, tensor
 
 
-def _type(name: str, shape: torch.Size, kind: GGMLQuantizationType) -> GGMLQuantizationType:
-    """Returns the type in which a tensor is stored, which is `kind` unless the tensor is
-    unsuited."""
+def _type(name: str, shape: torch.Size, wanted: GGMLQuantizationType) -> GGMLQuantizationType:
+    """Returns the type in which a tensor is stored, which is `wanted` if that suits the tensor."""
     if len(shape) == 1 or name.endswith(_KEPT_IN_FLOAT32):
         return GGMLQuantizationType.F32
-    has_whole_blocks = shape[-1] % gguf.GGML_QUANT_SIZES[kind][0] == 0
-    return kind if has_whole_blocks else GGMLQuantizationType.F16
+    values_per_scale = gguf.GGML_QUANT_SIZES[wanted][0]
+    rows_divide_evenly = shape[-1] % values_per_scale == 0
+    return wanted if rows_divide_evenly else GGMLQuantizationType.F16
 
 
 def _write_file(

@@ -1,7 +1,9 @@
 """Finds the tokens at which a mixture of experts nearly chose other experts.
 
-There, rounding decides which experts run. That moves the token's logits by more than any margin,
-and those of later tokens a little, so two honest float32 passes may disagree.
+Nodes verify each other's rollouts by computing the logits again, and allow a small margin for
+rounding. At a near tie, however, rounding decides which experts run. That moves the token's logits
+far beyond such a margin, and those of later tokens a little, so two honest float32 passes may
+disagree.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -26,7 +28,10 @@ class RouterTies(TorchFunctionMode):
 
     @property
     def first(self) -> int:
-        """The number of leading tokens that no near tie affects."""
+        """The position of the first near tie, or the sequence's length if there is none.
+
+        The tokens before that position are not affected by any tie.
+        """
         return min(self.places, default=self._num_tokens)
 
     def __torch_function__(
@@ -37,6 +42,7 @@ class RouterTies(TorchFunctionMode):
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
         result = func(*args, **(kwargs or {}))
+        # A router is recognized as a top-k selection from a matrix with one row for each token.
         if func in (torch.topk, Tensor.topk) and args[0].shape[:-1] == (self._num_tokens,):
             self._note(args[0], result[0].shape[1])
         return result

@@ -19,8 +19,15 @@ UNNAMED = re.compile(r"unnamed_\d+")
 """The name of a column whose cell in the header is empty. It ends with the column's position."""
 
 _DELIMITERS = ",\t;|"
+"""The delimiters that are tried. Where two fit equally well, the earlier one wins."""
+_DELIMITERS_TAB_FIRST = "\t,;|"
+
 _RECORD_LINES_MAX = 100
 """The most lines that a header may span. This also bounds a first row that is tried as a header."""
+
+_NAME_WORDS_MAX = 3
+"""In a text file, a cell of more words is taken for part of a sentence, unless the spec names
+columns."""
 
 _REGULAR_SHARE = 0.8
 """The share of a text file's lines that must have the same number of cells for it to be a table."""
@@ -31,20 +38,30 @@ SEP_LINE = re.compile(r'"?sep=([^"\n])"?[,;\t]*\n', re.IGNORECASE)
 _AFTER_PUNCTUATION = re.compile(r" |\d{3}\b|$")
 """Matches what follows a comma in prose: a space, the rest of a number, or the end of the line."""
 _NAME = re.compile(r"[^\W\d]{1,30}([ _-][^\W\d]{1,30}){0,2}")
+"""Matches a typical name of a column: one to three words without digits."""
+
+_QUOTED_CELL = re.compile(r'"(?:[^"]|"")*+"')
+"""Matches a cell that is quoted as in CSV: it is enclosed in quotes, and doubles those within."""
+_LINE_OF_QUOTED_CELL = re.compile(r'"?(?:[^"]|"")*+"?')
+"""Matches one line of such a cell, whose opening or closing quote may be on another line."""
 
 
 @dataclass(frozen=True, slots=True)
 class CsvLayout:
-    """The dialect and header of a table.
-
-    `header_line` counts from 1. Without a header, it is the last line above the rows, or 0.
-    """
+    """The dialect and header of a table."""
 
     delimiter: str
     header_line: int
+    """The line on which the header begins, counted from 1.
+
+    In a table without a header, it is the number of lines above the rows. Either way, the rows
+    begin after `last_header_line`.
+    """
     names: list[str]
     has_quoting: bool
+    """Whether quotes enclose cells, as in CSV. Otherwise they are part of the text."""
     has_padding: bool
+    """Whether a space follows each delimiter, as in "a, b", and is not part of the next cell."""
     num_header_lines: int = 1
     """The lines that the header spans. In a spreadsheet, a column's name may have a line break."""
 
@@ -56,37 +73,47 @@ class CsvLayout:
 def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout | None:
     """Returns the layout of the table that begins with `head`, or None if the file is not a table.
 
-    `ending` is the file's ending. Raises NotDataError for a CSV or TSV file without known columns.
+    A file is a table if its `ending` or a "sep=" line declares so, or else if its text looks like
+    one. `shapes` has the combinations of column names that the task can read, and `place` names the
+    file in errors. Raises NotDataError for a declared table without known columns.
     """
     csv.field_size_limit(max(csv.field_size_limit(), ROW_CHARACTERS_MAX))
-    declared = SEP_LINE.match(head)
-    is_table = bool(declared) or ending in (".csv", ".tsv")
-    delimiters = "\t,;|" if ending == ".tsv" else _DELIMITERS
+    sep_line = SEP_LINE.match(head)
+    is_declared_table = bool(sep_line) or ending in (".csv", ".tsv")
+    delimiters = _DELIMITERS_TAB_FIRST if ending == ".tsv" else _DELIMITERS
     lines = head.split("\n")
-    if declared:
-        delimiters = declared[1]
+    if sep_line:
+        delimiters = sep_line[1]
         lines[0] = ""
-    detected = None if is_table else table_delimiter(head)
-    if not shapes.has_header:
-        if not (is_table or detected):
+    detected_delimiter = None if is_declared_table else table_delimiter(head)
+    likely_delimiters = detected_delimiter or delimiters
+
+    if not shapes.has_header:  # The user has said that the first row is data.
+        if not (is_declared_table or detected_delimiter):
             return None
-        return _positional_layout(lines, detected or delimiters, num_above=1 if declared else 0)
+        return _positional_layout(lines, likely_delimiters, num_above=1 if sep_line else 0)
+
+    # The best evidence is a line with column names that the task knows.
     layouts = [layout for delimiter in delimiters for layout in _headers(lines, delimiter, shapes)]
-    if not is_table:
+    if not is_declared_table:  # Prose can have such names too, so the text must bear them out.
         layouts = [
             layout
             for layout in layouts
-            if _may_head_text_file(layout, lines, ending)
-            and (layout.delimiter == detected or _heads_a_table(layout, lines, shapes))
+            if _is_plausible_in_text_file(layout, lines, ending)
+            and (layout.delimiter == detected_delimiter or _has_table_below(layout, lines, shapes))
         ]
-    if not layouts and (is_table or (shapes.takes_any and detected)):
-        likely = _likeliest_layout(lines, detected or delimiters)
-        if shapes.takes_any:
-            return likely
-        names, _ = _record(lines, likely.header_line - 1, likely.delimiter)
-        advice = "a table without a header needs --no-header (data.header = false)"
-        raise NotDataError(place, f"in the header line, {shapes.mismatch(names)}; {advice}")
-    return min(layouts, key=_rank_as_header, default=None)
+    if layouts:
+        return min(layouts, key=_rank_as_header)
+
+    # Without known names, the header is guessed: to use it if any columns will do, or to quote it.
+    if shapes.takes_any and (is_declared_table or detected_delimiter):
+        return _likeliest_layout(lines, likely_delimiters)
+    if not is_declared_table:
+        return None
+    likely = _likeliest_layout(lines, likely_delimiters)
+    names, _ = _record(lines, likely.header_line - 1, likely.delimiter)
+    advice = "a table without a header needs --no-header (data.header = false)"
+    raise NotDataError(place, f"in the header line, {shapes.mismatch(names)}; {advice}")
 
 
 def table_delimiter(head: str) -> str | None:
@@ -95,11 +122,12 @@ def table_delimiter(head: str) -> str | None:
     Nearly all lines must have the same number of cells. Unless the first line consists of one-word
     names, the lines must also not look like prose.
     """
-    for delimiter in "\t,;|":
+    for delimiter in _DELIMITERS_TAB_FIRST:
         if delimiter not in head:
             continue
         for rows in _splittings(head, delimiter):
             has_names = len(rows[0]) > 1 and all(re.fullmatch(r"\w+", name) for name in rows[0])
+            # Names are not enough with "|", which also draws tables within Markdown documents.
             if has_names and delimiter != "|":
                 widths = [len(row) for row in rows if len(row) == len(rows[0])]
             else:
@@ -136,19 +164,20 @@ def header_among(rows: list[list[str]], after_gaps: Iterable[int]) -> int:
     counts = Counter(filter(None, widths))
     usual = max(counts, key=lambda width: (counts[width], width), default=0)
     first = next(index for index, width in enumerate(widths) if width >= usual)
-    if first and _heads_wider_rows(rows[first - 1], rows[first:]):
+    if first and _is_header_of_wider_rows(rows[first - 1], rows[first:]):
         first -= 1
-    later = next((index for index in after_gaps if index > first), len(rows))
-    is_near_top = 2 * later < min(len(rows), TITLE_LINES_MAX)
-    if is_near_top and _heads_classes(rows[later:], usual):
-        return later
+    after_gap = next((index for index in after_gaps if index > first), len(rows))
+    is_near_top = after_gap < min(len(rows), TITLE_LINES_MAX) / 2
+    if is_near_top and _begins_with_header_of_classes(rows[after_gap:], usual):
+        return after_gap
     return first
 
 
 def _headers(lines: list[str], delimiter: str, shapes: Shapes) -> Iterator[CsvLayout]:
     """Yields a layout for each line that could be the header.
 
-    Such a line has the names of known columns, and is wider than the lines just above it.
+    Such a line has the names of known columns, and is wider than the lines just above it. A table
+    of one column cannot be wider than its title, so there the same width is enough.
     """
     width_above = 0
     for index, line in enumerate(lines[:TITLE_LINES_MAX]):
@@ -167,7 +196,7 @@ def _rank_as_header(layout: CsvLayout) -> tuple[bool, int]:
     return filled_width(layout.names) == 1, layout.header_line
 
 
-def _may_head_text_file(layout: CsvLayout, lines: list[str], ending: str) -> bool:
+def _is_plausible_in_text_file(layout: CsvLayout, lines: list[str], ending: str) -> bool:
     """Returns whether a header is plausible in a file that is not declared to be a table.
 
     The header must contain its delimiter. Only a plain text file may have titles above it.
@@ -185,22 +214,25 @@ def _may_be_prose(cells: list[str], delimiter: str) -> bool:
     return delimiter != "\t" and all(map(_AFTER_PUNCTUATION.match, cells[1:]))
 
 
-def _heads_wider_rows(names: list[str], rows: list[list[str]]) -> bool:
+def _is_header_of_wider_rows(names: list[str], rows: list[list[str]]) -> bool:
     """Returns whether `names` is a header that only looks narrow because its last cells are empty.
 
     The evidence is that the first of `rows` is data, since it shares a value with a later row.
     """
     first, *below = rows
-    if filled_width(names) < 2 or len(names) < filled_width(first) or first in below:
+    if filled_width(names) < 2 or len(names) < filled_width(first):
         return False
-    return any(a == b != "" for row in below for a, b in zip(first, row, strict=False))
+    if first in below:  # A row that recurs as a whole may be a repeated header.
+        return False
+    cell_pairs = (pair for row in below for pair in zip(first, row, strict=False))
+    return any(cell and cell == cell_below for cell, cell_below in cell_pairs)
 
 
-def _heads_classes(rows: list[list[str]], width: int) -> bool:
+def _begins_with_header_of_classes(rows: list[list[str]], width: int) -> bool:
     """Returns whether the first row looks like the header of a table with a column of classes.
 
-    Its cells must be short names that do not recur below, and in some column every value must
-    repeat.
+    In such a column every value repeats, so a first cell that never recurs is a name and not a
+    value. All cells of the row must be short names that do not recur in their columns.
     """
     names = rows[0][:width]
     below = [row[:width] for row in rows[1:] if filled_width(row) >= width]
@@ -212,11 +244,13 @@ def _heads_classes(rows: list[list[str]], width: int) -> bool:
     return any(min(cells.values()) > 1 for cells in columns)
 
 
-def _heads_a_table(layout: CsvLayout, lines: list[str], shapes: Shapes) -> bool:
+def _has_table_below(layout: CsvLayout, lines: list[str], shapes: Shapes) -> bool:
     """Returns whether a text file's line with known column names is a header and not a sentence."""
-    if layout.delimiter == "|":
+    if layout.delimiter == "|":  # It may be a table within a Markdown document.
         return False
-    if not shapes.named and any(name.count("_") > 2 for name in layout.names):
+    # `column_name` has joined the words of each name by underscores.
+    has_long_phrase = any(len(name.split("_")) > _NAME_WORDS_MAX for name in layout.names)
+    if has_long_phrase and not shapes.named:
         return False
     text = "\n".join(lines[layout.header_line - 1 :])
     for rows in _splittings(text, layout.delimiter):
@@ -243,7 +277,9 @@ def _positional_layout(lines: list[str], delimiters: str, num_above: int) -> Csv
                 best_width = width
                 best_num_rows = num_rows
     body = lines[num_above:]
-    has_quoting = best_delimiter != "\t" or not (any(body[:-1]) and _has_literal_quotes(body))
+    has_quoting = True
+    if best_delimiter == "\t" and any(body[:-1]):
+        has_quoting = not _has_literal_quotes(body)
     has_padding = all(best_delimiter + " " in line for line in body[:TITLE_LINES_MAX] if line)
     return CsvLayout(best_delimiter, num_above, positions(best_width), has_quoting, has_padding)
 
@@ -277,7 +313,9 @@ def _guess_header(lines: list[str], delimiter: str) -> tuple[int, CsvLayout]:
 
 def _layout(lines: list[str], index: int, delimiter: str) -> CsvLayout:
     """Returns the layout of a table whose header begins at `lines[index]`."""
-    has_quoting = delimiter != "\t" or not (lines[index] and _has_literal_quotes(lines[index:]))
+    has_quoting = True
+    if delimiter == "\t" and lines[index]:
+        has_quoting = not _has_literal_quotes(lines[index:])
     has_padding = delimiter + " " in lines[index]
     cells, num_lines = _record(lines, index, delimiter)
     return CsvLayout(delimiter, index + 1, _names(cells), has_quoting, has_padding, num_lines)
@@ -300,12 +338,18 @@ def _record(lines: list[str], index: int, delimiter: str) -> tuple[list[str], in
 
 
 def _has_literal_quotes(lines: list[str]) -> bool:
-    """Returns whether quotes are part of the text, as in the many TSV files without quoting."""
-    rows = [line.split("\t") for line in lines[:-1] or lines if line]
-    if len(set(map(len, rows))) > 1:
+    """Returns whether quotes are part of the text, as in the many TSV files without quoting.
+
+    The last line is ignored unless it is the only one, because it may be cut off. At least one of
+    the remaining lines must not be empty.
+    """
+    whole_lines = lines[:-1] if len(lines) > 1 else lines
+    rows = [line.split("\t") for line in whole_lines if line]
+    if len(set(map(len, rows))) > 1:  # Uneven rows suggest quoted cells with tabs or line breaks.
         return False
-    quoted = r'"(?:[^"]|"")*+"' if len(rows[0]) > 1 else r'"?(?:[^"]|"")*+"?'
-    return any('"' in cell and not re.fullmatch(quoted, cell) for row in rows for cell in row)
+    # In a single column, a cell can span several lines without making the rows uneven.
+    quoted = _QUOTED_CELL if len(rows[0]) > 1 else _LINE_OF_QUOTED_CELL
+    return any('"' in cell and not quoted.fullmatch(cell) for row in rows for cell in row)
 
 
 def _splittings(text: str, delimiter: str) -> Iterator[list[list[str]]]:

@@ -1,4 +1,7 @@
-"""Detects binary formats, and unpacks compressed files and archives."""
+"""Detects binary formats, and unpacks compressed files and archives.
+
+Throughout, `place` is the name by which error messages refer to the file.
+"""
 
 import bz2
 import gzip
@@ -11,7 +14,7 @@ import tempfile
 import zipfile
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import PurePath, PurePosixPath
 from typing import IO, Any, cast
@@ -26,7 +29,7 @@ UNPACKED_RATIO_MAX = 200
 tables to a fiftieth."""
 
 UNPACKED_BYTES_FREE = 1 << 28
-"""The unpacked size up to which any ratio is accepted."""
+"""The unpacked size that is exempt from `UNPACKED_RATIO_MAX`, however small the packed file is."""
 
 LAYERS_MAX = 4
 """The most nested layers of packing. A compressed file in a compressed tar archive has three."""
@@ -56,8 +59,9 @@ _UNSUPPORTED = {
     "an image, not text": rb"\x89PNG|\xff\xd8\xff|GIF8[79]a",
     "an SQLite database; export its table as CSV": rb"SQLite format 3\x00",
     "a Python pickle, which is never loaded; save the rows as JSON Lines": rb"\x80[\x02-\x05]",
-    exclusions.KEY_FILE: rb"\x08\x01\x12\x40",
+    exclusions.KEY_FILE: rb"\x08\x01\x12\x40",  # An Ed25519 private key, as libp2p stores it.
 }
+"""Maps what a user is told about an unusable format to the pattern of that format's first bytes."""
 _LINK = "a link or device in an archive"
 _DAMAGE = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
 
@@ -147,10 +151,14 @@ def seekable(stream: IO[bytes]) -> Iterator[IO[bytes]]:
 
 
 def is_workbook(file: IO[bytes], size: UnpackedSize) -> bool:
-    """Returns whether a zip archive is an Excel workbook, and if so checks its unpacked size."""
+    """Returns whether a zip archive is an Excel workbook.
+
+    A workbook's files are also counted in `size`, which raises UserError for a decompression bomb.
+    That has to happen here, because a workbook is not read through `members`.
+    """
     with suppress(*_DAMAGE, ValueError, NotImplementedError), zipfile.ZipFile(file) as archive:
         entries = archive.infolist()
-        if "xl/workbook.xml" in archive.namelist() and all(map(_is_bounded, entries)):
+        if "xl/workbook.xml" in archive.namelist() and all(map(_unpacks_in_pieces, entries)):
             for entry in entries:
                 size.declare(MEMBER_BYTES + entry.file_size)
             return True
@@ -160,7 +168,11 @@ def is_workbook(file: IO[bytes], size: UnpackedSize) -> bool:
 def members(
     file: IO[bytes], kind: str, place: str, size: UnpackedSize, split: str
 ) -> Iterator[Member]:
-    """Yields the files of an archive in the order of their names. Nothing is extracted to disk."""
+    """Yields the files of an archive in the order of their names. Nothing is extracted to disk.
+
+    `kind` is "zip" or "tar". `split` is the spec's `data.split`: if that is "train", files whose
+    names show a test split come with a reason to skip them.
+    """
     try:
         if kind == "zip":
             yield from _zip_members(file, place, size, split)
@@ -185,7 +197,7 @@ def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) ->
             raise NotDataError(place, _OFFICE)
         if any(entry.flag_bits & 1 for entry in entries):
             raise NotDataError(place, "an encrypted archive; unpack it first")
-        if not all(map(_is_bounded, entries)):
+        if not all(map(_unpacks_in_pieces, entries)):
             raise NotDataError(place, "a zip archive with an unusual method; unpack it first")
         if any(name.endswith("/data.pkl") for name in names):
             raise NotDataError(place, "a PyTorch file, not text")
@@ -203,8 +215,11 @@ def _is_link(entry: zipfile.ZipInfo) -> bool:
     return entry.external_attr >> 28 == 0xA
 
 
-def _is_bounded(entry: zipfile.ZipInfo) -> bool:
-    """Returns whether zipfile bounds what one read unpacks, which depends on the compression."""
+def _unpacks_in_pieces(entry: zipfile.ZipInfo) -> bool:
+    """Returns whether zipfile can unpack this entry in pieces of a limited size.
+
+    With other methods, such as bzip2, one small read may unpack any amount of data into memory.
+    """
     return entry.compress_type in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 
 
@@ -219,7 +234,13 @@ def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Me
         causes = _excluded(list(entries), split)
         for name, entry in sorted(entries.items()):
             content = archive.extractfile(entry) if entry.isfile() else None
-            yield name, entry.size, causes.get(name) or content or _LINK
+            cause = causes.get(name)
+            if cause:
+                yield name, entry.size, cause
+            elif content:
+                yield name, entry.size, content
+            else:
+                yield name, entry.size, _LINK
 
 
 def _excluded(names: list[str], split: str) -> dict[str, str]:
@@ -237,12 +258,27 @@ def _excluded(names: list[str], split: str) -> dict[str, str]:
             cause = exclusions.private_name(path.name) or metadata.get(path.name)
             if cause:
                 causes[name] = cause
-    listings = defaultdict[PurePath, list[str]](list)
+    return causes | _by_product_causes(paths, causes, split)
+
+
+def _by_product_causes(
+    paths: Mapping[str, PurePath], skipped: Container[str], split: str
+) -> dict[str, str]:
+    """Returns the causes for skipping model files, logs, test splits and workbooks, by name.
+
+    `paths` has every file of the archive by name, and `skipped` the names already left out.
+    """
+    names_by_folder = defaultdict[PurePath, list[str]](list)
     for path in paths.values():
-        listings[path.parent].append(path.name)
-    rest = {path: name for name, path in paths.items() if name not in causes}
-    found = by_products(list(rest), listings.__getitem__, split)
-    return causes | {name: found[path][0] for path, name in rest.items() if path in found}
+        names_by_folder[path.parent].append(path.name)
+    name_by_path = {path: name for name, path in paths.items() if name not in skipped}
+    found = by_products(list(name_by_path), lambda folder: names_by_folder[folder], split)
+    causes = {}
+    for path, name in name_by_path.items():
+        if path in found:
+            cause, _ = found[path]
+            causes[name] = cause
+    return causes
 
 
 class _Metered(io.RawIOBase):

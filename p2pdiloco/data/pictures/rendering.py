@@ -1,4 +1,12 @@
-"""Renders a chat with pictures, and expands each placeholder as the model's processor would."""
+"""Renders a chat with pictures, and expands each placeholder as the model's processor would.
+
+A picture takes three forms on the way. In a message's content it is the character `PICTURE_MARK`.
+The chat template writes the model's *placeholder* for it, such as "<image>". That is then replaced
+by the picture's *expansion*, whose length may depend on the picture's size.
+
+*Markers* have nothing to do with pictures. `ChatTemplate` renders each chat a second time with a
+marker after every message, to find out where the template puts the messages.
+"""
 
 import string
 from collections.abc import Iterator, Sequence
@@ -24,19 +32,28 @@ class PlacedPicture:
 
 @dataclass(frozen=True, slots=True)
 class ExpandedChat(RenderedChat):
-    """A chat whose `text` has the expansions. Its `positions` are those of `unexpanded`."""
+    """A chat whose `text` has the expansions in place of the placeholders.
+
+    The markers' `positions`, like the position of each picture, still refer to `unexpanded.text`.
+    """
 
     unexpanded: RenderedChat
     pictures: tuple[PlacedPicture, ...]
 
 
 def for_template(messages: Sequence[Message]) -> list[Message]:
-    """Gives the messages that hold pictures a list of parts as their content."""
-    return [with_parts([each])[0] if _num_marks(each) else each for each in messages]
+    """Returns the messages as a chat template expects them.
+
+    The content of a message with pictures becomes a list of text and image parts.
+    """
+    return [with_parts([each])[0] if _num_pictures(each) else each for each in messages]
 
 
 class PictureTemplate(ChatTemplate):
-    """The chat template of a tokenizer that `with_picture_template` has returned."""
+    """Renders chats with pictures, and finds the answers in the expanded text.
+
+    The tokenizer must have a template for pictures; see `template.with_picture_template`.
+    """
 
     def __init__(
         self, tokenizer: PreTrainedTokenizerBase, report: DataReport, processor: PictureProcessor
@@ -47,9 +64,10 @@ class PictureTemplate(ChatTemplate):
     def render(self, conversation: Conversation) -> ExpandedChat:
         chat = super().render(conversation)
         pictures = conversation.pictures if isinstance(conversation, PictureChat) else ()
-        # A very long chat has been shortened, and may have lost marks that no example would reach.
-        num_marks = sum(map(_num_marks, conversation.messages))
-        pictures = pictures[:num_marks]
+        # `long_chats.shortened` drops text that lies beyond the length of an example. The pictures
+        # in that text are still listed, so they are dropped here.
+        num_pictures = sum(map(_num_pictures, conversation.messages))
+        pictures = pictures[:num_pictures]
         placeholder = self._processor.placeholder
         text, *pieces = chat.text.split(placeholder)
         if len(pieces) < len(pictures):
@@ -64,7 +82,12 @@ class PictureTemplate(ChatTemplate):
             text += expansion.text + piece
             position += len(placeholder) + len(piece)
         return ExpandedChat(
-            chat.conversation, text, chat.marked, chat.positions, chat, tuple(placed)
+            conversation=chat.conversation,
+            text=text,
+            marked=chat.marked,
+            positions=chat.positions,
+            unexpanded=chat,
+            pictures=tuple(placed),
         )
 
     def answer_spans(self, chat: RenderedChat) -> Iterator[Span]:
@@ -88,12 +111,12 @@ class PictureTemplate(ChatTemplate):
         return super()._render(for_template(messages), tools, prompt=prompt)
 
     def _marked(self, message: Message, index: int) -> Message:
-        """Puts the marker before any pictures that end a message.
+        """Returns the message with the marker that shows where its content ends.
 
-        After them, the marker would be a further text part, for which a template may write a
-        separator.
+        The marker goes before any pictures that end the message. After them, it would be a further
+        text part, for which a template may write a separator.
         """
-        if not _num_marks(message):
+        if not _num_pictures(message):
             return super()._marked(message, index)
         content = str(message["content"])
         text = content.rstrip(PICTURE_MARK + string.whitespace) or content
@@ -102,5 +125,5 @@ class PictureTemplate(ChatTemplate):
         return {**marked, "content": f"{marked['content']}{trailing_pictures}"}
 
 
-def _num_marks(message: Message) -> int:
+def _num_pictures(message: Message) -> int:
     return str(message.get("content")).count(PICTURE_MARK)

@@ -7,8 +7,11 @@ from p2pdiloco.spec import RlSpec
 from p2pdiloco.tasks.rl.environments import Ended, Environment, Outcome, number_in
 
 _MALFORMED_REWARD = 0.02
-"""The reward for a malformed number that starts with a digit. Leading zeros count as malformed, or
-the policy gets stuck on four zeros, which need no line break."""
+"""The reward for an answer that starts with a digit, but is not a well-formed number.
+
+A number with leading zeros is not well-formed. Otherwise the policy gets stuck on answers such as
+"0000", which run to the length limit, and never learns to end an answer with a line break.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +24,8 @@ class _Question:
     def act(self, answer: str) -> Outcome:
         number = number_in(answer)
         if number is None or str(number) != answer.strip():
-            return Ended(_MALFORMED_REWARD if number_in(answer[:1]) is not None else 0.0)
+            starts_with_digit = number_in(answer[:1]) is not None
+            return Ended(_MALFORMED_REWARD if starts_with_digit else 0.0)
         if number == self.solution:
             return Ended(1.0)
         return Ended(0.1 if len(str(number)) == len(str(self.solution)) else 0.05)
