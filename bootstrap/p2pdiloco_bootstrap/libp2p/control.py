@@ -45,7 +45,10 @@ class P2pdClient:
         return found
 
     async def connect(self, peer: str, addresses: Sequence[bytes]) -> None:
-        """Dials all encoded addresses, or those that p2pd knows. The caller sets the timeout."""
+        """Dials the peer at `addresses`, which are encoded multiaddrs.
+
+        If the list is empty, p2pd dials the addresses that it knows. The caller sets the timeout.
+        """
         request = p2pd_pb2.ConnectRequest(peer=base58_decode(peer), addrs=addresses)
         await self._query("CONNECT", timeout_s=None, connect=request)
 
@@ -60,7 +63,10 @@ class P2pdClient:
         return stream
 
     async def negotiate(self, peer: str, protocols: Sequence[str]) -> tuple[str, Stream]:
-        """Opens a stream for the first of `protocols` that the peer speaks, and returns both."""
+        """Opens a stream for the first of `protocols` that the peer speaks.
+
+        Returns that protocol and the stream.
+        """
         request = p2pd_pb2.StreamOpenRequest(peer=base58_decode(peer), proto=protocols)
         response, stream = await self._send("STREAM_OPEN", streamOpen=request)
         return response.streamInfo.proto, stream
@@ -69,7 +75,10 @@ class P2pdClient:
     async def calling(
         self, peer: str, protocol: str, message: bytes, timeout_s: float
     ) -> AsyncIterator[asyncio.StreamReader]:
-        """Sends `message` on a new stream. The block reads the reply, within the same timeout."""
+        """Sends `message` on a new stream, and yields the reader for the reply.
+
+        `timeout_s` also covers the body of the caller's `async with`.
+        """
         async with asyncio.timeout(timeout_s):
             reader, writer = await self.open_stream(peer, protocol)
             try:

@@ -3,6 +3,14 @@
 Two peers each send a `Hello` with their certificate, and a `Verdict` on the other's.
 `libp2p/handshake.py` carries these messages. A certificate's signatures are verified once, but
 expiry and revocation are checked again for every request.
+
+An invite expires, but those who joined in time stay members. To prove that, a peer has its
+certificate countersigned by a member, its *sponsor*. The sponsor has a sponsor too, and so on up to
+the owner; these links are the certificate's *chain*. A chain has a limited length, so in every
+handshake a member countersigns the other's certificate if that makes its chain shorter.
+
+Revocations are among the *orders*, the signed commands of the run's owner. Every peer keeps a log
+of them, and a handshake passes on those that the other peer lacks.
 """
 
 import time
@@ -51,7 +59,10 @@ STRANGERS_COUNTED = 256
 """Refusals are counted by peer for members and for this many others."""
 
 _UNSPONSORED = LINKS_MAX + 1
-"""The chain length that stands for a certificate without a valid sponsor. Any chain is shorter."""
+"""The chain length of a certificate without a valid sponsor.
+
+It is longer than any real chain, so that comparing lengths prefers a sponsor to having none.
+"""
 
 T = TypeVar("T")
 
@@ -109,16 +120,23 @@ class Gate:
     ) -> None:
         self.certificate = certificate
         self.certificates: OrderedDict[str, Certificate] = OrderedDict()
-        """The verified certificates of the peers that were admitted, even if revoked since."""
+        """The verified certificates of the peers that were admitted at some time.
+
+        A peer stays listed when it is revoked. `admits` says whether it is a member now.
+        """
         self.refusals: Counter[str] = Counter()
         """The number of refused requests, by reason."""
         self.refusals_by_peer: Counter[str] = Counter()
         self.complaint: str | None = None
         """Why a member refused us in the last handshake, if it did."""
         self.on_orders: Callable[[Sequence[Order]], None] = self._add_orders
-        """Receives the unverified orders of a verdict. Whoever owns the log may replace this
-        callback."""
+        """Is called with the orders in a peer's verdict, and must verify their signatures.
+
+        By default it adds them to the log, which does that. A running node replaces the callback,
+        so that its core gets the orders.
+        """
         self.visits = Visits(self._judge_visitor, clock)
+        """Lets *visitors* in, who hold an invite and only test the connection, without joining."""
         self._identity = identity
         self._owner = owner
         self._orders = orders
@@ -137,11 +155,13 @@ class Gate:
     def refusal_of(self, certificate: Certificate) -> Refusal | None:
         """Returns why a verified certificate is not valid now, or None if it is valid."""
         peer, grant, _ = certificate.credential
+        # Given an invite, `revocation_of` finds both kinds. Asking without it first tells which.
         if self._orders.revocation_of(peer):
             return Refusal.REVOKED
         if self._orders.revocation_of(peer, grant.invite):
             return Refusal.REVOKED_INVITE
-        if grant.expires_at <= self._clock() and self._chain_length(certificate) == _UNSPONSORED:
+        # An expired invite does not affect a peer whose sponsors attest that it joined in time.
+        if grant.expires_at <= self._clock() and not self._is_sponsored(certificate):
             return Refusal.EXPIRED
         return None
 
@@ -149,8 +169,11 @@ class Gate:
         """Counts a refused request."""
         self.refusals[refusal.value] += 1
         by_peer = self.refusals_by_peer
-        room = STRANGERS_COUNTED + (CERTIFICATES_KEPT if peer in self.certificates else 0)
-        if peer in by_peer or len(by_peer) < room:
+        # The table is bounded. A member may still enter it after strangers have filled their part.
+        entries_max = STRANGERS_COUNTED
+        if peer in self.certificates:
+            entries_max += CERTIFICATES_KEPT
+        if peer in by_peer or len(by_peer) < entries_max:
             by_peer[peer] += 1
 
     def would_sponsor_us(self, peer: str) -> bool:
@@ -199,9 +222,10 @@ class Gate:
 
     def take_verdict(self, peer: str, verdict: Verdict) -> None:
         """Handles the verdict on our own certificate, from a member that we have just admitted."""
-        self.complaint = (
-            verdict.refusal and f"{short_id(peer)} refuses this node: {verdict.refusal}"
-        )
+        if verdict.refusal:
+            self.complaint = f"{short_id(peer)} refuses this node: {verdict.refusal}"
+        else:
+            self.complaint = None
         if verdict.orders:
             self.on_orders(verdict.orders)
         if verdict.countersignature and self.would_sponsor_us(peer):
@@ -219,6 +243,9 @@ class Gate:
         certificate = unpack_certificate(packed)
         check_certificate(certificate, self.certificate.run_id, self._owner, peer)
         return certificate
+
+    def _is_sponsored(self, certificate: Certificate) -> bool:
+        return self._chain_length(certificate) != _UNSPONSORED
 
     def _chain_length(self, certificate: Certificate) -> int:
         """Returns the length of a certificate's chain, or `_UNSPONSORED`.
@@ -248,7 +275,10 @@ class Gate:
         """Returns the orders that a peer with this log lacks, as many as fit into a verdict."""
         missing = self._orders.after(length, checksum)
         if missing is None:
-            missing = self._orders.orders if length <= len(self._orders.orders) else ()
+            # The peer's log is not the start of ours. If it is longer, the peer is probably ahead
+            # of us and needs nothing. Otherwise we cannot tell what it lacks, and send all we have.
+            is_longer = length > len(self._orders.orders)
+            missing = () if is_longer else self._orders.orders
         sizes = accumulate(len(order.pack()) for order in missing)
         return tuple(o for o, size in zip(missing, sizes, strict=True) if size <= ORDERS_BYTES_MAX)
 
