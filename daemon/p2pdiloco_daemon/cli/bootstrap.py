@@ -1,6 +1,11 @@
 """`p2pdiloco bootstrap FILE`: checks and signs a run's spec, and runs its bootstrap peer.
 
-`train` does the same through `add_peer_options`, `opened_run` and `serve`.
+`train` does the same through `add_peer_options`, `opened_run` and `serve`. In names, the
+bootstrap peer is `first_peer`.
+
+Two kinds of relay appear here. `--relay` takes the ticket of a *dedicated relay*, a machine that
+runs `p2pdiloco relay` and through which this peer is dialed. `--meet-at` chooses the relays where
+members find each other to open their *tunnels*, which are QUIC connections through home routers.
 """
 
 import argparse
@@ -83,12 +88,13 @@ PAGE_PORT = 8699
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "bootstrap",
-        description="Checks the run that FILE describes as `p2pdiloco check` does, signs it with "
-        "the owner's key beside FILE, and stays the peer through which others find the run until "
-        "you press Ctrl-C. It does not train: `p2pdiloco join` does. Prints the invite, follows "
-        "the merges, and keeps the newest model for `p2pdiloco export`, and the best one if this "
-        "machine can evaluate it. It says who can use the invite. Members behind home routers "
-        "meet at a relay (see --meet-at), and then continue without this peer.",
+        description="Starts the bootstrap peer, through which members find the run, and keeps it "
+        "running until you press Ctrl-C. It first checks the run in FILE as `p2pdiloco check` "
+        "does, and signs it with the owner's key beside FILE. It then prints the invite, and says "
+        "which machines can reach this peer. The peer does not train: `p2pdiloco join` does. It "
+        "follows the merges, and keeps the newest model for `p2pdiloco export`, and the best one "
+        "if this machine can evaluate it. Members behind home routers meet at a relay (see "
+        "--meet-at), and then continue without this peer.",
     )
     parser.add_argument("file", type=Path, metavar="FILE", help="as `p2pdiloco new` wrote it")
     add_peer_options(parser)
@@ -98,6 +104,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="for a small machine or link: keep no merged model, and have no status page",
     )
     add_supervisor_option(parser)
+    # A training script that starts its own run passes this. The peer then outlasts that script,
+    # for as long as the run has members.
     parser.add_argument("--outlast", action="store_true", help=argparse.SUPPRESS)
     parser.set_defaults(run=run, typed=frozenset())
 
@@ -125,8 +133,9 @@ def _add_run_options(parser: argparse._ActionsContainer) -> None:
         "--patience",
         type=count_of("evaluations"),
         metavar="N",
-        help="early stopping: end the run for good after N evaluations without a new best, "
-        "counting at most one in each 5%% of the run (default: train to the end)",
+        help="early stopping: end the run for good after N evaluations without a new best; "
+        "evaluations count only if they are at least 5%% of the run apart, so that brief noise "
+        "cannot end it (default: train to the end)",
     )
     parser.add_argument(
         "--dir",
@@ -180,16 +189,18 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def find_run(arguments: argparse.Namespace) -> tuple[RunSpec, Identity]:
-    """Returns the file's draft and the owner's key, and sets `arguments.dir`. Writes nothing.
+    """Returns the file's draft and the owner's key. Sets `arguments.dir`, but writes no file.
 
-    If the draft differs from every run that was started from it, the first run's directory is
-    chosen, and not a new one as in `train`.
+    `train` starts a new run in a numbered directory whenever the draft has changed. `bootstrap`
+    resumes any of those runs that matches the draft, but never starts another beside them, because
+    the service also runs this command, unattended. If none matches, it takes the directory without
+    a number, where `opened_run` refuses a draft that contradicts the signed run.
     """
     draft = read_spec_file(arguments.file)
     owner = read_owner(arguments.file)
-    first = arguments.dir or first_peer_directory(draft.name, owner.public_key)
-    directory, changes = directory_for(draft, owner, first)
-    arguments.dir = first if changes else directory  # A service must not start a new run.
+    unnumbered = arguments.dir or first_peer_directory(draft.name, owner.public_key)
+    directory, differences = directory_for(draft, owner, unnumbered)
+    arguments.dir = unnumbered if differences else directory
     return draft, owner
 
 
@@ -209,19 +220,20 @@ def opened_run(
     which ends with the check. The options of the last start are added to `arguments`.
     """
     directory: Path = arguments.dir
-    if not is_in_use(directory):  # Otherwise the lock gives a better error than the taken port.
+    # A peer that already runs here holds the port too. The lock's error explains that better.
+    if not is_in_use(directory):
         _settle_options(arguments)
+    # While no peer runs, a command of the owner may be standing in for it. The lock waits for that.
     with lock_after_commands(directory) as lock:
         # A forked child must not go on holding the lock after this process is killed.
         os.register_at_fork(after_in_child=lock.close)
         if arguments.supervisor_fd is None:  # A supervisor keeps the output by itself.
             open_log_file(directory)
-        started = read_signed_spec(directory)
-        started_spec = started.spec if started else None
-        draft_in_file = draft
-        draft = _waiting_for(arguments.wait_for, draft, started_spec)
-        draft = resolve_draft(draft, started_spec)
-        if started:
+        signed_before = read_signed_spec(directory)
+        resumed_spec = signed_before.spec if signed_before else None
+        draft_with_wait = _waiting_for(arguments.wait_for, draft, resumed_spec)
+        resolved_draft = resolve_draft(draft_with_wait, resumed_spec)
+        if signed_before:
             doing = f"resuming the run in {directory}; its model and data are not read again"
         else:
             doing = "checking the run and making its first weights ..."
@@ -230,18 +242,26 @@ def opened_run(
         with ExitStack() as stack:
             if get_forkserver is None:
                 get_forkserver = stack.enter_context(forkserver_on_demand("torch", preloaded=()))
-            show = partial(_show, draft, num_members)
+            show = partial(_show, resolved_draft, num_members)
             signed = prepare_run(
-                draft, owner, directory, base, show, get_forkserver(), num_members, hardware
+                resolved_draft,
+                owner,
+                directory,
+                base,
+                show,
+                get_forkserver(),
+                num_members,
+                hardware,
             )
         _show_code(signed.spec, base)
         with logging_store_errors():
-            if not started:
+            if not signed_before:
                 OwnerFiles(directory, signed).note_new_run()
-                note_given_keys(draft_in_file, directory)
-            OwnerFiles(directory, signed).remember_key(owner_key_path(arguments.file))
+                note_given_keys(draft, directory)  # These are the TOML keys that the file sets.
+            signing_key_path = owner_key_path(arguments.file)
+            OwnerFiles(directory, signed).remember_key(signing_key_path)
         remember_options(directory, bootstrap_words(arguments))
-        yield _options(arguments, owner, signed, directory)
+        yield _prepare_peer(arguments, owner, signed, directory)
 
 
 def _settle_options(arguments: argparse.Namespace) -> None:
@@ -249,6 +269,7 @@ def _settle_options(arguments: argparse.Namespace) -> None:
 
     This comes before the preflight check, which takes long.
     """
+    # The saved options are a command line of `bootstrap`, so they need its parser, also in `train`.
     commands = argparse.ArgumentParser().add_subparsers()
     add_parser(commands)
     recall_options(commands.choices["bootstrap"], arguments, KEPT_BY_FIRST_PEER)
@@ -258,15 +279,23 @@ def _settle_options(arguments: argparse.Namespace) -> None:
         arguments.port = free_port(arguments.listen, arguments.port, arguments.dir)
     if arguments.status_port:
         require_free("127.0.0.1", arguments.status_port, "--status-port")
-    announced_addresses(arguments.announce)
-    _tickets(arguments.relay)
-    named_relays(arguments.meet_at)
-    require_valid_variable()
+    _require_valid_addresses(arguments)
     if arguments.patience and (arguments.no_evaluate or arguments.no_follow):
         raise UserError(
             "--patience needs the evaluations that --no-evaluate and --no-follow turn off; leave "
             "one out, or take it back with --forget"
         )
+
+
+def _require_valid_addresses(arguments: argparse.Namespace) -> None:
+    """Raises UserError if an announced address or a relay is malformed.
+
+    The values are parsed here only for their errors, and again where they are used.
+    """
+    announced_addresses(arguments.announce)
+    _tickets(arguments.relay)
+    named_relays(arguments.meet_at)
+    require_valid_variable()  # This is the environment variable P2PDILOCO_RELAYS.
 
 
 def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> RunSpec:
@@ -277,8 +306,13 @@ def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> 
     if started:
         signed_count = started.sync.wait_for
         if count not in (None, signed_count):
-            awaited = f"{signed_count}; `p2pdiloco start` ends that" if signed_count else "nobody"
-            warn(f"--wait-for {count} is ignored, because the run was signed to wait for {awaited}")
+            ignored = f"--wait-for {count} is ignored, because the run was signed to wait for"
+            if signed_count:
+                warn(
+                    f"{ignored} {signed_count}; to begin with fewer machines, run `p2pdiloco start`"
+                )
+            else:
+                warn(f"{ignored} nobody")
         count = signed_count
     if count in (None, draft.sync.wait_for):
         return draft
@@ -292,7 +326,7 @@ def _tickets(texts: Sequence[str]) -> tuple[RelayTicket, ...]:
 
 
 def _settle_relays(arguments: argparse.Namespace, files: OwnerFiles) -> RelayChoice:
-    """Chooses the relays of the run's tunnels, and saves them for the invites."""
+    """Chooses the relays at which the run's tunnels meet, and saves them for the invites."""
     choice = choose_relays(
         arguments.meet_at,
         is_older_run=not files.read().began_with_tunnels,
@@ -307,7 +341,9 @@ def _settle_relays(arguments: argparse.Namespace, files: OwnerFiles) -> RelayCho
 def _show(draft: RunSpec, num_members: int, report: AnyReport) -> None:
     """Prints the report of the preflight check, or only its summary if the output is brief."""
     brief = []
-    if isinstance(report, Report):  # A script's run needs no summary, as `train` refuses it.
+    # A script's run has another kind of report, without a summary. It needs none, because only
+    # `bootstrap` starts such runs, and that command's output is never brief.
+    if isinstance(report, Report):
         rows = summary_rows(report, draft, num_members)
         brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
         brief += map(warning_line, summary_warnings(report))
@@ -326,10 +362,10 @@ def _show_code(spec: RunSpec, base: Path) -> None:
     say("\n".join(lines), file=sys.stderr)
 
 
-def _options(
+def _prepare_peer(
     arguments: argparse.Namespace, owner: Identity, signed: SignedSpec, directory: Path
 ) -> "FirstPeerOptions":
-    """Builds the bootstrap peer's options from the arguments, and saves the choice of relays."""
+    """Saves the choice of relays in the directory, and returns the bootstrap peer's options."""
     files = served_files(signed.spec, directory)
     own_node = None
     with suppress(UserError):  # This user has no home directory.
@@ -366,7 +402,9 @@ def serve(options: "FirstPeerOptions", companion: "Companion | None" = None) -> 
     from p2pdiloco_daemon.first_peer.app import run_first_peer
 
     configure_logging()
-    if options.supervisor_fd is None:  # A demo must not become the owner's default run.
+    # A peer that another program has started, such as the demo, must not become the default run of
+    # the owner's commands.
+    if options.supervisor_fd is None:
         remember_first_peer(options.directory)
     # A line for each merge would scroll the invite away. The status page has them.
     logging.getLogger("p2pdiloco_daemon.shell.node_shell").setLevel(logging.WARNING)

@@ -1,13 +1,24 @@
 """The life of the `p2pdiloco join` process, from checking its options to its exit.
 
-    checks -> standby ----> node ----> exit; a new process serves a model that the owner lacks
+    checks -> standby ----> node ----> exit, or delivery and then exit
                  ^           |  pause, or a new limit on threads or memory
                  +--- exec --+
 
 In standby, the process serves the status page without torch for as long as the node is paused. A
-running node returns to the standby by exec. The new process inherits the directory's lock and the
-page's socket, which is called the *handover*. If a lack of disk space or memory, or a taken port,
+running node returns to the standby by exec. If a lack of disk space or memory, or a taken port,
 keeps the node from starting after a pause, it returns to the standby and tries again later.
+
+A node may finish while the owner's bootstrap peer is away, so that the owner lacks the final model.
+The model is then *undelivered*. In the *delivery*, a new `join` process without a learner goes on
+serving it, usually in the background, until the owner has it or `--serve-hours` have passed.
+
+The directory passes from one process to the next in two ways:
+
+- In a *handover*, a process starts its own successor, for the standby or the delivery. It passes on
+  the directory's lock and the page's socket (`hand_over` or `detach`), and the successor picks them
+  up (`take_over`).
+- In a *takeover*, the user runs `join` while a delivery is going on. The delivery runs only while
+  it has a *lease*, a note in the directory, so the new `join` stops it by revoking that.
 """
 
 import argparse
@@ -115,11 +126,15 @@ def _join(
         configure_logging()
         inherited, state = take_over(arguments.handover_fd)
         _keep_log(arguments)
-        if arguments.serve_until and not is_undelivered(arguments.dir):  # the run continues
-            if not arguments.unless_ended:
+        was_started_to_deliver = bool(arguments.serve_until)
+        if was_started_to_deliver and not is_undelivered(arguments.dir):
+            # The run has resumed, so there is no final model to deliver. Only the service goes back
+            # to training, since a user would not expect that of a background process.
+            if _is_service(arguments):
+                arguments.serve_until = None
+            else:
                 logger.warning("nothing trains in the background; `p2pdiloco join` trains again")
                 return 0
-            arguments.serve_until = None
     else:
         claim = _claim(arguments, recall, machine, on_takeover)
         if claim is None:
@@ -127,19 +142,26 @@ def _join(
         arguments, options_before, inherited, state = claim
     with closing(inherited), _restoring_if_refused(arguments.dir, options_before):
         is_restart = arguments.handover_fd is not None
+        uses_spare_cores = not arguments.attach  # An attached script does the computing itself.
         control = Controller(
-            arguments.dir, state, machine, spare=not arguments.attach, is_restart=is_restart
+            arguments.dir, state, machine, spare=uses_spare_cores, is_restart=is_restart
         )
-        if arguments.data and control.status.pause:  # A paused node may exit before it reads them.
+        # A node saves the paths of `--data` when it starts, but a paused one may exit before that.
+        if arguments.data and control.status.pause:
             with logging_store_errors():
                 remember_paths(RunFiles.in_directory(arguments.dir), arguments.data)
-        start_anew = partial(hand_over, inherited, state, handover_options(arguments))
+        replace_process = partial(hand_over, inherited, state, handover_options(arguments))
         step = _standby(arguments, inherited, control).wait()
         if step is Next.EXEC:
-            start_anew()
-        if step is Next.RUN:
-            _run_node(arguments, inherited, control, start_anew)
+            replace_process()  # This never returns.
+        elif step is Next.RUN:
+            _run_node(arguments, inherited, control, replace_process)
     return 0
+
+
+def _is_service(arguments: argparse.Namespace) -> bool:
+    """Returns whether the service has started this node, which it does with `--unless-ended`."""
+    return bool(arguments.unless_ended)
 
 
 class _Claim(NamedTuple):
@@ -153,18 +175,18 @@ class _Claim(NamedTuple):
 
 
 def _claim(
-    typed: argparse.Namespace,
+    command_line: argparse.Namespace,
     recall: Callable[[argparse.Namespace], None],
     machine: Machine,
     on_takeover: Callable[[Path], None] = lambda _directory: None,
 ) -> _Claim | None:
     """Chooses and locks the node's directory. Returns None if the node is not to start.
 
-    `typed` holds the arguments as they were typed, and is not changed. `on_takeover` is called if
-    the claim stops a process that serves the final model.
+    `command_line` holds the parsed arguments, and is not changed. `on_takeover` is called if the
+    claim stops a process that serves the final model.
     """
-    arguments = copy(typed)
-    _check(arguments, recall)
+    arguments = copy(command_line)
+    _complete_and_check(arguments, recall)
     ended = why_ended(arguments.dir) if arguments.unless_ended else None
     if ended:
         print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
@@ -176,10 +198,11 @@ def _claim(
         inherited, state = _claim_directory(arguments, machine, on_takeover)
         return _Claim(arguments, options_before, inherited, state)
     except DirectoryInUseError:
-        if typed.invite is None or _directory(typed) == arguments.dir:
+        # Another `join` may have chosen the same directory at the same moment. If so, the invite
+        # now leads to another directory, and that one is tried.
+        if command_line.invite is None or _directory(command_line) == arguments.dir:
             raise
-    # Another `join` chose the same directory at the same moment, so choose again.
-    return _claim(typed, recall, machine, on_takeover)
+    return _claim(command_line, recall, machine, on_takeover)
 
 
 @contextmanager
@@ -197,7 +220,7 @@ def _restoring_if_refused(directory: Path, options: Sequence[str] | None) -> Ite
 
 
 def handover_options(arguments: argparse.Namespace) -> list[str]:
-    """Returns the arguments of `join` for the process that takes over from this one.
+    """Returns the arguments of `join` for the successor in a handover.
 
     They leave out the invite, which has been used, and the limits and name, which the directory
     keeps.
@@ -219,22 +242,26 @@ def handover_options(arguments: argparse.Namespace) -> list[str]:
     return [*words, *option_words(arguments)]
 
 
-def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> None:
-    """Raises UserError for mistakes in the options, before anything is written.
+def _complete_and_check(
+    arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]
+) -> None:
+    """Completes `arguments` in place, and raises UserError for mistakes before anything is written.
 
-    It also completes `arguments` with the node's directory, the options of the last start, and
-    absolute data paths.
+    It adds the node's directory and the options of the last start, and makes data paths absolute.
     """
-    require_valid_variable()
+    require_valid_variable()  # This is the environment variable P2PDILOCO_RELAYS.
+    # `train` names the directory of its node, but the user has not chosen that one either.
     is_node_of_train = bool(arguments.invite and arguments.dir and is_owners(arguments.dir))
     arguments.is_default_dir = arguments.dir is None or is_node_of_train
     arguments.dir = _directory(arguments)
-    # The service, a script and the demo name the directory, and give all options each time.
-    if arguments.is_default_dir or arguments.supervisor_fd is None:
+    # A supervisor that names the directory (the service, a script or the demo) gives all options
+    # each time, so none are recalled.
+    has_all_options = arguments.supervisor_fd is not None and not arguments.is_default_dir
+    if not has_all_options:
         recall(arguments)
     require_backend(arguments.rollout_backend)
     _require_compatible_devices(arguments)
-    _preferences(arguments)
+    _preferences(arguments)  # This and `_base_folder` are called here only for their errors.
     if arguments.name:
         arguments.name = checked_name(arguments.name)
     arguments.data = [_data_path(name) for name in arguments.data or ()]
@@ -249,7 +276,7 @@ def _check(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace],
             f"there is no node in {arguments.dir} whose key --new-key could replace; name the "
             "copied directory with --dir, or leave out --new-key"
         )
-    refuse_relay(arguments.dir)
+    refuse_relay(arguments.dir)  # A node cannot use the directory of `p2pdiloco relay`.
     if arguments.pacing_target is not None and is_undelivered(arguments.dir):
         _require_valid_pacing_target(arguments)
 
@@ -287,7 +314,7 @@ def _claim_directory(
             _check_before_takeover(arguments, machine)
             print("taking over from the process that serves the final model", flush=True)
             on_takeover(directory)
-        revoke_lease(directory)
+        revoke_lease(directory)  # The serving process notices this, and exits.
     if arguments.new_key:
         lock_directory(directory).close()  # Report a running node as such, not as a taken port.
     _require_ports(arguments)
@@ -302,7 +329,7 @@ def _claim_directory(
             discard_key(directory, arguments.invite, orders)
         identity = Identity.load_or_create(node_dir.identity_path)
         open_gate(node_dir, identity, arguments.invite, orders)
-        state = load_kept(directory)
+        state = load_kept(directory)  # It has the node's saved settings and its traffic count.
         record = _record_at_join(state.record, arguments, machine)
         state.is_record_saved = record == state.record
         state.record = record
@@ -333,7 +360,7 @@ def _check_before_takeover(arguments: argparse.Namespace, machine: Machine) -> N
     if arguments.new_key:
         orders = load_orders(directory, node_dir.run_id, node_dir.owner)
         require_new_key_admitted(directory, arguments.invite, orders)
-    _record_at_join(load_kept(directory).record, arguments, machine)
+    _record_at_join(load_kept(directory).record, arguments, machine)  # It refuses invalid limits.
 
 
 def _ports_of_running_node(node_dir: NodeDirectory) -> set[int | None]:
@@ -373,8 +400,9 @@ def _insists_on_port(arguments: argparse.Namespace) -> bool:
 
     The service passes the default port explicitly, which does not count as the user's wish.
     """
-    is_default = arguments.unless_ended and arguments.port == STATUS_PORT
-    return "port" in arguments.typed and not is_default
+    is_on_command_line = "port" in arguments.typed
+    is_default_of_service = _is_service(arguments) and arguments.port == STATUS_PORT
+    return is_on_command_line and not is_default_of_service
 
 
 def _page_socket(arguments: argparse.Namespace) -> socket.socket:
@@ -388,17 +416,17 @@ def _page_socket(arguments: argparse.Namespace) -> socket.socket:
 
 
 def _record_at_join(record: Record, arguments: argparse.Namespace, machine: Machine) -> Record:
-    """Returns the node's saved record with the limits and the name that the options give.
+    """Returns the node's saved settings with the limits and the name that the options give.
 
     The record forgets that the node had left or finished, and how much memory it was found to need.
     """
-    now = Situation(now=time.time())
-    record = after_request(record, "limits", given_limits(arguments), now, machine)
+    situation = Situation(now=time.time())
+    record = after_request(record, "limits", given_limits(arguments), situation, machine)
     name = record.name
     if arguments.name is not None:
         name = arguments.name or None  # An empty name clears the saved one.
-    standing = replace(record.standing, needed_bytes=0)
-    return replace(record, standing=standing, name=name, ended=None)
+    pause_state = replace(record.standing, needed_bytes=0)
+    return replace(record, standing=pause_state, name=name, ended=None)
 
 
 def _standby(
@@ -437,27 +465,29 @@ def _run_node(
     arguments: argparse.Namespace,
     inherited: InheritedFds,
     control: Controller,
-    start_anew: Callable[[], NoReturn],
+    replace_process: Callable[[], NoReturn],
 ) -> None:
     """Runs the node, or only serves its final model if the owner still lacks that.
 
-    `start_anew` replaces this process, which is how the node returns to the standby.
+    `replace_process` replaces this process, which is how the node returns to the standby.
     """
     from p2pdiloco_daemon.node.app import run_node
     from p2pdiloco_daemon.node.delivery import run_delivery
 
-    keeps_serving = arguments.stay or arguments.attach
-    delivers = is_undelivered(arguments.dir) and not keeps_serving
+    # With these options the whole node stays after the run's end, so it needs no separate delivery.
+    stays_after_end = arguments.stay or arguments.attach
+    delivers = is_undelivered(arguments.dir) and not stays_after_end
     run = partial(run_delivery, until=arguments.serve_until) if delivers else run_node
     gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.
-    # The exec comes before the runner closes, which would wait for downloads in threads.
-    with closing(asyncio.Runner()) as runner, _waiting_for_obstacles(control, start_anew):
+    # `replace_process` is called inside this block, because closing the runner first would wait for
+    # downloads in threads.
+    with closing(asyncio.Runner()) as runner, _standby_after_obstacle(control, replace_process):
         with nullcontext() if arguments.attach or delivers else running_forkserver() as forkserver:
             devices = ("cpu",) if delivers else _devices(arguments)  # Probing a GPU takes memory.
             options = _options(arguments, forkserver, devices)
             comes_back = runner.run(run(options, inherited, control))
         if comes_back:
-            start_anew()
+            replace_process()
         if delivers and is_undelivered(arguments.dir):
             logger.info(
                 "this node has stopped serving the final model, which its owner may still lack; to "
@@ -465,14 +495,15 @@ def _run_node(
                 shlex.quote(str(arguments.dir.absolute())),
                 extra=ESSENTIAL,
             )
-        has_finished = control.state.record.ended == "finished" and not (delivers or keeps_serving)
-        if has_finished and is_undelivered(arguments.dir):
-            _serve_on(arguments, inherited, control.state)
+        may_start_delivery = not (delivers or stays_after_end)
+        has_finished = control.state.record.ended == "finished"
+        if may_start_delivery and has_finished and is_undelivered(arguments.dir):
+            _start_delivery(arguments, inherited, control.state)
 
 
 @contextmanager
-def _waiting_for_obstacles(
-    control: Controller, start_anew: Callable[[], NoReturn]
+def _standby_after_obstacle(
+    control: Controller, replace_process: Callable[[], NoReturn]
 ) -> Iterator[None]:
     """Returns to the standby if the block fails while the node enters or leaves a pause.
 
@@ -482,12 +513,14 @@ def _waiting_for_obstacles(
         yield
     except (P2PDilocoError, OSError, ExceptionGroup) as error:
         if control.retries_after(error):
-            start_anew()
+            replace_process()
         raise
 
 
-def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: ControlState) -> None:
-    """Goes on serving the final model, which the owner lacks, for up to `--serve-hours`.
+def _start_delivery(
+    arguments: argparse.Namespace, inherited: InheritedFds, state: ControlState
+) -> None:
+    """Hands over to a process that serves the final model for up to `--serve-hours`.
 
     Normally a detached process serves the model, so that this one can exit. A service's children
     end with the service, so there this process replaces itself instead. Under any other supervisor,
@@ -495,14 +528,14 @@ def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: Con
     """
     hours = SERVE_HOURS if arguments.serve_hours is None else arguments.serve_hours
     may_detach = arguments.supervisor_fd is None and os.getpid() != 1
-    if not hours or not (may_detach or arguments.unless_ended):
+    if not hours or not (may_detach or _is_service(arguments)):
         return
     directory = arguments.dir.absolute()
     arguments.serve_until = time.time() + 3600 * hours
     try:
         grant_lease(directory)
-        if arguments.unless_ended:
-            hand_over(inherited, state, handover_options(arguments))
+        if _is_service(arguments):
+            hand_over(inherited, state, handover_options(arguments))  # This exec never returns.
         pid = detach(inherited, state, handover_options(arguments))
     except OSError as error:
         logger.warning("the final model cannot be served in the background: %s", error)
@@ -511,7 +544,7 @@ def _serve_on(arguments: argparse.Namespace, inherited: InheritedFds, state: Con
     with suppress(OSError):  # The terminal may be gone.
         print(
             f"process {pid} serves this model in the background, without learner or GPU, "
-            f"until it and the owner agree on the final one, or "
+            "until the run's owner has the final model, or "
             f"for {hours:g} h ({deadline_words(arguments.serve_until)}); "
             f"to stop it: p2pdiloco leave --dir {shlex.quote(str(directory))}",
             flush=True,

@@ -76,7 +76,7 @@ def throw(error: BaseException) -> NoReturn:
 
 
 def run_guarded(control: Controller, start: Callable[[], object]) -> None:
-    with node_process._waiting_for_obstacles(control, lambda: throw(Restarted())):
+    with node_process._standby_after_obstacle(control, lambda: throw(Restarted())):
         start()
 
 

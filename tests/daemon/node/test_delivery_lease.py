@@ -45,7 +45,7 @@ def test_only_a_join_without_a_supervisor_leaves_a_process(
         monkeypatch.setattr(node_process, name, Mock(side_effect=SystemExit(name)))
     arguments = join.own_parser().parse_args([f"--dir={node}", *words.split()])
     with pytest.raises(SystemExit) as ended:
-        raise SystemExit(node_process._serve_on(arguments, Mock(), Mock()))
+        raise SystemExit(node_process._start_delivery(arguments, Mock(), Mock()))
     assert ended.value.code == successor and has_lease(node) == bool(successor)
 
 
