@@ -23,8 +23,9 @@ class LearnerSocket:
     """The learner's control socket, which blocks only in `wait`, and briefly in `drain`.
 
     Consecutive `StepsDone` messages are added up into one. The sum is sent once `REPORT_PERIOD_S`
-    has passed and the daemon is reading, or when another message is sent. All other messages answer
-    a command, so the backlog stays small.
+    has passed and the daemon is reading, or when another message is sent. If the daemon is not
+    reading, a new `Alive` replaces one that is last in the queue, and `Routed` is dropped. The
+    remaining messages are rare or answer a command, so the backlog stays small.
     """
 
     def __init__(self, connection: socket.socket, clock: Clock = perf_counter) -> None:
@@ -43,7 +44,10 @@ class LearnerSocket:
         select.select([self._socket], writable, [], timeout_s)
 
     def commands(self) -> list[Command]:
-        """Returns the commands that have arrived. Raises EOFError once the daemon is gone."""
+        """Sends the backlog if a report is due, and returns the commands that have arrived.
+
+        Raises EOFError once the daemon is gone.
+        """
         if self._clock() >= self._report_at:
             self._flush()
         try:
@@ -52,11 +56,14 @@ class LearnerSocket:
             return []
 
     def post(self, message: Message) -> None:
-        """Queues a message, which is sent now or at a later step boundary. The order is kept."""
+        """Queues a message, which is sent now or at a later step boundary. The order is kept.
+
+        A `Routed` is dropped instead while the daemon is not reading.
+        """
         last_waiting = self._waiting[-1] if self._waiting else None
         match message, last_waiting:
             case Routed(), _ if self._unsent:
-                pass  # the daemon is not reading, and newer counts will follow
+                pass  # The next `Routed` brings newer counts of the tokens that each expert got.
             case Alive(), Alive():
                 self._waiting[-1] = message
                 self._flush()
@@ -90,6 +97,8 @@ class LearnerSocket:
 
 def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:
     """Combines two consecutive reports of steps into one."""
+    # Each report lists the blocks of training data that were begun, as packed ranges of numbers.
+    block_ranges = unpacked(earlier.blocks + later.blocks)
     return StepsDone(
         step=later.step,
         steps=earlier.steps + later.steps,
@@ -100,5 +109,5 @@ def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:
         step_queued_s=earlier.step_queued_s + later.step_queued_s,
         stall_queued_s=earlier.stall_queued_s + later.stall_queued_s,
         learning_rate=later.learning_rate,
-        blocks=packed(joined(unpacked(earlier.blocks + later.blocks))),
+        blocks=packed(joined(block_ranges)),
     )

@@ -1,4 +1,14 @@
-"""Reads a running core, its storage and its learner, and turns them into sections of the status."""
+"""Reads a running core, its storage and its learner, and turns them into the node's status.
+
+The *core* (`self.node`) is the protocol's state machine, and the *shell* does its I/O. The core has
+one *register* for each fragment of the model, with all that it knows about that fragment.
+
+The status gets two things from here. *Sections* are the figures and tables that the page shows.
+*Facts* are the observations from which `status/diagnosis.py` says how the node is doing.
+
+The bootstrap peer has a reporter too. Other modules call it the *first peer*, and to the protocol
+it is an *observer*, a peer that follows the merges without training.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -44,6 +54,7 @@ class OwnerView(Protocol):
     """The facts about a run that only its bootstrap peer has."""
 
     own: OwnTraining
+    """The training of the node that `train` runs beside this peer. `news` is its last report."""
 
     def invite_name_of(self, peer: PeerId) -> str | None: ...
     def evaluation(self) -> whole_run.Evaluation: ...
@@ -54,7 +65,8 @@ class OwnerView(Protocol):
 class Reporter:
     """Adds the facts and the sections of a running core to what `StatusBuilder` builds.
 
-    The node sets the optional fields for the parts that it has.
+    The code that assembles a node or a bootstrap peer sets the optional fields for the parts that
+    it has.
     """
 
     spec: RunSpec
@@ -104,38 +116,43 @@ class Reporter:
         """Puts the members' names beside their ids in a message."""
         return with_names(text, self._names)
 
-    def _name_of(self, member: Member) -> str:
-        """Returns a member's own name, or else its invite's name if that is known, or else its
-        id."""
-        name = self._own_name_of(member) or short_id(member.peer)
-        if name != short_id(member.peer) or self.owner_view is None:
+    def _name_in_messages(self, member: Member) -> str:
+        """Returns a member's self-given name, or else its invite's name, or else its id."""
+        peer_id = short_id(member.peer)
+        name = self._self_given_name(member)
+        if name and name != peer_id:
             return name
+        if self.owner_view is None:  # Only the bootstrap peer knows the names of invites.
+            return peer_id
         invite = self.owner_view.invite_name_of(member.peer)
-        return invite if invite and invite != DEFAULT_INVITE else name
+        return invite if invite and invite != DEFAULT_INVITE else peer_id
 
-    def _own_name_of(self, member: Member) -> str:
-        """Returns the name that a member gives itself, or gave before our restart, or else ""."""
+    def _self_given_name(self, member: Member) -> str:
+        """Returns the name that a member gives itself, or gave before our restart, or else "".
+
+        A member whose heartbeats have no valid name goes by its short id.
+        """
         return member.name if member.heartbeat else self.storage.member_names.get(member.peer, "")
 
     def measure(self) -> None:
         """Refreshes the members' names, and takes one sample of the merge rate and the gain."""
         members = self.node.state.membership.members.values()
         names = {short_id(peer): name for peer, name in self.storage.member_names.items()}
-        names |= {short_id(member.peer): self._name_of(member) for member in members}
+        names |= {short_id(member.peer): self._name_in_messages(member) for member in members}
         self._names = names | {short_id(self.node.state.me): self.node.state.config.name}
         registers = self.node.state.registers
         now = self.now()
-        is_current = all(
-            r.chain and r.newest_seen - r.version <= VERSIONS_BEHIND_MAX for r in registers
-        )
+        is_current = all(map(_is_current, registers))
         self._rate.add(now, self.node.strategy.tokens_merged if is_current else None)
         self._versions.add(now, min(r.version for r in registers) if is_current else None)
         estimate = None
-        if is_current and not self.spec.traits.rolls_out:  # the rule is not for rollouts
+        # The estimate of the swarm's speed-up over one machine does not apply to RL.
+        if is_current and not self.spec.traits.rolls_out:
             num_values = sum(fragment.size for fragment in self.storage.replica.fragments)
-            rates = self._rate.tokens_per_s(now), self._versions.tokens_per_s(now)
+            tokens_per_s = self._rate.tokens_per_s(now)
+            merges_per_s = self._versions.tokens_per_s(now)
             estimate = run_status.estimate_gain(
-                self.node, num_values, *rates, self.spec.has_forecast
+                self.node, num_values, tokens_per_s, merges_per_s, self.spec.has_forecast
             )
         self._gain.add(now, estimate)
 
@@ -149,14 +166,15 @@ class Reporter:
         learner = self.learner
         if self.owner_view:
             status = replace(status, overview=self._overview(self.owner_view, status.members))
-            served = self.owner_view.own.news.rollouts
-            if served:
-                status = replace(status, rollouts=view.Rollouts(**served))
+            rollouts_of_own_node = self.owner_view.own.news.rollouts
+            if rollouts_of_own_node:
+                status = replace(status, rollouts=view.Rollouts(**rollouts_of_own_node))
         status = self.workload.add_sections(status, self.now())
         if state.config.is_observer and learner is None:
             return status
         if learner is None:  # This node only serves the final model.
             return replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
+        is_paced = state.config.times.slack_steps > 0  # Only a paced run may put a merge off.
         return replace(
             status,
             learner=self._learner(learner),
@@ -166,7 +184,7 @@ class Reporter:
             held_out_accuracy_curve=learner.accuracies.points(),
             experts=learner.experts,
             plan=self._plan(),
-            pacing=self._pacing() if state.config.times.slack_steps else None,
+            pacing=self._pacing() if is_paced else None,
         )
 
     def _with_core(self, status: view.Status, started: float) -> view.Status:
@@ -176,6 +194,7 @@ class Reporter:
         unit = status.run.unit
         is_script = status.run.is_script or bool(self.learner and self.learner.is_script)
         first_merge_at = self.shell.first_merge_at
+        # The synchronizer is elected for a `term` of some merges. `attempt` counts its elections.
         peer, term, attempt = self.node.strategy.synchronizer_of(state.registers[0])
         synchronizer = view.Synchronizer(peer=peer, is_self=peer == state.me) if peer else None
         return replace(
@@ -188,9 +207,9 @@ class Reporter:
                 unit,
                 is_saved=not self.storage.disk.error,
             ),
-            orders=run_status.orders(state, self._label, unit),
+            orders=run_status.orders(state, self._id_with_names, unit),
             learning_rates=run_status.learning_rates(state, self.spec, is_script),
-            defences=run_status.defences(state, self._label),
+            defences=run_status.defences(state, self._id_with_names),
             merges_total=state.merges,
             first_merge_s=None if first_merge_at is None else first_merge_at - started,
             term=term,
@@ -215,7 +234,7 @@ class Reporter:
                 bytes_on_disk=self.storage.bytes_on_disk,
                 written_last_day_bytes=self.writes.num_bytes,
                 budget_bytes_per_day=self.storage.disk.write_limit or BYTES_PER_DAY,
-                save_period_s=self._at_risk_s(),
+                save_period_s=self._at_risk_s(),  # The period grows while saves fail.
                 why_over_budget=None if self.storage.disk.keeps_budget else OVER_BUDGET,
                 unsaved_merges=self.storage.log.num_unsaved,
             ),
@@ -229,52 +248,80 @@ class Reporter:
 
     def add_facts(self, facts: Facts) -> Facts:
         """Returns `facts` with what the core, the workload and the learner have observed."""
+        facts = self._with_stage(facts)
+        facts = self._with_members(facts)
+        facts = self._with_problems(facts)
+        facts = self.workload.add_facts(facts)
+        return self._with_learner(facts, self.learner) if self.learner else facts
+
+    def _with_stage(self, facts: Facts) -> Facts:
+        """Adds how far the node is on its way from fetching the model to the run's end."""
+        state = self.node.state
+        ending = self.node.ending
+        return replace(
+            facts,
+            num_fragments_held=sum(r.chain is not None for r in state.registers),
+            num_fragments=len(state.registers),
+            # This sentence names the members that must be ready before anybody starts.
+            awaited=state.awaited,
+            # A finished node stays finished while it leaves, because an open page keeps showing the
+            # last status that it got.
+            condition=Condition.FINISHED if ending.is_finished else self.node.condition,
+            # A settled node was asked to join no more rounds, and holds the newest merges.
+            is_settled=self.node.is_settled and not state.is_ending,
+            # The run is ending while its nodes agree on a last model. A node may finish without
+            # such an agreement, and its model is then not known to be the final one.
+            ending=self.with_names(ending.explanation) if state.is_ending else "",
+            is_unconfirmed=ending.is_finished and not ending.is_final,
+            only_serves=self.learner is None and not state.config.is_observer,
+            is_stopping=self.stopping,
+        )
+
+    def _with_members(self, facts: Facts) -> Facts:
+        """Adds whom this node hears, and what it does among them. No count includes this node."""
         state = self.node.state
         learner = self.learner
         members = state.membership.members.values()
-        others = [m for m in members if not m.left and not self._observes(m)]
-        num_ready = len(state.membership.ready(state.now))
-        save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
         heard = [m for m in members if m.alive(state.now) and m.heartbeat]
-        silent = [m for m in others if not m.alive(state.now)]
-        facts = replace(
+        trainers = [m for m in members if not m.left and not self._is_observer(m)]
+        silent = [m for m in trainers if not m.alive(state.now)]
+        num_ready = len(state.membership.ready(state.now))
+        return replace(
             facts,
-            is_stopping=self.stopping,
-            # A finished node stays finished while it leaves, because an open page keeps showing the
-            # last status that it got.
-            condition=Condition.FINISHED if self.node.ending.is_finished else self.node.condition,
-            is_settled=self.node.is_settled and not state.is_ending,
-            ending=self.with_names(self.node.ending.explanation) if state.is_ending else "",
-            is_unconfirmed=self.node.ending.is_finished and not self.node.ending.is_final,
-            only_serves=learner is None and not state.config.is_observer,
-            awaited=state.awaited,
-            num_fragments_held=sum(r.chain is not None for r in state.registers),
-            num_fragments=len(state.registers),
             activity=self._training(learner, num_ready) if learner else self._following(),
-            trains_beside=self._trains_beside(),
             activity_alone=self.node.strategy.describe_alone(),
+            trains_beside=self._own_node_trains(),
+            hears_anybody=bool(heard),
+            hears_first_peer=any(map(self._is_observer, heard)),
+            has_first_peer_left=any(m.left and self._is_observer(m) for m in members),
+            silent_names=[name_and_id(m.peer, self._self_given_name(m)) for m in silent],
+            num_ready=num_ready,
+            num_unready=sum(m.alive(state.now) and not m.ready for m in trainers),
+            num_silent=len(silent),
+        )
+
+    def _with_problems(self, facts: Facts) -> Facts:
+        """Adds what is wrong with the node's work, its model, its disk or its speed."""
+        state = self.node.state
+        learner = self.learner
+        save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
+        return replace(
+            facts,
             is_faulty=state.me in state.faulty,
+            # The trial is our check of work that another member has merged without a witness.
             why_work_is_refused=state.trial.refusal,
             going_back_to=min(targets_of(state.rollback)).version if state.going_back else None,
+            # A jump is a held-out loss far above the best, which may call for a rollback.
             jump=self.owner_view.evaluation().jump if self.owner_view else None,
             disk_error=save_failure.reason if save_failure else None,
             is_disk_full=bool(save_failure and save_failure.is_disk_full),
-            refusal=facts.refusal and self.with_names(facts.refusal),
-            hears_anybody=bool(heard),
-            hears_first_peer=any(map(self._observes, heard)),
-            has_first_peer_left=any(m.left and self._observes(m) for m in members),
-            silent_names=[name_and_id(m.peer, self._own_name_of(m)) for m in silent],
-            num_ready=num_ready,
-            num_unready=sum(m.alive(state.now) and not m.ready for m in others),
-            num_silent=len(silent),
+            refusal=self.with_names(facts.refusal) if facts.refusal else facts.refusal,
             is_step_overdue=self.spec.traits.rolls_out and self._versions.is_stalled(self.now()),
             uplink=1e6 * state.uplink_mb_s,
             needed_uplink=state.plan.needed_uplink if state.plan and state.cannot_help else 0.0,
             poor_gain=self._gain.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
         )
-        facts = self.workload.add_facts(facts)
-        return self._with_learner(facts, learner) if learner else facts
 
     def _with_learner(self, facts: Facts, learner: LearnerReport) -> Facts:
         works = learner.state in (view.LearnerState.TRAINING, view.LearnerState.IDLE)
@@ -282,15 +329,18 @@ class Reporter:
         return replace(
             facts,
             learner_death=learner.death,
-            learner_still_s=STILL_S if self._stands_still(learner) else None,
+            # The fact says "for longer than this", so it gets the threshold and not a measurement.
+            learner_still_s=STILL_S if self._is_stalled(learner) else None,
             is_learner_starting=not (works and self.node.state.learner_alive),
             is_script=learner.is_script,
             why_detached=learner.why_detached if is_detached else None,
         )
 
-    def _trains_beside(self) -> bool:
-        """Returns whether this is the bootstrap peer of `train`, and that command's node is
-        training."""
+    def _own_node_trains(self) -> bool:
+        """Returns whether this is a bootstrap peer beside which the owner's own node is training.
+
+        `p2pdiloco train` runs both on one machine.
+        """
         return bool(self.owner_view and self.owner_view.own.news.is_training)
 
     def _following(self) -> str:
@@ -301,7 +351,7 @@ class Reporter:
         if not num_ready:
             return "Waiting for members: nobody is training."
         words = f"Following the run, with {plural(num_ready, 'member')} contributing"
-        if self._trains_beside():
+        if self._own_node_trains():
             others = f"with {plural(num_ready - 1, 'other member')}" if num_ready > 1 else "alone"
             words = f"Training on this machine, {others}"
         quorum = state.config.times.quorum
@@ -314,7 +364,7 @@ class Reporter:
         activity = "waits for rollouts" if learner.state is view.LearnerState.IDLE else "learns"
         return self.node.strategy.describe(plural(num_others, "other node"), activity)
 
-    def _stands_still(self, learner: LearnerReport) -> bool:
+    def _is_stalled(self, learner: LearnerReport) -> bool:
         """Returns whether the learner should be taking steps, but has taken none for too long."""
         state = self.node.state
         return not state.cannot_help and learner.stands_still(self.now(), state.step_s)
@@ -322,7 +372,10 @@ class Reporter:
     # ---------------------------------------------------------------- sections
 
     def _overview(self, owner: OwnerView, members: Sequence[view.Member]) -> whole_run.Overview:
-        """Builds the bootstrap peer's overview of the whole run. Flagged members add no speed."""
+        """Builds the bootstrap peer's overview of the whole run.
+
+        Its speed leaves out the members that the swarm takes to be faulty.
+        """
         accounts = sorted(owner.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
         counted = [m for m in members if m.alive and m.peer not in self.node.state.faulty]
         tokens_per_s = sum(m.tokens_per_s or 0.0 for m in counted)
@@ -337,23 +390,23 @@ class Reporter:
             num_accounts=len(accounts),
         )
 
-    def _invite_name_of(self, peer: PeerId) -> str | None:
+    def _invite_name_or_id(self, peer: PeerId) -> str | None:
         """Returns the name of the invite that admitted a peer, or else the start of the invite's
         id."""
         name = self.owner_view.invite_name_of(peer) if self.owner_view else None
         credential = self.node.state.credential_of(peer)
         return name or (credential.invite[:INVITE_SHOWN] if credential else None)
 
-    def _label(self, peer: PeerId) -> str:
+    def _id_with_names(self, peer: PeerId) -> str:
         """Returns a member's id, name and invite.
 
-        The id comes first, because a name can be copied.
+        The id comes first, because a member can take another's name, but not its id.
         """
         member = self.node.state.membership.members.get(peer)
-        invite = self._invite_name_of(peer)
-        name = (member and self._own_name_of(member)) or short_id(peer)
+        invite = self._invite_name_or_id(peer)
+        name = self._self_given_name(member) if member else ""
         names = []
-        if name != short_id(peer):
+        if name and name != short_id(peer):
             names.append(repr(name))
         if invite:
             names.append(f"invite {invite!r}")
@@ -362,10 +415,12 @@ class Reporter:
     def _learner(self, learner: LearnerReport) -> view.Learner:
         state = self.node.state
         is_detached = learner.state is view.LearnerState.DETACHED
-        is_resting = state.cannot_help and learner.state is view.LearnerState.TRAINING
-        is_still = state.is_ending or is_resting or is_detached or self._stands_still(learner)
-        tokens_per_s = None if is_still else (state.tokens_per_s or None)
-        is_paused = learner.paused or state.is_ending or is_resting
+        # A node `cannot_help` if its uplink is too slow. Its learner then takes no steps.
+        is_held_by_uplink = state.cannot_help and learner.state is view.LearnerState.TRAINING
+        is_held_by_node = state.is_ending or is_held_by_uplink
+        takes_no_steps = is_held_by_node or is_detached or self._is_stalled(learner)
+        tokens_per_s = None if takes_no_steps else (state.tokens_per_s or None)
+        is_paused = learner.paused or is_held_by_node
         return view.snapshot(
             view.Learner,
             learner,
@@ -409,19 +464,26 @@ class Reporter:
         return replace(plan, speed_up=gain.speed_up if gain else None)
 
     def _pacing(self) -> view.Pacing:
+        """Builds the section of a paced run, which times its syncs to spare a machine's other work.
+
+        `pressure` is the machine's load from each source. If a local server answers requests, the
+        pacer also learns a model of their latency, with and without a sync in flight. `relearned`
+        counts how often that model was reset, because the machine's behaviour had changed.
+        """
         state = self.node.state
         pacer = self.node.state.pacer
-        served = pacer.served
+        requests = pacer.served
         fragments = [self._next_sync(r) for r in state.registers]
         nearest = min(fragments, key=lambda f: f.closes - f.steps)
-        quiet, syncing = (self._bound(pacer, in_flight) for in_flight in (False, True))
+        quiet = self._bound(pacer, syncing=False)
+        syncing = self._bound(pacer, syncing=True)
         return view.Pacing(
             policy=state.config.pacing,
             sentence=_describe_sync(nearest),
             pressure=asdict(pacer.pressure),
             fragments=fragments,
-            target_s=served.target_s if served else None,
-            per_token=bool(served and served.per_token),
+            target_s=requests.target_s if requests else None,
+            per_token=bool(requests and requests.per_token),
             quiet=quiet,
             syncing=syncing,
             answers_total=pacer.model.num_answers,
@@ -442,14 +504,17 @@ class Reporter:
 
     @staticmethod
     def _bound(pacer: Pacer, syncing: bool) -> view.Bound | None:
-        """Returns the latency bound with or without a sync in flight, or None if nothing is
-        served."""
-        served = pacer.served
-        if served is None:
+        """Returns the latency with or without a sync in flight, or None if no server reports any.
+
+        `bound_s` is the time within which 95 % of the answers should come. `late` is the share of
+        answers that missed the target, and `coverage` the share that kept to their bound.
+        """
+        requests = pacer.served
+        if requests is None:
             return None
         return view.Bound(
-            bound_s=pacer.model.bound_s(served.load, syncing),
-            late=pacer.model.late(served.load, syncing, served.target_s),
+            bound_s=pacer.model.bound_s(requests.load, syncing),
+            late=pacer.model.late(requests.load, syncing, requests.target_s),
             coverage=pacer.model.coverage[syncing].share,
         )
 
@@ -491,17 +556,18 @@ class Reporter:
             tokens_per_s=(state.tokens_per_s or None) if trains else None,
             last_heard_s=0.0,
             is_synchronizer=state.me in synchronizers,
-            invite_name=self._invite_name_of(state.me),
+            invite_name=self._invite_name_or_id(state.me),
         )
         known = sorted(state.membership.members.items())
-        others = [self._member(m, p in synchronizers) for p, m in known if not self._observes(m)]
+        others = [self._member(m, p in synchronizers) for p, m in known if not self._is_observer(m)]
         members = [me, *others] if self.learner else others
         return [replace(m, processed_tokens_per_s=self._processed(m.tokens_per_s)) for m in members]
 
-    def _observes(self, member: Member) -> bool:
-        """Returns whether the member is an observer.
+    def _is_observer(self, member: Member) -> bool:
+        """Returns whether the member only follows the merges, as the bootstrap peer does.
 
-        Before its first heartbeat, a bootstrap peer is assumed to be one.
+        Its heartbeats say so. Before the first one, we assume it of the peers that serve the run's
+        initial weights, the first of which is the bootstrap peer.
         """
         if member.heartbeat:
             return member.heartbeat.is_observer
@@ -522,7 +588,7 @@ class Reporter:
                 tokens_per_s = heartbeat.tokens_per_s or None
         return view.Member(
             peer=member.peer,
-            name=self._own_name_of(member),
+            name=self._self_given_name(member),
             alive=member.alive(state.now),
             has_left=member.left,
             ready=bool(heartbeat and heartbeat.ready),
@@ -531,14 +597,20 @@ class Reporter:
             tokens_per_s=tokens_per_s,
             last_heard_s=heard if heard < float("inf") else None,
             is_synchronizer=is_synchronizer,
-            invite_name=self._invite_name_of(member.peer),
+            invite_name=self._invite_name_or_id(member.peer),
         )
+
+
+def _is_current(register: FragmentProgress) -> bool:
+    """Returns whether this node holds the fragment, and is not catching up on it."""
+    is_held = bool(register.chain)
+    return is_held and register.newest_seen - register.version <= VERSIONS_BEHIND_MAX
 
 
 def _describe_sync(sync: view.NextSync) -> str:
     """Says which sync comes next, and why it is ready or deferred."""
     what = f"sync of fragment {sync.fragment} at step {sync.steps}"
-    if sync.steps < sync.opens:
+    if sync.steps < sync.opens:  # "At step 3 of 10" counts towards the step at which it may begin.
         return f"{what} of {sync.opens}"
     if sync.asks_for_time:
         return f"{what}, by step {sync.closes} at the latest, waiting because {sync.reason}"

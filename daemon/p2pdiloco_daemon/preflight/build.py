@@ -1,4 +1,8 @@
-"""Builds a run from a draft: writes its genesis states and the files of its manifest."""
+"""Builds a run from a draft: writes its genesis states and the files of its manifest.
+
+*Images* are the data of the task `vision`, which classifies them and is built in `vision_build.py`.
+*Pictures* are those in the chats of the task `pictures`, which trains a language model.
+"""
 
 import json
 import re
@@ -41,7 +45,7 @@ from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
 from p2pdiloco.registry import TaskName, load
-from p2pdiloco.spec import AdapterSpec, Footprint
+from p2pdiloco.spec import AdapterSpec, Footprint, GenesisSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.preflight.inputs import Inputs
@@ -72,17 +76,18 @@ _TOKENS_SHOWN = 8
 def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
     """Builds the run in `directory`.
 
-    With `is_kept`, the run will be served from there, so it must not depend on the owner's files.
+    `is_kept` says that the directory is kept to serve the run from, and not thrown away after a
+    check. It must then hold the base's weights itself, instead of symbolic links to the owner's.
     """
     draft = inputs.draft
     if draft.traits.classifies_images:
         return build_vision_run(inputs, directory, is_kept)
     advice = _advice_on_pictures(inputs)
     if advice is None:
-        return _build_text_run(inputs, directory, is_kept)
+        return _build_language_run(inputs, directory, is_kept)
     inputs.warnings.append(advice)
     try:
-        return _build_text_run(inputs, directory, is_kept)
+        return _build_language_run(inputs, directory, is_kept)
     except UserError as error:
         raise UserError(f"{error}\n{advice}") from error
 
@@ -98,69 +103,100 @@ def _advice_on_pictures(inputs: Inputs) -> str | None:
     return _MOSTLY_IMAGES if look_like_images(draft.data.paths, inputs.base) else None
 
 
-def _build_text_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
+def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     """Builds the run of a language model: its first weights, data, tokenizer and manifest."""
     draft = inputs.draft
     files = RunFiles.in_directory(directory)
     inputs.workload.write_files(files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
-    comes_4bit = is_4bit(architecture)
-    room = None
+    is_checkpoint_4bit = is_4bit(architecture)
+    test_step_room = None
     if not draft.adapter:
-        room = require_room(_num_parameters(inputs, architecture), draft, inputs.device)
-    # The data is listed first, so that bad paths are refused before any weights are downloaded.
+        test_step_room = require_room(_num_parameters(inputs, architecture), draft, inputs.device)
+    # Reading `inputs.data` lists the files. That comes first, so that bad paths are refused before
+    # any weights are downloaded.
     data_set = inputs.data if _has_shards(inputs) else None
+
     model = _original_model(inputs)
     class_name = type(model).__name__
-    original = Original(probes.probe_logits(model), room) if room else None
+    # The logits of the model as it was loaded are kept, to check the built run against them. The
+    # base of an adapter is loaded without its weights, so it has none.
+    original = None
+    if test_step_room:
+        original = Original(probes.probe_logits(model), test_step_room)
     _require_embeddings_for_tokenizer(inputs, model)
     if not draft.traits.takes_pictures:
         inputs.warnings += _unused_tower_warnings(model)
-    inputs.warnings += _checkpoint_warnings(model, draft.adapter, comes_4bit)
+    inputs.warnings += _checkpoint_warnings(model, draft.adapter, is_checkpoint_4bit)
     if draft.adapter:
         add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
         inputs.load_start(model)
+
     config = presets.config_table(model) if draft.model.checkpoint else None
-    genesis = write_states(draft, model, {}, directory)
-    genesis = genesis.model_copy(update={"config": config})
+    genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
     if not draft.needs_manifest:
         return Built(completed(draft, genesis, None), class_name, model.config, original, None)
+
     task, data, example_tokens_max = _write_data(inputs, data_set, files, model)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)
-    keeps_logits = inputs.workload.has_examples
-    footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=keeps_logits)
-    footprint = footprint.model_copy(update={"base_is_4bit": comes_4bit and bool(draft.adapter)})
-    measures_passes = features_of(draft.protocol_version_with(genesis)).measures_passes
-    footprint = _refined_footprint(footprint, inputs, model, task, measures_passes)
-    if draft.traits.takes_pictures:
-        footprint = tower_of(model).added_to(footprint, model)
+    footprint = _measure_footprint(
+        inputs, model, task, genesis, example_tokens_max, is_checkpoint_4bit
+    )
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     manifest = inputs.workload.complete_manifest(manifest, model)
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
     return Built(spec, class_name, model.config, original, data)
 
 
-def _refined_footprint(
+def _measure_footprint(
+    inputs: Inputs,
+    model: PreTrainedModel,
+    task: TaskName,
+    genesis: GenesisSpec,
+    example_tokens_max: int,
+    is_checkpoint_4bit: bool,
+) -> Footprint:
+    """Measures the *footprint*, the figures from which each member plans its memory."""
+    draft = inputs.draft
+    is_rl = not inputs.workload.has_examples
+    footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not is_rl)
+    base_is_4bit = is_checkpoint_4bit and bool(draft.adapter)
+    footprint = footprint.model_copy(update={"base_is_4bit": base_is_4bit})
+
+    # Nodes before protocol 9 would refuse the keys `num_expert_parameters` and `passes`.
+    allows_new_keys = features_of(draft.protocol_version_with(genesis)).measures_passes
+    if allows_new_keys and not footprint.base_is_4bit:
+        experts = num_packable_values(model)
+        footprint = footprint.model_copy(update={"num_expert_parameters": experts})
+    # RL trains on trees of trajectories, for which passes over plain rows say nothing.
+    stores_passes = allows_new_keys and not is_rl
+    if stores_passes or _misleads_short_probe(model):
+        footprint = _with_measured_passes(footprint, inputs, model, task, stores_passes)
+
+    if draft.traits.takes_pictures:
+        footprint = tower_of(model).added_to(footprint, model)
+    return footprint
+
+
+def _misleads_short_probe(model: PreTrainedModel) -> bool:
+    """Returns whether the bytes per token of a few tokens do not carry over to a long row."""
+    has_eager_attention = model.config.get_text_config()._attn_implementation == "eager"
+    return has_eager_attention or probes.is_recurrent(model)
+
+
+def _with_measured_passes(
     footprint: Footprint,
     inputs: Inputs,
     model: PreTrainedModel,
     task: TaskName,
-    measures_passes: bool,
+    stores_passes: bool,
 ) -> Footprint:
-    """Adds the size of the experts and the measured memory of passes to the footprint.
+    """Measures the memory of forward and backward passes over long rows, and adds the result.
 
-    Older nodes would refuse those keys, so only a run with the feature `measures_passes` gets them.
-    RL gets no passes either, because its passes are over trees. A run without passes gets corrected
-    bytes per token instead, if its model is of a kind for which a short probe misleads.
+    With `stores_passes`, the footprint gets the measurements themselves. Otherwise they only
+    correct its bytes per token, which every release can read.
     """
-    if measures_passes and not footprint.base_is_4bit:
-        experts = num_packable_values(model)
-        footprint = footprint.model_copy(update={"num_expert_parameters": experts})
-    has_passes = measures_passes and inputs.workload.has_examples
-    is_unfused = model.config.get_text_config()._attn_implementation == "eager"
-    if not (has_passes or is_unfused or probes.is_recurrent(model)):
-        return footprint
     traits = task_traits(task)
     length = min(
         footprint.example_tokens_max // traits.num_sequences, inputs.draft.data.sequence_length
@@ -172,9 +208,11 @@ def _refined_footprint(
             f"the memory of a step is a rough estimate; measuring it failed: {one_line(error)}"
         )
         return footprint
-    if has_passes:
+    if stores_passes:
         return footprint.model_copy(update={"passes": passes})
     may_be_half = model.num_parameters() >= BF16_MIN_PARAMETERS
+    # `is_fused` marks the passes in which fused kernels were allowed, even if the model uses none.
+    # The others are left out, because a member without such kernels adds that memory by itself.
     usable = [each for each in passes if each.is_fused and (may_be_half or not each.is_half)]
     num_logits = probes.num_embeddings(model) if inputs.workload.has_examples else 0
     return footprint.model_copy(update=bytes_per_token(usable, length, num_logits))
@@ -195,18 +233,25 @@ def _unused_tower_warnings(model: PreTrainedModel) -> Iterator[str]:
 
 
 def _checkpoint_warnings(
-    model: PreTrainedModel, adapter: AdapterSpec | None, comes_4bit: bool
+    model: PreTrainedModel, adapter: AdapterSpec | None, is_checkpoint_4bit: bool
 ) -> Iterator[str]:
-    """Yields warnings about changes to this checkpoint that the spec does not state."""
+    """Yields warnings where the run treats the checkpoint otherwise than its owner may expect.
+
+    A 4-bit model is trained in float32, dropout leaves the experts without an adapter, and an
+    adapter on a tied embedding or head unties the two.
+    """
     if adapter is None:
-        if comes_4bit:
+        if is_checkpoint_4bit:
             yield (
                 "the checkpoint is 4-bit, but a whole model is trained in float32, from the "
                 "rounded weights; name the original checkpoint, or add an adapter"
             )
         return
     if adapter.dropout and not adapter.targets and stack_names(model):
-        yield "the experts are not adapted, because peft has no adapter.dropout for them"
+        yield (
+            "the experts are not adapted, because an adapter on experts cannot have dropout; "
+            "remove adapter.dropout to train them too"
+        )
     is_tied = model.get_output_embeddings().weight is model.get_input_embeddings().weight
     if is_tied and adapts_an_end(model, adapter):
         yield (
@@ -265,7 +310,10 @@ def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
 
 
 def _has_shards(inputs: Inputs) -> bool:
-    """Returns whether the owner has examples to write as shards, if only as a private sample."""
+    """Returns whether the owner has examples to write as shards.
+
+    If the members bring their own data, the owner may still have a sample, which is not shared.
+    """
     draft = inputs.draft
     has_data = draft.data.source != "own" or bool(draft.data.paths)
     return draft.needs_manifest and has_data and inputs.workload.has_examples
@@ -334,8 +382,9 @@ def _data_facts(
     tokenizer = inputs.tokenizer
     validation = data_set.validation
     first, *rejected = first_example.sequences(inputs.draft.traits.num_sequences)
+    first_target_index = first.is_target.argmax()
     return DataFacts(
-        # The report needs only the answers that are classes, which are listed separately.
+        # Of the counted answers, only `classes` is reported. The counts themselves are dropped.
         files=replace(inputs.report, answers=Answers()),
         classes=classes_among(inputs.report.answers),
         num_examples=written.num_examples,
@@ -344,7 +393,7 @@ def _data_facts(
         num_targets=written.num_targets,
         num_shards=written.num_shards,
         sample=_shown(first.tokens, inputs),
-        sample_prompt=_shown(first.tokens[: first.is_target.argmax()], inputs),
+        sample_prompt=_shown(first.tokens[:first_target_index], inputs),
         sample_targets=tokenizer.decode(first.tokens[first.is_target]),
         sample_rejected="".join(tokenizer.decode(each.tokens[each.is_target]) for each in rejected),
         validation_files=replace(validation.report, answers=Answers()) if validation else None,
@@ -358,7 +407,7 @@ def _shown(tokens: Tokens, inputs: Inputs) -> str:
     text = str(inputs.tokenizer.decode(tokens))
     if not inputs.draft.traits.takes_pictures:
         return text
-    return _REPEATED_TOKEN.sub(lambda run: f"{run[1]}*{run[0].count(run[1])}", text)
+    return _REPEATED_TOKEN.sub(lambda match: f"{match[1]}*{match[0].count(match[1])}", text)
 
 
 def _untrained_token_warnings(

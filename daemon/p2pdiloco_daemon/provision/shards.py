@@ -25,8 +25,9 @@ RETRY_S = 30.0
 class ShardKeeper:
     """Fetches the shards ahead of the learner, and evicts those that it needs last.
 
-    The learner cycles through the shards that are on disk, beginning at `first`. In a run with data
-    assignment it also jumps, and first reports the missing shard that it is about to jump to.
+    The learner cycles through the shards that are on disk, beginning at the index `first`. In a run
+    whose members divide the data among themselves, the learner may also have to jump to a shard
+    that is not on disk. It reports that shard before it jumps, so that the keeper fetches it.
     """
 
     def __init__(
@@ -45,17 +46,20 @@ class ShardKeeper:
         self._moved = asyncio.Event()
 
     def on_opened(self, index: int) -> None:
-        """Notes the shard that the learner has opened, or wants next."""
+        """Makes `index` the current shard, from which the keeper fetches ahead.
+
+        The learner reports a shard when it opens it, and also when it needs one that is missing.
+        """
         self._current = index
         self._moved.set()
 
     async def fetch_first(self) -> None:
         """Ensures that at least one shard is on disk. Raises the errors of `PeerFetcher.fetch`."""
-        if not self._held():
+        if not self._on_disk():
             failure = await self._fetch(self._reading_order(), 1)
-            if failure and not self._held():
+            if failure and not self._on_disk():
                 raise failure
-        self._report.set_shards(len(self._held()), len(self._shards))
+        self._report.set_shards(len(self._on_disk()), len(self._shards))
 
     async def run(self) -> None:
         """Fetches ahead whenever the learner moves to another shard. Runs for ever."""
@@ -67,7 +71,10 @@ class ShardKeeper:
                 self._moved.set()
 
     async def fetch_ahead(self) -> bool:
-        """Fetches the next available shards and evicts others. Returns whether none was skipped."""
+        """Fetches the next available shards and evicts others.
+
+        Returns True on success, and False if a shard was unavailable or could not be stored.
+        """
         failure: Exception | None
         try:
             failure = await self._fetch(self._reading_order(), 1 + SHARDS_AHEAD)
@@ -75,10 +82,10 @@ class ShardKeeper:
             failure = error
         with suppress(StoreError):
             await self._evict()
-        num_held = len(self._held())
+        num_on_disk = len(self._on_disk())
         num_total = len(self._shards)
-        self._report.set_shards(num_held, num_total)
-        meanwhile = f"the learner repeats the shards that it holds ({num_held} of {num_total})"
+        self._report.set_shards(num_on_disk, num_total)
+        meanwhile = f"the learner repeats the shards that it holds ({num_on_disk} of {num_total})"
         problem = f"{failure} Until it arrives, {meanwhile}." if failure else None
         self._report.set_problem(problem, failure)
         return failure is None
@@ -98,17 +105,17 @@ class ShardKeeper:
 
     async def _evict(self) -> None:
         """Removes the shards whose turn is furthest away, until there is enough disk space."""
-        while len(self._held()) > 1 + SHARDS_AHEAD:
+        while len(self._on_disk()) > 1 + SHARDS_AHEAD:
             with disk_access(self._store.root):
                 free = await asyncio.to_thread(free_disk_bytes, self._store.root)
-            held = self._held()
-            if sum(shard.num_bytes for shard in held) <= BUDGET_BYTES and free >= FREE_BYTES_MIN:
+            on_disk = self._on_disk()
+            if sum(shard.num_bytes for shard in on_disk) <= BUDGET_BYTES and free >= FREE_BYTES_MIN:
                 return
-            await self._store.remove(held[-1])
+            await self._store.remove(on_disk[-1])
 
     def _reading_order(self) -> list[RunFile]:
         """Returns all shards in reading order, beginning with the current one."""
         return [*self._shards[self._current :], *self._shards[: self._current]]
 
-    def _held(self) -> list[RunFile]:
+    def _on_disk(self) -> list[RunFile]:
         return [shard for shard in self._reading_order() if self._store.has(shard)]

@@ -1,6 +1,14 @@
-"""Packs an owner's RL task before the run is signed, and tests its code on made-up answers."""
+"""Packs an owner's RL task before the run is signed, and tests its code on made-up answers.
+
+The owner's code may be a script for TRL's `GRPOTrainer`. Since the rules of 0.4, a run *follows*
+such a script: it takes its rewards and tools from the arguments that the script passes to TRL.
+Earlier runs go by the file's top-level names instead.
+
+An episode begins with a *seed*. If the task has a file of prompts, the seed selects a row of it.
+"""
 
 import ast
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -15,6 +23,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.lessons import SAMPLE_SIZE, lessons_of_prompts
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed
 from p2pdiloco.tasks.rl.model_formats import ChatFormat
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
@@ -46,11 +55,12 @@ _Case = tuple[int, Completion]
 
 
 def write_task(inputs: DraftInputs, files: RunFiles) -> None:
-    """Copies the code to the run's files, and adds what it offers and the prompts."""
+    """Writes the code, its prompts, and a list of its rewards and tools to the run's files."""
     rl = rl_of(inputs.draft)
     files.task.mkdir(parents=True, exist_ok=True)
     files.code.write_bytes(_source(str(rl.code), inputs))
-    contents = _describe(limited(rl, files, sha256_of(files.code)), inputs)
+    code_with_limits = limited(rl, files, sha256_of(files.code))
+    contents = _inspect_code(code_with_limits, inputs)
     if rl.prompts:
         if locate(rl.prompts, inputs.base) is None:
             raise UserError(f"rl.prompts: {rl.prompts!r:.100} is not a file in {inputs.base}")
@@ -58,7 +68,8 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
         needs_prompt = not contents.has_environment
         rows = read_prompts(rl.prompts, data, inputs.base, inputs.report, needs_prompt=needs_prompt)
         contents = write_rows(rows, files.task, contents)
-        seeds = _spread(contents.num_training_rows, SAMPLE_SIZE)
+        # Exports need to know the system message that nearly all prompts have, if there is one.
+        seeds = _spread_seeds(contents.num_training_rows, SAMPLE_SIZE)
         prompts = [read_row(files.task, TRAINING, seed).get("prompt") for seed in seeds]
         lessons_of_prompts(prompts).write(files)
     elif not contents.has_environment:
@@ -77,13 +88,13 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
     rl = rl_of(spec)
     code = code_of(spec, files)
     try:
-        with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_unheard)) as task:
+        with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_ignore_report)) as task:
             _measure_prompts(spec, task, inputs)
             cases = list(_cases(task, inputs))
             first = [_play(task, case) for case in cases]
             for difference in _differences(spec, task, code, cases):
                 inputs.warnings.append(shown(f"rl.code: unlike in TRL, {difference}"))
-        with closing(OwnTask(rl, code, tell=_unheard)) as again:
+        with closing(OwnTask(rl, code, tell=_ignore_report)) as again:
             second = [_play(again, case) for case in reversed(cases)][::-1]
     except EnvironmentFailed as error:
         raise UserError(f"rl.code fails in a preflight check: {error}") from error
@@ -123,25 +134,28 @@ def _source(name: str, inputs: DraftInputs) -> bytes:
     return source
 
 
-def _describe(code: Code, inputs: DraftInputs) -> Contents:
-    follows = inputs.draft.features.follows_trl
-    passed = _passed_to_trl(code)
-    for each in passed if follows else ():
-        if each.key == "reward_funcs" and isinstance(each.scope, ast.Assign | ast.Expr):
-            raise UserError(
-                f"rl.code: line {each.scope.lineno} would start TRL's trainer on every member; put "
-                'it, and the loading of model and data, under `if __name__ == "__main__":`'
-            )
+def _inspect_code(code: Code, inputs: DraftInputs) -> Contents:
+    """Loads the code in a process of its own, and returns the rewards and tools that it has.
+
+    Adds warnings about the parts that the run does not use. Raises UserError if the code cannot be
+    loaded, or if loading it would start TRL's trainer.
+    """
+    follows_script = inputs.draft.features.follows_trl
+    trl_arguments = _passed_to_trl(code)
+    if follows_script:
+        _refuse_trainer_at_import(trl_arguments)
     roomy = replace(code, memory_mb=code.memory_mb + SCHEMA_MEMORY_MB)
     try:
         with closing(CodeProcess(roomy)) as process:
             process.start()
-            reply = process.ask({"do": "describe", "follows_script": follows}, LOAD_S)
+            reply = process.ask({"do": "describe", "follows_script": follows_script}, LOAD_S)
     except EnvironmentFailed as error:
         raise UserError(f"rl.code cannot be used: {error}") from error
+    # The first line says what the run uses, and the second names functions that seem forgotten.
     used, _, left_out = str(reply.reply).partition("\n")
-    if passed:
-        inputs.warnings.append(shown(f"rl.code gives the run {used}. {_unread(passed, follows)}"))
+    if trl_arguments:
+        ignored = _describe_ignored(trl_arguments, follows_script)
+        inputs.warnings.append(shown(f"rl.code gives the run {used}. {ignored}"))
     if left_out:
         inputs.warnings.append(
             f"rl.code has functions that the run does not use: {shown(left_out)}; list them in "
@@ -151,45 +165,72 @@ def _describe(code: Code, inputs: DraftInputs) -> Contents:
         rewards=reply.rewards,
         has_environment=reply.has_environment,
         tools=reply.tools,
-        follows_script=follows,
+        follows_script=follows_script,
     )
+
+
+def _refuse_trainer_at_import(trl_arguments: Sequence[Argument]) -> None:
+    """Raises UserError if merely importing the script would create TRL's trainer."""
+    for argument in trl_arguments:
+        # `scope` is the top-level statement around the argument. A plain assignment or call runs
+        # at import, unlike the body of a function or of `if __name__ == "__main__":`.
+        runs_at_import = isinstance(argument.scope, ast.Assign | ast.Expr)
+        if argument.key == "reward_funcs" and runs_at_import:
+            raise UserError(
+                f"rl.code: line {argument.scope.lineno} would start TRL's trainer on every member; "
+                'put it, and the loading of model and data, under `if __name__ == "__main__":`'
+            )
 
 
 def _passed_to_trl(code: Code) -> list[Argument]:
     try:
         return Script(code.path.read_bytes()).arguments
     except (SyntaxError, ValueError):
-        return []  # its process says where
+        return []  # Loading the code fails next, with a message that names the line.
 
 
-def _unread(passed: Sequence[Argument], follows: bool) -> str:
+def _describe_ignored(trl_arguments: Sequence[Argument], follows_script: bool) -> str:
     """Returns the sentences of a warning about the arguments to TRL that the run ignores."""
-    others = sorted({each.key for each in passed}.difference(FOLLOWED))
+    others = sorted({each.key for each in trl_arguments}.difference(FOLLOWED))
     words = f"The run's spec replaces TRL's other arguments: {', '.join(others) or 'none'}"
-    task = ", ".join(f"{key}={ast.unparse(value)}" for key, value, _ in passed if key in FOLLOWED)
-    return words if follows or not task else f'{words}. Only defaults = "0.4" or later reads {task}'
+    task_arguments = ", ".join(
+        f"{key}={ast.unparse(value)}" for key, value, _ in trl_arguments if key in FOLLOWED
+    )
+    if follows_script or not task_arguments:
+        return words
+    return f'{words}. Only a run whose file has defaults = "0.4" or later reads {task_arguments}'
 
 
 def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -> Iterator[str]:
     """Yields the ways in which this code gets other inputs than TRL would give it."""
     first = cases[0][0]
     source = code.path.read_bytes()
-    if names := task.comparing(first, [answer for seed, answer in cases if seed == first]):
-        yield f"{', '.join(names)} gets one completion at a time, and cannot compare a group's"
+    group = [answer for seed, answer in cases if seed == first]
+    comparing_rewards = task.comparing(first, group)
+    if comparing_rewards:
+        yield (
+            f"{', '.join(comparing_rewards)} gets one completion at a time, and cannot compare it "
+            "with the others of its group"
+        )
     if task.contents.tools and b"completion_ids" in source:
         yield "completion_ids lacks the tokens of the tools' results"
     if b"trainer_state" in source:
         yield "trainer_state has only global_step, which counts merges"
     if b"log_metric" in source or b"log_extra" in source:
         yield "log_metric and log_extra do nothing"
-    is_chat = isinstance(rulebook_of(spec, "genesis", 0, task).format, ChatFormat)
+    is_chat = isinstance(_rulebook_at_start(spec, task).format, ChatFormat)
     if is_chat and not rl_of(spec).format and isinstance(task.row_of(first).get("prompt"), str):
         yield 'a prompt that is text becomes a user\'s message, unless rl.format = "text"'
 
 
+def _rulebook_at_start(spec: RunSpec, task: OwnTask) -> RolloutConfig:
+    """Returns the rules of the first step. An unsigned run has no id yet, so any text serves."""
+    return rulebook_of(spec, run_id="genesis", step=0, task=task)
+
+
 def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
     """Refuses prompts that the format cannot express, and warns of those that are too long."""
-    text_format = rulebook_of(spec, "genesis", 0, task).format
+    text_format = _rulebook_at_start(spec, task).format
     assert text_format
     if task.contents.tools and not isinstance(text_format, ChatFormat):
         raise UserError(
@@ -198,7 +239,7 @@ def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
     num_rows = task.contents.num_training_rows
     count = TEST_ROWS if task.contents.has_environment else PROMPTS_MEASURED
     lengths = []
-    for seed in _spread(num_rows, count):
+    for seed in _spread_seeds(num_rows, count):
         dialogue = task.begin(seed)
         try:
             lengths.append(len(text_format.opening(dialogue)))
@@ -208,8 +249,9 @@ def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
             ) from error
     if min(lengths) >= spec.data.sequence_length:
         raise UserError(
-            f"data.sequence_length {spec.data.sequence_length}, of a whole trajectory, leaves no "
-            f"room for an answer after a prompt of {min(lengths)} tokens or more; raise it"
+            f"data.sequence_length {spec.data.sequence_length} leaves no room for an answer after "
+            f"a prompt of {min(lengths)} tokens or more; raise it, since it limits the prompt and "
+            "the answers together"
         )
     num_long = sum(length >= spec.data.sequence_length for length in lengths)
     if num_long:
@@ -219,14 +261,16 @@ def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
         )
 
 
-def _spread(num_rows: int, count: int) -> Sequence[int]:
-    """Returns up to `count` seeds that are spread evenly over the rows."""
-    return range(0, num_rows, -(-num_rows // count)) if num_rows else range(count)
+def _spread_seeds(num_rows: int, count: int) -> Sequence[int]:
+    """Returns up to `count` seeds, which are the indexes of evenly spaced rows."""
+    if not num_rows:  # The environment makes up its prompts, so any seeds will do.
+        return range(count)
+    return range(0, num_rows, math.ceil(num_rows / count))
 
 
 def _cases(task: OwnTask, inputs: DraftInputs) -> Iterator[_Case]:
     """Yields the test cases: fixed answers, each row's own values, and calls of each tool."""
-    seeds = _spread(task.contents.num_training_rows, TEST_ROWS)
+    seeds = _spread_seeds(task.contents.num_training_rows, TEST_ROWS)
     for seed in seeds:
         row = task.row_of(seed)
         values = [str(value)[:200] for name, value in row.items() if name != "prompt"]
@@ -288,5 +332,5 @@ def _shown(completion: Completion) -> str:
     return f"{completion.message.get('tool_calls') or completion.text!r:.200}"
 
 
-def _unheard(_cause: str) -> None:
+def _ignore_report(_cause: str) -> None:
     """Ignores a report, since the first failure ends the test with its cause."""
