@@ -77,9 +77,14 @@ def plural(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
+def _count(value: float) -> str:
+    """Rounds to a whole number, unless that would show a slow rate as zero."""
+    return f"{value:.2f}" if 0 < value < 1 else f"{value:,.0f}"
+
+
 UNITS: dict[str, Callable[[Any], str]] = {
     "text": str,
-    "count": "{:,.0f}".format,
+    "count": _count,
     "bytes": decimal,
     "percent": lambda share: "< 0.1 %" if share and share < 0.001 else f"{100 * share:.1f} %",
     "times": "{:.1f} \N{MULTIPLICATION SIGN}".format,

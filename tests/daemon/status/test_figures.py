@@ -123,3 +123,8 @@ def test_a_loss_on_training_examples_is_not_called_held_out() -> None:
     own = replace(status(), run=run, learning=None, rollouts=None)
     for shown in (rows(own), rows(replace(own, overview=OVERVIEW))):
         assert "Training-set loss" in shown and "held-out" not in str(shown).lower()
+
+
+def test_a_rate_below_one_is_not_shown_as_zero() -> None:
+    shown = [UNITS["count"](value) for value in (0, 0.21, 1.2, 1234.5678)]
+    assert shown == ["0", "0.21", "1", "1,235"]
