@@ -6,7 +6,6 @@ or an object that holds one of these.
 
 import ast
 import base64
-import os
 import re
 from pathlib import Path
 from urllib.parse import unquote
@@ -17,6 +16,7 @@ from p2pdiloco.data.cells import Binary, NoText, abridged, column_name, is_blank
 from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown
+from p2pdiloco.data.pictures.lookup import FileLookup
 from p2pdiloco.data.pictures.picture import Picture, load_picture
 
 PATH_CHARACTERS_MAX = 4096
@@ -36,6 +36,7 @@ _KEYS = (
 
 _URL = re.compile(r"(?!file:)[a-z][a-z\d+.-]{1,20}://", re.IGNORECASE)
 _FILE_URL = re.compile(r"file://(localhost)?", re.IGNORECASE)
+_WINDOWS_DRIVE = re.compile(r"[a-z]:[\\/]", re.IGNORECASE)
 _DATA_URL = re.compile(r"data:[^,]{0,200};base64,", re.IGNORECASE)
 _BARE_BASE64 = re.compile(r"iVBORw0KGgo|/9j/[24]|UklGR[\w+/]{6}XRUJQ|R0lGOD[dl]h")
 """The beginnings of PNG, JPEG, WebP and GIF files in Base64."""
@@ -55,6 +56,7 @@ class PictureFiles:
     def __init__(self, folder: Path | None, side_max: int) -> None:
         self._folder = folder
         self._side_max = side_max
+        self._lookup = FileLookup()
 
     def load(self, reference: JsonValue) -> Picture:
         """Loads a picture.
@@ -90,8 +92,11 @@ class PictureFiles:
             )
         for name in _spellings(written):
             for folder in (self._folder, self._folder / SUBFOLDER):
-                if os.path.isfile(folder / name):
-                    return folder / name
+                file = self._lookup.find(folder / name)
+                if file:
+                    return file
+        if _WINDOWS_DRIVE.match(written):
+            raise RowError("on a drive of Windows; give its path from the folder of the data file")
         raise RowError("missing; a relative path begins at the folder of the data file")
 
 
@@ -111,6 +116,11 @@ def unwrapped(reference: JsonValue) -> JsonValue:
     if not isinstance(reference, dict):
         return reference
     fields = {column_name(key): value for key, value in reference.items()}
+    embedded = fields.get("bytes")
+    if type(embedded) is str and embedded and not _is_inline(embedded.strip()):
+        # Bytes that are valid UTF-8, such as a saved error page, were read as text. They are still
+        # the picture's content, and never a path.
+        return Binary(embedded.encode(errors="replace"))
     values = (unwrapped(fields.get(key)) for key in _KEYS)
     return next((value for value in values if not is_blank(value)), None)
 

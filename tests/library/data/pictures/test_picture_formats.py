@@ -203,10 +203,31 @@ def test_absolute_paths_and_file_urls_are_read() -> None:
     assert read.texts == ["[blue]A | That.", "[blue]B | That."]
 
 
+@pytest.mark.parametrize(
+    ("on_disk", "written"),
+    [
+        ("Photos/IMG_2.JPG", "photos\\img_2.jpg"),
+        ("Ma\N{COMBINING DIAERESIS}use.png", "Mäuse.png"),
+        ("images/Mäuse.png", "MA\N{COMBINING DIAERESIS}USE.PNG"),
+    ],
+)
+def test_a_path_is_found_as_windows_and_macos_would_find_it(on_disk: str, written: str) -> None:
+    write(on_disk, png("blue"))
+    assert Read(jsonl(chat("A", image=written))).texts == ["[blue]A | That."]
+
+
+def test_of_names_that_differ_only_in_case_none_is_guessed() -> None:
+    write("RED.png", png("blue"))
+    read = Read(jsonl(*(chat("A", image=name) for name in ("red.png", "RED.png", "Red.png"))))
+    assert read.texts == ["[red]A | That.", "[blue]A | That."]
+
+
 URL = "https://example.invalid/a.png"
 BAD_ROWS = [
     (chat("A", image="gone.png"), "is missing", " (gone.png)"),
     (chat("A", image="images"), "is missing", " (images)"),
+    (chat("A", image="C:/red.png"), "on a drive of Windows", " (C:/red.png)"),
+    (chat("A", image={"bytes": "<html>404</html>", "path": "a"}), "not an image", " (a)"),
     (chat("A", image="cut.png"), "damaged or truncated", " (cut.png)"),
     (chat("A", image="rows.jsonl"), "not an image", " (rows.jsonl)"),
     (chat("A", images=[None]), "not given as a path", ""),
