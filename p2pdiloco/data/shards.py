@@ -230,7 +230,7 @@ def write_shards(
                 for path in sorted(Path(staging).iterdir()):
                     path.replace(folder / path.name)
     except OSError as error:
-        size = "with its pictures" if traits.takes_pictures else f"{3 * width} bytes per token"
+        size = "300 kB per picture" if traits.takes_pictures else f"{3 * width} bytes per token"
         raise UserError(
             f"the tokenized data cannot be written to {folder} ({error}); make room for three "
             f"times its size, {size}, or choose another directory"

@@ -2,6 +2,7 @@
 
 import os
 import sys
+import warnings
 from collections.abc import Callable
 from logging import ERROR, getLogger
 from pathlib import Path
@@ -42,6 +43,7 @@ def quiet_libraries() -> None:
 
     logging.set_verbosity_error()
     getLogger("bitsandbytes").setLevel(ERROR)  # peft imports it, also in runs without QLoRA
+    warnings.filterwarnings("ignore", r"Image size \(\d+ pixels\) exceeds limit")  # of Pillow
     if not sys.stderr.isatty():
         logging.disable_progress_bar()
     logging.set_tqdm_hook(_without_loading_bar)
