@@ -16,6 +16,9 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 if TYPE_CHECKING:
     from p2pdiloco_daemon.export.generate import Sampler
 
+TEXT_TEMPERATURE = 0.8
+"""The default without pictures. A question about a picture usually has one right answer."""
+
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
@@ -39,8 +42,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--temperature",
         type=_temperature,
-        default=0.8,
-        help="0 takes the likeliest tokens; nothing else shapes the choice (default: %(default)s)",
+        help="0 takes the likeliest tokens; nothing else shapes the choice (default: "
+        f"{TEXT_TEMPERATURE}, or 0 with --image)",
     )
     parser.add_argument(
         "--system",
@@ -82,11 +85,14 @@ def run(arguments: argparse.Namespace) -> int:
     quiet_libraries()
     from p2pdiloco_daemon.export.generate import Sampler  # imported late: torch takes seconds
 
+    temperature = arguments.temperature
+    if temperature is None:
+        temperature = 0.0 if arguments.image else TEXT_TEMPERATURE
     sampler = Sampler(
         arguments.directory,
         arguments.tokens,
         arguments.seed,
-        arguments.temperature,
+        temperature,
         arguments.device,
         takes_pictures=bool(arguments.image),
     )

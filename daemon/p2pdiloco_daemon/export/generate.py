@@ -23,8 +23,8 @@ from transformers import AutoConfig, GenerationConfig, PretrainedConfig, PreTrai
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS
 from p2pdiloco.data.limits import RowError
-from p2pdiloco.data.pictures.chat import PICTURE_MARK
 from p2pdiloco.data.pictures.picture import load_picture
+from p2pdiloco.data.pictures.placement import with_marks
 from p2pdiloco.data.pictures.processor import PictureProcessor
 from p2pdiloco.data.pictures.rendering import for_template
 from p2pdiloco.data.records import Message
@@ -157,10 +157,10 @@ class Sampler:
     def answer_about(
         self, images: Sequence[Image.Image], messages: Sequence[dict[str, str]]
     ) -> str:
-        """Returns the assistant's next turn, with the pictures put before the first question."""
+        """Returns the assistant's next turn. The pictures belong to the first question."""
         chat: list[Message] = [dict(message) for message in messages]
         first = next(message for message in chat if message["role"] == "user")
-        first["content"] = f"{PICTURE_MARK * len(images)}{first['content']}"
+        first["content"] = with_marks(str(first["content"]), len(images))
         try:
             text = self._tokenizer.apply_chat_template(
                 for_template(chat), add_generation_prompt=True, tokenize=False

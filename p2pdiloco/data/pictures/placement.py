@@ -19,6 +19,7 @@ from p2pdiloco.data.pictures.chat import PICTURE_MARK
 from p2pdiloco.data.pictures.references import listed_references, looks_like_picture, unwrapped
 from p2pdiloco.data.records import Message
 from p2pdiloco.data.rows import PLACEHOLDER
+from p2pdiloco.errors import UserError
 
 PICTURES_MAX = 64
 """The most pictures in one row. More would not fit a sequence that a home computer can train on."""
@@ -28,9 +29,11 @@ _TAG_START = chr(0xFDD1)
 _TAG_END = chr(0xFDD2)
 _RESERVED = re.compile(f"[{PICTURE_MARK}{_TAG_START}{_TAG_END}]")
 _HAS_RESERVED = "its text has one of the reserved characters U+FDD0 to U+FDD2"
-_PLACE = re.compile(rf"{_TAG_START}(\d+){_TAG_END}|\n?<image>\n?")
-"""A tag or a placeholder. LLaVA sets the latter off with a line break, which is not part of the
-text: the model's chat template has its own separators."""
+_IMAGE_PLACEHOLDER = r"\n?<image>\n?"
+"""LLaVA sets a placeholder off with a line break, which is not part of the text: the model's chat
+template has its own separators."""
+_PLACE = re.compile(rf"{_TAG_START}(\d+){_TAG_END}|{_IMAGE_PLACEHOLDER}")
+"""A tag or a placeholder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,22 @@ class Placed:
     messages: list[Message]
     references: list[JsonValue]
     warnings: list[str]
+
+
+def with_marks(question: str, num_pictures: int) -> str:
+    """Marks the places of the pictures in a typed question, by the rule for a row of data.
+
+    They replace the placeholders `<image>`, or without any stand before the question.
+    """
+    marked, num_placeholders = re.subn(_IMAGE_PLACEHOLDER, PICTURE_MARK, question)
+    if num_placeholders == 0:
+        return PICTURE_MARK * num_pictures + question
+    if num_placeholders != num_pictures:
+        raise UserError(
+            f"the question needs one <image> for each picture, or none (placeholders: "
+            f"{num_placeholders}, pictures: {num_pictures})"
+        )
+    return marked
 
 
 class Placement:

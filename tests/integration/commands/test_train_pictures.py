@@ -30,9 +30,15 @@ def test_a_model_learns_the_colours_of_pictures(
     export = str(tmp_path / "run-model")
     photos = [tmp_path / f"{seed}.jpg" for seed in (1000, 1001, 1002)]
     colours = [write_picture(path, int(path.stem), (200, 150)) for path in photos]
-    assert main(["sample", export, "--temperature", "0", "--image", *map(str, photos)]) == 0
+    assert main(["sample", export, "--image", *map(str, photos)]) == 0
     expected = [f"{path}: {colour}" for path, colour in zip(photos, colours, strict=True)]
     assert capsys.readouterr().out.splitlines() == expected
+
+    placed = ["sample", export, "--image", str(photos[0]), "--prompt"]
+    assert main([*placed, "<image>\nWhat is in this picture?"]) == 0
+    assert capsys.readouterr().out.splitlines() == colours[:1]
+    assert main([*placed, "<image> or <image>?"]) == 2
+    assert "one <image> for each picture" in capsys.readouterr().err
 
     assert main(["sample", export, "--prompt", "What?", "--image", str(table)]) == 2
     assert "labels.csv is not an image" in capsys.readouterr().err
