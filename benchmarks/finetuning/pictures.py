@@ -3,7 +3,8 @@
     python -m benchmarks.finetuning.pictures FOLDER untrained swarm shuffled plain-1e-3
 
 Each arm is stored as it ends, and is skipped if it is stored already. FOLDER keeps the pictures,
-the tower's outputs, and the logs and exports of the swarms.
+the tower's outputs, and the logs and exports of the swarms. A swarm that has finished there is not
+trained again.
 
 The data is Fashion-MNIST (arXiv 1708.07747; Debian's `dataset-fashion-mnist`). The seed draws
 equally many pictures of each class from its training split, and a fixed seed draws those of its
@@ -19,17 +20,18 @@ test split. They are PNG files, with a table of their classes.
 The plain loop has the swarm's rank, batch size and epochs. Its best rate is chosen by the test
 pictures, which favours it. It also trains on the 2 % of the rows that `train` holds out.
 
-All arms are scored alike, by transformers alone and in float32; a swarm by its merged export.
-"Exact match" is the share of test pictures whose class the model writes word for word. An untrained
-model answers in sentences, so "likeliest class" compares only the first tokens of the ten names.
-The plain loop and the scoring share cached outputs of the tower, and the swarms compute their own.
+All arms are scored alike, by transformers alone and in float32; a swarm by the export of its
+final model. "Exact match" is the share of test pictures whose class the model writes word for word.
+An untrained model answers in sentences, so "likeliest class" compares only the first tokens of the
+ten names. The plain loop and the scoring share cached outputs of the tower, and the swarms compute
+their own.
 
-The seed is 1. No setting was tuned on this data.
+The seed is 1. None of the swarm's settings was tuned on this data.
 """
 
 import argparse
 import gzip
-import time
+import subprocess
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -49,6 +51,7 @@ from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 CLASSES = (
@@ -90,9 +93,8 @@ def shuffled(pictures: list[Labelled], seed: int) -> list[Labelled]:
     return [Labelled(pictures[i].path, row.label) for i, row in zip(order, pictures, strict=True)]
 
 
-def teach(folder: Path, pictures: list[Labelled], given: argparse.Namespace) -> dict[str, Any]:
-    """Runs `train` and a friend's `join` to their end, which exports the model to `folder`/model.
-    Returns facts about the run."""
+def teach(folder: Path, pictures: list[Labelled], given: argparse.Namespace) -> None:
+    """Runs `train` and a friend's `join` to their end, with their files in `folder`."""
     folder.mkdir()
     rows = (f"../pictures/{each.path.name},{each.label}" for each in pictures)
     data = folder / "clothes.csv"
@@ -107,6 +109,19 @@ def teach(folder: Path, pictures: list[Labelled], given: argparse.Namespace) -> 
         friend = NodeProcess(folder / "friend", owner.line_starting(PREFIX), launcher=EXECUTED)
         stack.callback(friend.end)
         assert owner.process.wait(TRAINING_S) == 0, owner.words()
+
+
+def export_final_model(folder: Path) -> Path:
+    """Exports the final model of the run in `folder`, and returns the export's folder."""
+    final = folder / "final"
+    if not final.exists():
+        words = ["export", str(final), "--from", str(folder / "first"), "--newest", "--no-evaluate"]
+        subprocess.run(cli_command(*words), check=True)
+    return final
+
+
+def facts_of(folder: Path) -> dict[str, Any]:
+    """Returns each member's merged tokens, and the settings that `train` chose."""
     signed = read_signed_spec(folder / "first")
     book = read_members(folder / "first")
     assert signed and book
@@ -125,17 +140,17 @@ def measure(arm: str, given: argparse.Namespace) -> dict[str, Any]:
     test = write_pictures(folder / "pictures", "t10k", given.test, TEST_SEED)
     cache = folder / f"tower-{Path(given.model).name}"
     found: dict[str, Any] = {}
-    started = time.monotonic()
     source = given.model
     if arm in ("swarm", "shuffled"):
         rows = shuffled(training, given.seed) if arm == "shuffled" else training
         place = folder / f"{arm}-{given.seed}"
-        found = teach(place, rows, given)
-        source = str(place / "model")
+        if not (place / "model").exists():
+            teach(place, rows, given)
+        found = facts_of(place)
+        source = str(export_final_model(place))
     plain = PlainMachine(source, LABEL_QUESTION, cache)
     if arm.startswith("plain-"):
         plain.train(training, float(arm.removeprefix("plain-")), given.seed)
-    found["training_s"] = round(time.monotonic() - started)
     return found | plain.score(test, CLASSES) | machine()
 
 
