@@ -10,6 +10,8 @@ The margin must outweigh the further training, whose gain a small sample may mis
 """
 CLEAR_NATS = 0.02
 """The absolute margin, which applies where it is larger than the relative one."""
+MISTAKE_NATS = 2.0
+"""About how much the loss of one example rises when a right answer turns into a wrong one."""
 PATIENCE_SHARE = 0.05
 """The least share of a run that must lie between two evaluations for both to count.
 
@@ -19,10 +21,23 @@ COUNTED_MAX = round(1 / PATIENCE_SHARE) - 1
 """The most evaluations that count before a run's end."""
 
 
+def swing_of_one_example(num_examples: int) -> float:
+    """Returns how far a single mistake moves the mean loss of a sample, in nats.
+
+    A smaller difference between two models is no evidence. Small data has only a handful of
+    held-out examples. A `num_examples` of 0 stands for a sample of unknown size, and gives 0.
+    """
+    return MISTAKE_NATS / num_examples if num_examples else 0.0
+
+
 def is_clearly_better(
-    loss: float, accuracy: float | None, last_loss: float, last_accuracy: float | None
+    loss: float,
+    accuracy: float | None,
+    last_loss: float,
+    last_accuracy: float | None,
+    num_examples: int = 0,
 ) -> bool:
-    """Returns whether a model is clearly better than the last one.
+    """Returns whether a model is clearly better than the last one, on `num_examples` examples.
 
     A model with a lower accuracy never is, since a classifier's loss often rises while its accuracy
     still improves.
@@ -31,7 +46,8 @@ def is_clearly_better(
         return True
     if accuracy is not None and last_accuracy is not None and last_accuracy > accuracy:
         return False
-    return last_loss > loss + max(CLEAR_NATS, CLEAR_SHARE * loss)
+    margin = max(CLEAR_NATS, CLEAR_SHARE * loss, swing_of_one_example(num_examples))
+    return last_loss > loss + margin
 
 
 def scores_since(best_tokens: int, scored_at: Iterable[int], end_tokens: int | None) -> int:

@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.learn.early_stopping import is_clearly_better, scores_since
+from p2pdiloco.learn.early_stopping import is_clearly_better, scores_since, swing_of_one_example
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
@@ -183,7 +183,7 @@ class Evaluator:
         if not (best and best.epoch == state.epoch and state.config.features.exports_best):
             return
         if not self._scale.is_reward and is_clearly_better(
-            best.loss, best.accuracy, last.loss, last.accuracy
+            best.loss, best.accuracy, last.loss, last.accuracy, last.num_examples
         ):
             self._scores = self._scores.model_copy(update={"beaten": self._position_of(states)})
             self._storage.disk.save("scores", write_model, self._path, self._scores)
@@ -196,13 +196,14 @@ class Evaluator:
             return None
         epoch = self._node.state.epoch
         noise_factor = 1 / math.sqrt(self._scores.sample_share)  # a smaller sample is noisier
-        loss_max = kept.loss + noise_factor * max(JUMP_MIN, JUMP_SHARE * kept.loss)
+        margin = noise_factor * max(JUMP_MIN, JUMP_SHARE * kept.loss)
         jump = partial(LossJump, kept_version=kept.version, kept_loss=kept.loss)
         if self._diverged_epoch == epoch:
             return jump(loss=None)
-        if newest and newest.epoch == epoch and newest.loss > loss_max:
-            return jump(loss=newest.loss)
-        return None
+        if not newest or newest.epoch != epoch:
+            return None
+        loss_max = kept.loss + max(margin, swing_of_one_example(newest.num_examples))
+        return jump(loss=newest.loss) if newest.loss > loss_max else None
 
     def tend_best_model(self) -> None:
         """Drops a best model that has become void, and flushes deferred writes at the run's end.

@@ -225,6 +225,17 @@ def test_only_a_larger_rise_counts_as_a_jump_on_a_part_of_the_sample(
     assert bool(evaluator.status().jump) == has_jumped
 
 
+@pytest.mark.parametrize(("num_examples", "has_jumped"), [(4, False), (100, True)])
+def test_a_single_mistake_among_few_examples_is_no_jump(
+    run: TrainingRun, num_examples: int, has_jumped: bool
+) -> None:
+    evaluator = run.train([2] * 60, ends=False)
+    newest = evaluator._scores.newest.model_copy(update={"loss": 0.5, "num_examples": num_examples})
+    evaluator._scores = evaluator._scores.model_copy(update={"newest": newest})
+    evaluator._retention = SimpleNamespace(best=SimpleNamespace(version=1, loss=0.15))
+    assert bool(evaluator.status().jump) == has_jumped
+
+
 class Children(Run):
     """Takes ten times as long at low priority, and counts those that run."""
 
