@@ -75,7 +75,7 @@ _TEXT_LADDER = {
 is extrapolated."""
 _EXPERTS_LADDER = {1: Rung(8, 1.0), 2: Rung(8, 1.2), 4: Rung(8, 1.4)}
 """Two machines are tuned on seed 0: batches of 4 are worse, and the factors 1.0 and 1.4 are within
-0.001 of each other. The other rungs have that batch, and rates that grow as those of text do."""
+0.001 of each other. For four machines, 1.4 beats 1.9 by 0.013. One machine is extrapolated."""
 _VISION_LADDER = {1: Rung(16, 0.4), 2: Rung(16, 0.6), 4: Rung(32, 0.7)}
 """For two and four machines, the best of four and of three settings on seed 0. That of one machine
 is extrapolated."""
