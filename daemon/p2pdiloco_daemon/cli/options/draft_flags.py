@@ -119,7 +119,8 @@ def _add_data_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--own-data",
         action="store_true",
-        help="each member brings data that never leaves its machine; --data is then only a sample",
+        help="each member brings data that never leaves its machine; --data is then your own, and "
+        "shows the format",
     )
 
 
