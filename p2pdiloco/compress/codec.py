@@ -8,9 +8,9 @@ a header, followed by one zstd frame for each piece:
     piece    length of its frame u32, zstd frame of `PIECE_VALUES` packed values (last: the rest)
 
 Pieces keep the work in the cache (2 to 5 times faster than whole tensors) and bound the memory of a
-decoder: a frame must announce the size that its piece has (if sparse, at most that of the highest
-density) before anything is allocated. Decoding is the same to the last bit on every machine;
-encoding need not be.
+decoder, which checks the size that a frame announces before it allocates anything. A dense piece
+has a known size, and a sparse one is at most as large as at the highest density. Decoding is the
+same to the last bit on every machine; encoding need not be.
 """
 
 import io
@@ -25,8 +25,8 @@ from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE, Entries, bytes_pe
 from p2pdiloco.errors import PayloadError
 
 PIECE_VALUES = 1 << 17
-"""The number of values in a piece, which is a multiple of every block size. A piece is 512 KiB of
-float32, a size that was chosen with benchmarks/network/codec.py."""
+"""The number of values in a piece. It is a multiple of every codec's *block*, the values that share
+a scale. A piece is 512 KiB of float32, a size that was chosen with benchmarks/network/codec.py."""
 
 _MAGIC = b"PDG1"
 _HEADER = struct.Struct("<4sB3xQ")
@@ -101,6 +101,7 @@ class EncodedVector:
         start, stop, step = span.indices(self.shape[0])
         assert step == 1
         values = np.empty(stop - start, np.float32)
+        # `first` is the index at which a piece begins. Only the first piece can precede `start`.
         for first in range(start - start % PIECE_VALUES, stop, PIECE_VALUES):
             part = self._piece(first // PIECE_VALUES)[max(0, start - first) : stop - first]
             values[max(0, first - start) :][: part.size] = part
@@ -111,7 +112,7 @@ class EncodedVector:
         return map(self._piece, range(len(self._frames)))
 
     def sent_values(self) -> Iterator[Vector]:
-        """Yields the pieces without the zeros that a sparse payload omits, as a norm needs them."""
+        """Yields only the values that each piece carries, which suffice to compute a norm."""
         if not self.is_sparse:
             return self.pieces()
         return (self.entries(index).values for index in range(len(self._frames)))
@@ -202,7 +203,7 @@ def _as_pieces(parts: Iterable[Vector], num_values: int) -> Iterator[Vector]:
         if part.size:
             waiting.append(part)
             room -= part.size
-    assert num_values == 0
+    assert num_values == 0  # It was counted down, so the parts had exactly that many values.
     if waiting:
         yield np.concatenate(waiting)
 

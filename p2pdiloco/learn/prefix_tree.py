@@ -1,8 +1,9 @@
 """Merges sequences into a prefix tree, so that a model computes their common beginnings once.
 
 A tree is one row of a batch. Each of its *nodes* is a token at the position that it has in its
-sequences, and attends to its ancestors only. So it gets the values that it would get in each of
-them, and the sum of their gradients. Sequences that have nothing in common lie side by side.
+sequences, and attends to its ancestors only. A node therefore has the same activations as in each
+separate sequence, and its gradient is the sum over those sequences. Sequences that have nothing in
+common lie side by side.
 
 Shapes: B rows, S nodes.
 """
@@ -29,7 +30,10 @@ NODES_MAX = 8192
 
 
 class Tree(list[Example]):
-    """A row whose examples are merged by common prefixes, instead of being concatenated."""
+    """A row whose examples are merged by common prefixes, instead of being concatenated.
+
+    The class only marks such a row. `packing.py` turns it into `Nodes`, with `merge`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +90,7 @@ def attention_mask(
     A model with sliding windows in some layers takes one mask for each type of layer.
     """
     index_s = torch.arange(ends_bs.shape[1], device=ends_bs.device)
+    # Entry [b, i, j] says whether query i sees key j, which it does if j <= i < ends[j].
     is_ancestor_bss = (index_s <= index_s[:, None]) & (index_s[:, None] < ends_bs[:, None])
     if not _has_sliding_layers(model):
         return _as_mask(model, is_ancestor_bss)
@@ -98,10 +103,10 @@ def attention_mask(
 
 
 def _as_mask(model: PreTrainedModel, sees_bss: Tensor) -> Tensor:
-    """Converts a boolean mask to an additive one, if the right type for that is known.
+    """Converts a boolean mask to an additive one, except for sdpa attention without autocast.
 
-    An additive mask saves a conversion in each layer. However, fused attention needs it in the type
-    of the queries, which is certain only under autocast.
+    An additive mask saves a conversion in each layer. However, sdpa needs it in the type of the
+    queries, which is certain only under autocast.
     """
     device_type = sees_bss.device.type
     is_autocast = torch.is_autocast_enabled(device_type)
@@ -129,5 +134,6 @@ def nodes_max(model: PreTrainedModel) -> int:
 
 
 def _has_sliding_layers(model: PreTrainedModel) -> bool:
+    """Returns whether some layers have a sliding window, and any others have full attention."""
     layer_types = set(getattr(model.config.get_text_config(), "layer_types", None) or ())
     return layer_types - {_FULL} == {_SLIDING}

@@ -1,7 +1,8 @@
 """Explains why a supposed checkpoint cannot be trained, and what the user can do instead.
 
 Each function returns an *objection*, which continues a sentence that begins with the checkpoint's
-name, or None if it finds no problem.
+name, or None if it finds no problem. In an objection, "name X" asks the user to give X as the
+checkpoint instead.
 """
 
 from collections.abc import Collection, Mapping
@@ -111,6 +112,7 @@ def objection_to_quantization(config: PretrainedConfig) -> str | None:
             return None
         return f"is a 4-bit base, which needs bitsandbytes: {install_command('bitsandbytes')}"
     method = str(table.get("quant_method") or "")
+    # MLX writes a table that has `bits`, but no `quant_method`.
     if not method and "bits" in (getattr(config, "quantization", None) or table):
         return f"is quantized for MLX, which only MLX can train; {_ORIGINAL}"
     if not table:
@@ -132,6 +134,7 @@ def _is_lfs_pointer(path: Path) -> bool:
 
 
 def _base_of_adapter(folder: Path) -> str | None:
+    """Returns the base that an adapter's config names, cut to a length that suits a message."""
     with suppress(UserError):
         return str(adapter_config(folder).get("base_model_name_or_path") or "")[:200]
     return None

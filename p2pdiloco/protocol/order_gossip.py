@@ -1,4 +1,8 @@
-"""Spreads the owner's orders to peers whose logs lack them."""
+"""Spreads *orders*, the owner's signed commands such as a revocation, to peers that lack them.
+
+A node pushes each new order to a few peers. Its heartbeats also carry the length and checksum of
+its log of orders, so that the others can send what it has missed.
+"""
 
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
@@ -17,6 +21,7 @@ def take(node: CoreState, orders: Iterable[Order]) -> None:
         raise PeerError("an order in a run that takes none")
     new: list[Order] = []
     try:
+        # If an order is forged, `new` keeps the valid ones before it, and they are still announced.
         new.extend(order for order in orders if node.orders.add(order))
     finally:
         if new:
@@ -24,9 +29,10 @@ def take(node: CoreState, orders: Iterable[Order]) -> None:
 
 
 def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
-    """Sends a peer the orders that its heartbeat shows it to lack."""
+    """Handles a peer's heartbeat, by sending that peer the orders that it lacks."""
     log = node.orders
     (length, checksum) = message.orders or (0, 0)
+    # There is nothing to send if we have no orders, or the peer has more or the same ones.
     if log is None or length > len(log.orders) or checksum == log.checksum or not log.orders:
         return
     missing = log.after(length, checksum)
@@ -37,16 +43,17 @@ def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
 
 
 def drop_revoked(node: CoreState) -> None:
-    """Drops revoked keys from the view.
+    """Drops from the membership each peer that a revocation names by its own key.
 
-    The keys of a revoked invite need not be dropped. The shell refuses them, so they time out.
+    A peer that is revoked only through its invite is left to time out, because the daemon refuses
+    its messages.
     """
     for peer in [peer for peer in node.membership.members if node.is_revoked(peer)]:
         node.membership.drop(peer)
 
 
 def _announce(node: CoreState, new: Sequence[Order]) -> None:
-    """Saves and logs new orders, and sends them to a few peers."""
+    """Saves and logs new orders, drops the revoked members, and sends the orders to a few peers."""
     node.do(SaveOrders())
     for order in new:
         node.note(f"order {order.number} of the owner has arrived: {order.body.kind}")

@@ -1,16 +1,17 @@
-"""The recipes of new runs: one function for each kind of run.
+"""The recipes of new runs, for each kind of run.
 
 A *draft* is a run spec that is not signed yet, and a *recipe* holds the settings that a draft gets
 for the keys that it leaves out. A recipe maps `table.key` to a value; any other key has the spec's
-default. A variant starts from its base and overrides keys. Begin with `recipe_for`, which combines
-the other functions.
+default. Some functions return a whole recipe, and others only *overrides*, which are laid over it.
+The last value of a key wins. Begin with `recipe_for`, which shows the order.
 
 Two keys name a release. A draft's `defaults` selects that release's recipes, and `sync.rules`,
 which a recipe sets, selects its way of timing the rounds.
 
 A recipe is *scaled* if it turns on `inner.autoscale`, with which the batch and the learning rates
-follow the period and the swarm's size. A draft with `model.module` is a *script's* run, where the
-members' own training scripts replace the learner. The trait `has_sequences` marks a language model.
+follow the period and the swarm's size. *Adaptive* rounds follow the measured links and step times.
+A draft with `model.module` is a *script's* run, where the members' own training scripts replace the
+learner. The trait `has_sequences` marks a language model.
 """
 
 from typing import Any, TypeAlias
@@ -22,7 +23,7 @@ from p2pdiloco.tasks.definitions import vision as vision_task
 Recipe: TypeAlias = dict[str, Any]
 
 NEW_MODEL_STEPS = 3
-"""The inner steps of a period (H) and the number of fragments (P) for a new language model.
+"""Both the inner steps of a period and the number of fragments, for a new language model.
 
 Learners drift apart fastest when they start from random weights.
 """
@@ -62,6 +63,7 @@ def recipe_of_0_5(draft: RunSpec) -> Recipe:
         return recipe | rules
     adapts_text = draft.adapter and draft.traits.has_sequences
     if not is_quorum:
+        # The recipe of 0.5 leaves `sync.rules` at its default for the other strategies.
         recipe = of_strategy(draft)
         if adapts_text and draft.sync.gossips:
             recipe |= gossiped_adapter()
@@ -113,7 +115,7 @@ def of_model(draft: RunSpec) -> Recipe:
 
 
 def is_vit(model: ModelSpec) -> bool:
-    """Returns whether a new model is a vision transformer."""
+    """Returns whether a new model is a vision transformer, for `legacy.py`."""
     return vision_task.is_vit(model)
 
 
@@ -191,7 +193,8 @@ def lora_fine_tuning() -> Recipe:
 def scaled_adapter() -> Recipe:
     """Returns the overrides that merge an adapter sparsely and often.
 
-    Adam's beta1 is lower than usual, because the outer EMA already adds momentum.
+    Adam's beta1 is lower than usual, because the *outer EMA*, the moving average of the merges that
+    `outer.trend_decay` turns on, already adds momentum.
     """
     return {
         "inner.betas": (0.7, 0.95),
@@ -218,9 +221,10 @@ def divided_batch() -> Recipe:
 def text_adapter() -> Recipe:
     """Returns the overrides for an adapter on a language model.
 
-    Members for which an update has a high fixed cost take a larger batch; see `planning/batch.py`.
-    beta2 is high, because the second moment of small batches needs a long average. The error buffer
-    decays, because the other members learn much of the unsent work in the meantime.
+    From the critical batch size, each member computes its own batch, which is larger if its updates
+    have a high fixed cost; see `planning/batch.py`. beta2 is high, because the second moment of
+    small batches needs a long average. The error buffer decays, because the other members learn
+    much of the unsent work in the meantime.
     """
     return {
         "inner.critical_batch_size": 32,
@@ -252,12 +256,12 @@ def gossiped_adapter() -> Recipe:
 
 
 def vision() -> Recipe:
-    """Returns the recipe of a new convolutional image classifier."""
+    """Returns the recipe of a new convolutional image classifier, for `legacy.py`."""
     return scaled() | dict(vision_task.NEW_CLASSIFIER)
 
 
 def vit() -> Recipe:
-    """Returns the recipe of a new vision transformer."""
+    """Returns the recipe of a new vision transformer, for `legacy.py`."""
     return scaled() | dict(vision_task.NEW_VIT)
 
 
@@ -292,8 +296,9 @@ def planned_rl(draft: RunSpec) -> Recipe:
     """Returns the overrides that make the rounds of RL adapt to the links.
 
     A pretrained model's payloads become sparse where the links require it. The unsent rest is kept
-    in full, but outside the learner's weights, so that the learner stays on policy. The warm-up is
-    there because Adam's first updates would often settle the policy on one answer.
+    in full (`sync.error_decay`), but outside the learner's weights (`sync.error_lookahead` stays
+    0), so that the learner stays on policy. The warm-up is there because Adam's first updates would
+    often settle the policy on one answer.
     """
     planned: Recipe = {"sync.adaptive": True}
     if not draft.model.checkpoint:
@@ -314,8 +319,8 @@ def script() -> Recipe:
 def script_gossip() -> Recipe:
     """Returns the recipe of scripts that gossip.
 
-    It keeps the fixed rounds of Factored Gossip DiLoCo, since adaptive gossip has to set its
-    learners' batch and rates.
+    It sets no key of [sync], whose defaults give the fixed rounds of Factored Gossip DiLoCo.
+    Adaptive gossip would have to set its learners' batch and rates.
     """
     return secured() | {"security.robust": False}
 
@@ -323,8 +328,9 @@ def script_gossip() -> Recipe:
 def gossip(base: Recipe, is_new: bool) -> Recipe:
     """Returns `base` with the rounds of adaptive gossip. `is_new` marks an untrained model.
 
-    Mix1, which averages the parameters of partners, and the outer step both undo a node's deviation
-    from its partners. They overshoot once the outer rate and the half step of Mix1 add up to 2.
+    In *Mix1*, a node moves its parameters half of the way to its partners' mean. The outer step
+    undoes the node's deviation too, and the two overshoot once that half and the outer rate add up
+    to 2. The rate must therefore stay below 1.5.
     """
     return _without_merges(base) | {
         "outer.learning_rate": 1.2 if is_new else 1.0,
@@ -342,8 +348,8 @@ def gossip(base: Recipe, is_new: bool) -> Recipe:
 def factored(base: Recipe, is_new: bool) -> Recipe:
     """Returns `base` with the rounds of factored gossip.
 
-    Mix2, for which learners wait, averages only the largest values of the outer gradients. The rest
-    stays with the node, and travels with Mix1.
+    In *Mix2*, learners stop and wait for each other's outer gradients. Here it averages only their
+    largest values. The rest stays with the node, and travels with Mix1.
     """
     return gossip(base, is_new) | {"sync.wire": "sparse", "sync.merge": "mean"}
 
@@ -358,5 +364,5 @@ def diloco(base: Recipe) -> Recipe:
 
 
 def _without_merges(base: Recipe) -> Recipe:
-    """Returns the recipe without its keys of [outer] and [sync]."""
+    """Returns the recipe without its settings of merging, the keys of [outer] and [sync]."""
     return {key: value for key, value in base.items() if not key.startswith(("outer.", "sync."))}

@@ -13,21 +13,21 @@ every later release, and three keys of the spec see to that:
   key, which a recipe may set.
 - `protocol_version` is a whole number that says which nodes can join. It is computed at signing, as
   the lowest protocol that supports everything the run uses, including its rules. Older nodes
-  therefore join if they can, and otherwise tell their users to update. `PROTOCOL_VERSION` is the
-  oldest protocol, and `PROTOCOL_VERSION_MAX` the newest. `docs/reference/protocol.md` lists the
-  release that brought each.
+  therefore join if they can, and otherwise tell their users to update. The default,
+  `PROTOCOL_VERSION`, is the oldest protocol, and `PROTOCOL_VERSION_MAX` is the newest.
+  `docs/reference/protocol.md` lists the release that brought each.
 
 So a release chooses `defaults`, its recipe chooses the rules and other keys, and those decide the
 protocol. `RunSpec.features` turns the rules and the protocol into named behaviours.
 
 To add a key:
 
-1. Declare it in its table with `added`, and with the default that means what runs did before. If
-   new runs should get another value, set that in the newest recipe.
+1. Declare it in its table with `section.added`, and with the default that means what runs did
+   before. If new runs should get another value, set that in the newest recipe.
 2. Give it a constant below, with the protocol of the first release that knows the key.
 3. Test for it in `_settings_protocol_version` if it changes how members train or merge, or in
    `protocol_version_with` if it describes the data or the genesis. Both raise the run's protocol,
-   but only the first also makes `takes_orders` true.
+   but only the first also lets the owner send *orders*, such as a revocation (`takes_orders`).
 
 A change of behaviour that has no key of its own belongs in `features.py` instead.
 """
@@ -73,11 +73,10 @@ MANIFEST_PROTOCOL_VERSION = 2
 """The protocol of a run with a manifest."""
 
 ADAPTIVE_PROTOCOL_VERSION = 3
-"""The protocol of a run with sparse payloads, adaptive rounds, kept steps or Muon."""
+"""The protocol of a run with sparse payloads, adaptive rounds, sync.keep_in_flight or Muon."""
 
 ORDERS_PROTOCOL_VERSION = 4
-"""The protocol of a run with admission, robust merges or an end. Earlier protocols have no orders.
-"""
+"""The protocol of a run that sets a key of [security] or [end]. Earlier ones have no orders."""
 
 POLICY_PROTOCOL_VERSION = 5
 """The protocol of an RL run with a manifest, which lists the tokens that end an answer.
@@ -93,8 +92,8 @@ INVITES_PROTOCOL_VERSION = 7
 """The protocol of a run that counts its members by invite."""
 
 COMMON_START_PROTOCOL_VERSION = 8
-"""The protocol of a run whose members wait for each other before their first step, or that has an
-outer EMA or the rules of 0.4."""
+"""The protocol of a run whose members wait for each other before their first step, or that has
+outer.trend_decay, adapter.start or the rules of 0.4."""
 
 RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 10}
 """The protocol that each value of `sync.rules` needs."""
@@ -106,7 +105,7 @@ _PROMPT_KEYS_PROTOCOL_VERSION = 9
 """The protocol of a run that has data.labelled, data.system or several prompt columns."""
 
 _RL_BY_RULES_PROTOCOL_VERSION = 9
-"""The first protocol after 8, in which the rules decide again whether an RL run follows TRL."""
+"""The protocol of an RL run that has the rules of 0.3 and a key of protocol 8."""
 
 CRITICAL_BATCH_PROTOCOL_VERSION = 10
 """The protocol of a run that has a critical batch."""
@@ -293,9 +292,9 @@ class RunSpec(Section):
         """Refuses `sync.mix2_wait_share` in fixed rounds.
 
         *Mix2* is the part of a gossip round in which learners stop and wait for each other's outer
-        gradients. They keep that time to the given share by skipping the Mix2 of some rounds, and
-        only adaptive rounds can skip one. A draft is not checked until its recipe has filled in
-        the keys that decide this.
+        gradients. The key limits that wait to a share of the training time, by skipping the Mix2 of
+        some rounds, and only adaptive rounds can skip one. A draft with `defaults` from "0.3" on is
+        not checked until its recipe has filled in the keys that decide this.
         """
         awaits_recipe = self.defaults not in (None, "0.2")
         if awaits_recipe or not self.sync.tunes_mix2:
@@ -434,7 +433,7 @@ class RunSpec(Section):
 
     @property
     def needs_protocol_3(self) -> bool:
-        """Whether the draft has sparse payloads, adaptive rounds, kept steps or Muon.
+        """Whether the draft has sparse payloads, adaptive rounds, `sync.keep_in_flight` or Muon.
 
         `takes_orders` and `steers_learners` are the same kind of test, for protocols 4 and 6.
         """
@@ -455,8 +454,8 @@ class RunSpec(Section):
     def rounds_protocol_version(self) -> int:
         """The protocol that the task and the settings of training and merging need.
 
-        It covers the keys of protocol 8 and later. `protocol_version_with` adds the earlier keys,
-        the data and the genesis.
+        The result is 1, or else at least 8, because the settings of protocols 3 to 7 are tested in
+        `protocol_version_with`. That method also tests the data and the genesis, for all protocols.
         """
         return max(self.task_definition.least_protocol, self._settings_protocol_version())
 
@@ -466,10 +465,10 @@ class RunSpec(Section):
         resumes_adapter = self.adapter and self.adapter.start
         if self.sync.wait_for or self.outer.trend_decay or resumes_adapter:
             needed.append(COMMON_START_PROTOCOL_VERSION)
-            # In protocol 8, RL follows TRL whatever the rules say, because 0.4.0 does. A run that
-            # does not follow TRL must therefore skip that protocol, which keeps those nodes out.
-            # `features` goes by the protocol that the spec has so far, so a run that 0.4.0 has
-            # signed stays at 8.
+            # RL follows the conventions of the library TRL under the rules of 0.4 or later, but
+            # also in any run of protocol 8, because 0.4.0 does. A draft with the rules of 0.3 must
+            # therefore skip that protocol. `features` reads the stored `protocol_version`, so this
+            # is not circular: a run that was signed with 8 follows TRL, and stays at 8.
             if self.rl and not self.features.follows_trl:
                 needed.append(_RL_BY_RULES_PROTOCOL_VERSION)
         if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
@@ -506,6 +505,7 @@ class RunSpec(Section):
         That is a scaled adapter with an outer EMA and sparse payloads, in adaptive rounds under the
         rules of 0.4 or later.
         """
+        # `fits_payloads` stands for a quorum's adaptive rounds under the rules of 0.4 or later.
         has_fitted_payloads = self.sync.is_sparse and self.features.fits_payloads
         has_adapter_with_ema = bool(self.adapter and self.outer.trend_decay)
         return self.autoscales and has_fitted_payloads and has_adapter_with_ema
@@ -536,12 +536,12 @@ class RunSpec(Section):
 
     @property
     def takes_orders(self) -> bool:
-        """Whether the run needs protocol 4, so that every member obeys the owner's orders."""
+        """Whether the run needs protocol 4 or later, so that members obey the owner's orders."""
         sets_security_or_end = self.security != SecuritySpec() or self.end != EndSpec()
         return (
             sets_security_or_end
             or self.steers_learners
-            or self.rounds_protocol_version > PROTOCOL_VERSION
+            or self.rounds_protocol_version > PROTOCOL_VERSION  # It is then at least 8.
         )
 
     @property

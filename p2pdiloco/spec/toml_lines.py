@@ -18,7 +18,9 @@ BACKSLASHES = "in double quotes a backslash begins an escape; write paths with /
 
 _KEY = r"""[\w"'-][\w"'. \t-]*+"""
 _STATEMENT = re.compile(rf"\s*+(?:\[\[?\s*+(?P<table>{_KEY})\]\]?\s*+(?:#|$)|(?P<key>{_KEY})=)")
+"""Matches a line that is a heading, `[table]` or `[[table]]`, or that begins with `key =`."""
 _STRING_OR_COMMENT = re.compile(r""""(?:\\.|[^"\\\n])*+"|'[^'\n]*+'|#.*""")
+"""Matches a string in double quotes, a string in single quotes, or a comment."""
 
 _CAUSES_IN_ERROR = {
     "Cannot overwrite": "the key is set twice; remove one",
@@ -26,6 +28,8 @@ _CAUSES_IN_ERROR = {
     "Unescaped|Invalid hex|Escaped character": BACKSLASHES,
 }
 """Likely causes, by a pattern for the start of tomllib's error message."""
+# These patterns see the line without its comment, and with § in place of each complete string. Any
+# quote that remains is therefore unmatched.
 _CAUSES_IN_LINE = {
     "^\\s*```": "remove the lines with ``` around the spec",
     "[\u2018-\u201f\xab\xbb]": 'replace the typographic quotes with straight ones (")',
@@ -46,16 +50,15 @@ _CAUSES_IN_LINE = {
     r"=\s*§\s*,": "put several values in [ ], and no comma after a single one",
     r"=[\s\[§,]*+(?!true|false)([^\W\d]|[/~]|\.[./])": 'put text in quotes, as in key = "text"',
 }
-"""Likely causes, by a pattern for the faulty line. The first match counts.
-
-Before matching, each string in the line is replaced by §, and comments are removed.
-"""
+"""Likely causes, by a pattern for the faulty line. The first match counts."""
 
 
 def key_line(text: str, location: Sequence[str | int], about: str = "") -> str:
     """Quotes the line of the key at `location`, to append to a message, or returns an empty string.
 
-    If `location` is a table, this quotes the first of its keys that the message `about` mentions.
+    It prefers a key below `location` that the message `about` mentions, then `location` itself, and
+    then the tables around it. For an empty `location`, a dotted name in the message beats a single
+    word, which may be plain English.
     """
     lines = text.split("\n")
     path = tuple(map(str, location))
@@ -80,6 +83,8 @@ def syntax_advice(text: str, error: str) -> str:
     line_number = place[1]  # None at the end of the document
     index = min(int(line_number or len(lines)), len(lines)) - 1
     first = _statement_start(lines, index)
+    # A value from an earlier line is still open. It was never closed if the file ends here or a
+    # new statement begins. Otherwise the mistake is inside the value, on this line.
     if first < index and (not line_number or _STATEMENT.match(lines[index])):
         return f"; a bracket or quote that opens here is not closed{_shown(lines, first)}"
     cause = _likely_cause(lines[index], error)
@@ -120,7 +125,10 @@ def _keys(lines: Sequence[str]) -> Iterator[tuple[tuple[str, ...], int]]:
 
 
 def _statement_start(lines: Sequence[str], index: int) -> int:
-    """Returns the index of the line that begins the value which is still open at line `index`."""
+    """Returns the line that begins a value still open at line `index`, or else `index` itself.
+
+    That is the last statement before which the file still parses, and bisection finds it.
+    """
     starts = [i for i in range(index) if _STATEMENT.match(lines[i])] + [index]
 
     def follows_mistake(start: int) -> bool:

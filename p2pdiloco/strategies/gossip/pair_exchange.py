@@ -1,5 +1,8 @@
 """The pairwise exchanges of one mix, and their handshake.
 
+In a *mix*, a node averages a vector with those of its partners. The weights of that average are its
+*row* of the mixing matrix.
+
 An exchange counts only if each end has the other's vector. Otherwise both ends leave it out, so
 that the mixing matrix stays symmetric and doubly stochastic (`topology.py`). Each end keeps
 reporting its stage to the other until the exchange is settled:
@@ -7,6 +10,8 @@ reporting its stage to the other until the exchange is settled:
     open --> half (we have their vector) --> whole (they also have ours)
       |        |
       +--------+--> void (the exchange does not count)
+
+A partner's report of void also voids an end that is already whole.
 
 If the last report is lost, the end that still waits repeats its own, and is told the outcome.
 """
@@ -32,7 +37,7 @@ class _End:
     has_ours: bool = False
     """Whether the partner has told us that it has our vector."""
     failure: str | None = None
-    """The reason why the exchange is void, if it is."""
+    """The reason why the exchange is void, if it is. In its text, "it" is the partner."""
 
     @property
     def stage(self) -> LinkStage:
@@ -119,7 +124,7 @@ class PairExchanges:
         return [peer for peer, end in self._ends.items() if end.stage in ("open", "half")]
 
     def whole(self) -> Row:
-        """Returns the row of the completed exchanges."""
+        """Returns the row of the whole exchanges. The weight of all others goes to this node."""
         counted = {peer: end.weight for peer, end in self._ends.items() if end.stage == "whole"}
         return Row(1.0 - sum(counted.values()), counted)
 

@@ -1,4 +1,7 @@
-"""Declares the task `pictures`, which predicts the answers of conversations about pictures."""
+"""Declares the task `pictures`, which predicts the answers of conversations about pictures.
+
+`spec/task.py` explains the fields of the declaration.
+"""
 
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
@@ -14,11 +17,12 @@ def _validate(spec: RunSpec) -> None:
 
 PICTURES = TaskDefinition(
     task_class="tasks.pictures:PictureTask",
-    rows="pictures",
+    rows="pictures",  # Each row of the data is a conversation about pictures.
     traits=TaskTraits(
         reader="data.pictures.encoder:PictureReader",
         encoder="data.pictures.encoder:PictureEncoder",
         marks_answers=True,
+        # These keys of [data] belong to preference pairs, so this task refuses them.
         foreign_data_keys=("chosen_column", "rejected_column"),
         pipeline_tag="image-text-to-text",
     ),

@@ -4,7 +4,8 @@ Episodes of a group share their prompt, and often more. A batch is therefore lai
 tree where that saves work: one row in which each token attends to its ancestors. The head, the
 largest layer, sees only the positions that predict a generated token, some at a time.
 
-Shapes: B episodes, T tokens of the longest, M nodes of the tree, N positions, E width.
+Shapes: B episodes, T tokens of the longest, M nodes of the tree, N distinct positions that predict
+a generated token, E width, V vocabulary.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -51,11 +52,14 @@ def generated_logprobs(
 ) -> Tensor:
     """Returns the log-probabilities [B, T] of the generated tokens, and 0 where `mask_BT` is 0.
 
-    They follow the engine's convention (rollout/sampling.py). `shares_prefixes` needs a model that
-    has no `objection_to_trees`.
+    They are those of softmax(logits / temperature), as in the engine (rollout/sampling.py), and a
+    temperature of 0 counts as 1. `checkpoints` turns on gradient checkpointing. `shares_prefixes`
+    allows a tree, and needs a model that passes `learn.shortcuts.objection_to_trees`.
     """
     layout = _layout(model, tokens_BT, mask_BT, shares_prefixes)
     is_generated_BT = mask_BT > 0
+    # A token is predicted at the position before it, which in a tree may predict several tokens.
+    # `inverse` gives each generated token its row among the N distinct positions.
     predicting = layout.place_BT[:, :-1][is_generated_BT[:, 1:]]
     sources_N, inverse = torch.unique(predicting, return_inverse=True)
     wanted = inverse, tokens_BT[is_generated_BT], temperature
@@ -74,6 +78,7 @@ def _layout(model: Any, tokens_BT: Tensor, mask_BT: Tensor, shares_prefixes: boo
     if shares_prefixes and len(tokens_BT) > 1:
         indices_T = torch.arange(tokens_BT.shape[1], device=mask_BT.device)
         last_generated_B = (mask_BT * indices_T).amax(dim=1).long().tolist()
+        # The last generated token predicts nothing, so its index is the length to keep.
         rows = zip(tokens_BT.cpu().numpy(), last_generated_B, strict=True)
         tree = merge([row[:length] for row, length in rows])
         size_max = min(TREE_NODES_MAX, nodes_max(model), TREE_SHARE_MAX * tokens_BT.numel())
@@ -95,7 +100,8 @@ def _as_inputs(model: Any, tree: Nodes, tokens_BT: Tensor) -> _Inputs:
         "attention_mask": attention_mask(model, ends_1M, positions_1M),
     }
     if getattr(model.config.get_text_config(), "output_router_logits", False):
-        inputs["output_router_logits"] = False  # RL has no balancing loss, which needs a 2D mask
+        # The experts' balancing loss would fail on a tree's mask, and RL does not use that loss.
+        inputs["output_router_logits"] = False
     return _Inputs(inputs, torch.from_numpy(place_BT).to(tokens_BT.device))
 
 
@@ -119,13 +125,14 @@ def _hidden(model: torch.nn.Module, inputs: Mapping[str, object]) -> Tensor:
 
     def keep(hidden: Tensor) -> Tensor:
         seen.append(hidden.flatten(0, 1))
-        return seen[0][:1]
+        return seen[0][:1]  # The logits are not needed, so the head gets only one position.
 
     _logits(model, inputs, keep)
     return seen[0]
 
 
 def _chosen(logits_NV: Tensor, rows: Tensor, tokens: Tensor, temperature: float) -> Tensor:
+    """Returns the log-probability of each token, by the row of the logits that `rows` gives it."""
     scaled_NV = logits_NV.float() / (temperature or 1.0)
     return scaled_NV[rows, tokens] - scaled_NV.logsumexp(dim=1)[rows]
 
