@@ -1,11 +1,12 @@
 """`p2pdiloco bootstrap FILE`: checks and signs a run's spec, and runs its bootstrap peer.
 
-`train` does the same through `add_peer_options`, `opened_run` and `serve`. In names, the
+`train` does the same through `add_peer_options`, `opened_run` and `serve`. In identifiers, the
 bootstrap peer is `first_peer`.
 
 Two kinds of relay appear here. `--relay` takes the ticket of a *dedicated relay*, a machine that
 runs `p2pdiloco relay` and through which this peer is dialed. `--meet-at` chooses the relays where
 members find each other to open their *tunnels*, which are QUIC connections through home routers.
+The peer's options have the first kind in `relays`, and the second in `meeting`.
 """
 
 import argparse
@@ -105,8 +106,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     add_supervisor_option(parser)
     # A training script that starts its own run passes this. The peer then outlasts that script,
-    # for as long as the run has members.
+    # for as long as the run has members. The flag is ignored without `--supervisor-fd`.
     parser.add_argument("--outlast", action="store_true", help=argparse.SUPPRESS)
+    # The action `Typed` adds an option to `typed` if the user has typed it on the command line.
     parser.set_defaults(run=run, typed=frozenset())
 
 
@@ -191,10 +193,11 @@ def run(arguments: argparse.Namespace) -> int:
 def find_run(arguments: argparse.Namespace) -> tuple[RunSpec, Identity]:
     """Returns the file's draft and the owner's key. Sets `arguments.dir`, but writes no file.
 
-    `train` starts a new run in a numbered directory whenever the draft has changed. `bootstrap`
-    resumes any of those runs that matches the draft, but never starts another beside them, because
-    the service also runs this command, unattended. If none matches, it takes the directory without
-    a number, where `opened_run` refuses a draft that contradicts the signed run.
+    The usual directory is that of `--dir`, or else the run's default one. Beside it there may be
+    numbered ones, in which `train` has started a new run after each change of the draft. This takes
+    the directory whose run matches the draft, and otherwise the usual one, where `opened_run`
+    refuses a draft that contradicts the signed run. It never starts a numbered directory, because
+    the service also runs this command, unattended.
     """
     draft = read_spec_file(arguments.file)
     owner = read_owner(arguments.file)
@@ -223,7 +226,8 @@ def opened_run(
     # A peer that already runs here holds the port too. The lock's error explains that better.
     if not is_in_use(directory):
         _settle_options(arguments)
-    # While no peer runs, a command of the owner may be standing in for it. The lock waits for that.
+    # While no peer runs, an owner's command may lock the directory to deliver an order itself. This
+    # waits until such a command is done.
     with lock_after_commands(directory) as lock:
         # A forked child must not go on holding the lock after this process is killed.
         os.register_at_fork(after_in_child=lock.close)
@@ -295,7 +299,7 @@ def _require_valid_addresses(arguments: argparse.Namespace) -> None:
     announced_addresses(arguments.announce)
     _tickets(arguments.relay)
     named_relays(arguments.meet_at)
-    require_valid_variable()  # This is the environment variable P2PDILOCO_RELAYS.
+    require_valid_variable()  # This checks the environment variable P2PDILOCO_RELAYS.
 
 
 def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> RunSpec:
@@ -341,8 +345,7 @@ def _settle_relays(arguments: argparse.Namespace, files: OwnerFiles) -> RelayCho
 def _show(draft: RunSpec, num_members: int, report: AnyReport) -> None:
     """Prints the report of the preflight check, or only its summary if the output is brief."""
     brief = []
-    # A script's run has another kind of report, without a summary. It needs none, because only
-    # `bootstrap` starts such runs, and that command's output is never brief.
+    # The report of a script's run has no summary, but such a run's output is never brief.
     if isinstance(report, Report):
         rows = summary_rows(report, draft, num_members)
         brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
@@ -368,7 +371,7 @@ def _prepare_peer(
     """Saves the choice of relays in the directory, and returns the bootstrap peer's options."""
     files = served_files(signed.spec, directory)
     own_node = None
-    with suppress(UserError):  # This user has no home directory.
+    with suppress(UserError):  # The error means that the user has no home directory.
         own_node = owners_node(signed.run_id) or node_directory(signed.run_id)
     # Imported late, because hivemind takes seconds and mistakes should be reported at once.
     from p2pdiloco_daemon.first_peer.context import FirstPeerOptions

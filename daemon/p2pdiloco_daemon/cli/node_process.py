@@ -5,8 +5,8 @@
                  +--- exec --+
 
 In standby, the process serves the status page without torch for as long as the node is paused. A
-running node returns to the standby by exec. If a lack of disk space or memory, or a taken port,
-keeps the node from starting after a pause, it returns to the standby and tries again later.
+running node returns to the standby by exec. It also does so, and tries again later, if it cannot
+start after a pause because disk space or memory is short or a port is taken.
 
 A node may finish while the owner's bootstrap peer is away, so that the owner lacks the final model.
 The model is then *undelivered*. In the *delivery*, a new `join` process without a learner goes on
@@ -16,9 +16,12 @@ The directory passes from one process to the next in two ways:
 
 - In a *handover*, a process starts its own successor, for the standby or the delivery. It passes on
   the directory's lock and the page's socket (`hand_over` or `detach`), and the successor picks them
-  up (`take_over`).
+  up with `take_over`. Despite its name, that function has no part in a takeover.
 - In a *takeover*, the user runs `join` while a delivery is going on. The delivery runs only while
   it has a *lease*, a note in the directory, so the new `join` stops it by revoking that.
+
+A *supervisor* is a program that has started this process with `--supervisor-fd`. The *service*,
+which systemd or launchd starts at login, is one of them.
 """
 
 import argparse
@@ -142,7 +145,8 @@ def _join(
         arguments, options_before, inherited, state = claim
     with closing(inherited), _restoring_if_refused(arguments.dir, options_before):
         is_restart = arguments.handover_fd is not None
-        uses_spare_cores = not arguments.attach  # An attached script does the computing itself.
+        # By default a node computes on most cores. With an attached script it needs one thread.
+        uses_spare_cores = not arguments.attach
         control = Controller(
             arguments.dir, state, machine, spare=uses_spare_cores, is_restart=is_restart
         )
@@ -156,7 +160,7 @@ def _join(
             replace_process()  # This never returns.
         elif step is Next.RUN:
             _run_node(arguments, inherited, control, replace_process)
-    return 0
+    return 0  # The node has ended, or the standby has chosen `Next.EXIT`.
 
 
 def _is_service(arguments: argparse.Namespace) -> bool:
@@ -171,6 +175,7 @@ class _Claim(NamedTuple):
     options_before: Sequence[str] | None
     """The options that the directory remembered before this start, or None if damaged."""
     inherited: InheritedFds
+    """The lock and the page's socket. This process has opened them, and a successor inherits."""
     state: ControlState
 
 
@@ -249,8 +254,8 @@ def _complete_and_check(
 
     It adds the node's directory and the options of the last start, and makes data paths absolute.
     """
-    require_valid_variable()  # This is the environment variable P2PDILOCO_RELAYS.
-    # `train` names the directory of its node, but the user has not chosen that one either.
+    require_valid_variable()  # This checks the environment variable P2PDILOCO_RELAYS.
+    # A directory is a default one unless the user chose it, so that of `train`'s node counts too.
     is_node_of_train = bool(arguments.invite and arguments.dir and is_owners(arguments.dir))
     arguments.is_default_dir = arguments.dir is None or is_node_of_train
     arguments.dir = _directory(arguments)
@@ -316,7 +321,8 @@ def _claim_directory(
             on_takeover(directory)
         revoke_lease(directory)  # The serving process notices this, and exits.
     if arguments.new_key:
-        lock_directory(directory).close()  # Report a running node as such, not as a taken port.
+        # This only tests the lock, so that a running node is not reported as a taken port.
+        lock_directory(directory).close()
     _require_ports(arguments)
     if arguments.is_default_dir:
         remember_last_node(directory)
@@ -328,6 +334,7 @@ def _claim_directory(
         if arguments.new_key:
             discard_key(directory, arguments.invite, orders)
         identity = Identity.load_or_create(node_dir.identity_path)
+        # This saves the certificate that the invite grants, and refuses a node that is no member.
         open_gate(node_dir, identity, arguments.invite, orders)
         state = load_kept(directory)  # It has the node's saved settings and its traffic count.
         record = _record_at_join(state.record, arguments, machine)
@@ -400,7 +407,7 @@ def _insists_on_port(arguments: argparse.Namespace) -> bool:
 
     The service passes the default port explicitly, which does not count as the user's wish.
     """
-    is_on_command_line = "port" in arguments.typed
+    is_on_command_line = "port" in arguments.typed  # That set has the options that were given.
     is_default_of_service = _is_service(arguments) and arguments.port == STATUS_PORT
     return is_on_command_line and not is_default_of_service
 
@@ -469,12 +476,15 @@ def _run_node(
 ) -> None:
     """Runs the node, or only serves its final model if the owner still lacks that.
 
+    - With `--stay` or `--attach`, the whole node runs and stays after the run's end.
+    - Otherwise, if the final model is undelivered already, this process is the delivery.
+    - Otherwise the node trains, and starts a delivery if it finishes with an undelivered model.
+
     `replace_process` replaces this process, which is how the node returns to the standby.
     """
     from p2pdiloco_daemon.node.app import run_node
     from p2pdiloco_daemon.node.delivery import run_delivery
 
-    # With these options the whole node stays after the run's end, so it needs no separate delivery.
     stays_after_end = arguments.stay or arguments.attach
     delivers = is_undelivered(arguments.dir) and not stays_after_end
     run = partial(run_delivery, until=arguments.serve_until) if delivers else run_node
@@ -486,7 +496,7 @@ def _run_node(
             devices = ("cpu",) if delivers else _devices(arguments)  # Probing a GPU takes memory.
             options = _options(arguments, forkserver, devices)
             comes_back = runner.run(run(options, inherited, control))
-        if comes_back:
+        if comes_back:  # The node is to pause or restart, or the run has resumed during a delivery.
             replace_process()
         if delivers and is_undelivered(arguments.dir):
             logger.info(
@@ -507,7 +517,8 @@ def _standby_after_obstacle(
 ) -> Iterator[None]:
     """Returns to the standby if the block fails while the node enters or leaves a pause.
 
-    The controller decides which errors are obstacles that may pass, such as a full disk.
+    `Controller.retries_after` tests both that condition and whether the error is an obstacle that
+    may pass, such as a full disk.
     """
     try:
         yield

@@ -1,6 +1,7 @@
 """Tells an attached script when its steps are being wasted, and when it may exit.
 
-The advice is derived from the state of the node's core. Each kind of warning is given once.
+The advice is derived from the state of the node's core, mostly from its *ledger*, which counts each
+trained token as pending, merged, rejected or lost. Each kind of warning is given once.
 """
 
 from collections import Counter
@@ -19,8 +20,8 @@ WINDOW_PERIODS = 4
 anything being wrong."""
 
 CHECK_S = 60.0
-"""After its loop, a script waits for one window plus this time, which allows for a trial of
-unwitnessed work."""
+"""After its loop, a script waits for one window plus this time. The time lets another node check
+work that this one has merged alone, before it accepts that work."""
 LINGER_MAX_S = 600.0
 """The longest time that a script waits after its loop."""
 
@@ -36,17 +37,18 @@ class ScriptAdvice:
         self._attached_at = node.now
         self._linger_s = 0.0
         self._last_versions: list[int] = []
-        """Each fragment's version at the moment when the script's last pending steps were
-        settled."""
+        """Each fragment's version when, after the script's loop, no token was pending any more. The
+        list is empty until then."""
 
     def linger(self) -> Linger | None:
         """Returns how long the script should stay, or None while its training loop still runs.
 
-        The script's last steps count as merged if at least half of their tokens were merged,
-        because any round may lose some of the work in flight.
+        Once the script may exit, `Linger.is_merged` says whether its last steps count as merged.
+        They do if none of their tokens is pending and at least half were merged, because any round
+        may lose some of the work in flight.
         """
         node = self._node
-        before = node.learner.at_loop_end
+        before = node.learner.at_loop_end  # These are the ledger's totals at that moment.
         if before is None:
             return None
         is_pending = any(node.ledger.pending)
@@ -63,8 +65,8 @@ class ScriptAdvice:
     def _is_passed_on(self) -> bool:
         """Returns whether another node holds the last merges, or there is no node to hold them.
 
-        That node must be the bootstrap peer. Any ready member will do if no bootstrap peer is
-        heard, or if the run gossips, because the bootstrap peer then lags behind.
+        The *keepers* that count are the bootstrap peers, if one is heard, and otherwise all ready
+        members. In gossip the bootstrap peer lags behind, so it is treated as not heard.
         """
         if not self._last_versions:
             return False
@@ -106,6 +108,7 @@ class ScriptAdvice:
         accusation = node.faulty.get(node.me)
         if accusation:
             yield "flagged", f"the others leave this script's steps out: {accusation.reason}"
+        # A window is judged only if the script was meant to train and took steps throughout.
         if node.standstill.is_stalled or node.is_ending or not node.step_s:
             self._begin_window(node.ledger.totals())
         if node.now - self._window_started_at > self._window_s():

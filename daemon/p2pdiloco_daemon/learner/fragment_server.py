@@ -54,15 +54,18 @@ class FragmentServer:
         self._versions: list[int | None] = [None] * num_fragments
         """The version from which each fragment is trained, or None before its first install."""
         self._serials = [0] * num_fragments
-        """The number of each fragment's last install; see `messages.Install.serial`."""
+        """The number of each fragment's last install. It tells two installs of a version apart."""
         self._arrivals: dict[int, messages.Install] = {}
+        """The installs that have arrived, and are yet to be carried out."""
         self._expected: set[int] = set()
         """The fragments whose install the daemon has announced, but not yet sent."""
         self._is_eager = False
         self._endings: dict[int, messages.EndRound] = {}
+        """The round endings that wait for `answer`."""
         self._held: set[int] = set()
         """The fragments that block training from their snapshot until their next install."""
         self._requests: dict[int, TakeSnapshot] = {}
+        """The snapshot requests that wait for `answer`."""
         self._unreleased: set[int] = set()
         """The fragments whose `outgoing` vector the daemon has yet to read."""
 
@@ -73,11 +76,12 @@ class FragmentServer:
 
     @property
     def num_merges(self) -> int:
+        """The merges of all fragments together. Each merge raises one fragment's version by 1."""
         return sum(version or 0 for version in self._versions)
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the learner must not step now: it rests, or waits for a held fragment."""
+        """Whether the learner must not step now: it is paused, at its limit of tokens, or held."""
         return self._rests or bool(self._held)
 
     @property
@@ -118,13 +122,14 @@ class FragmentServer:
     def swap_with_incoming(self) -> None:
         """Swaps the local values with the `incoming` vectors, one fragment at a time.
 
-        The counters of steps and tokens do not change, so a second call undoes the first.
+        This lets the learner evaluate other weights without a second model. The counters of steps
+        and tokens do not change, so a second call undoes the first.
         """
         local = self._local
         for p, incoming in enumerate(self._memory.incoming):
             own = np.empty_like(incoming)
             local.read_fragment(p, own)
-            # A rebase that keeps nothing overwrites the values, but lets us keep the counters.
+            # With a share of 0, this is an overwrite that does not reset the counters.
             local.rebase_fragment(p, incoming, 0.0, local.steps[p], local.tokens[p])
             incoming[:] = own
 
@@ -168,7 +173,8 @@ class FragmentServer:
     def _install_arrivals(self) -> None:
         """Installs the fragments that have arrived, and reports each with `Installed`.
 
-        An install with `keep` adds that share of the local values, and so keeps recent training.
+        An install with `keep` preserves that share of the recent training. It adds keep * local to
+        `incoming`, from which the daemon has subtracted keep * the values before that training.
         """
         for p, arrival in sorted(self._arrivals.items()):
             steps = self._local.steps[p]
@@ -194,7 +200,11 @@ class FragmentServer:
         self._control.post(messages.Blended(p, done))
 
     def _end_rounds(self) -> None:
-        """Carries out each `EndRound` whose fragment has been trained and has `outgoing` free."""
+        """Carries out each `EndRound` whose fragment has been trained and has `outgoing` free.
+
+        The local values go to `outgoing`, and the learner takes the outer step itself: it continues
+        from `incoming` + share * local.
+        """
         for p, ending in sorted(self._endings.items()):
             if not self._local.steps[p] or p in self._unreleased:
                 continue

@@ -46,7 +46,8 @@ logger = logging.getLogger(__name__)
 
 
 def _read_limits(texts: object) -> Limits:
-    if not isinstance(texts, dict) or set(NAMES) - set(texts) - {"writes"}:  # 0.3.0 lacks it
+    # Every limit must be present, except for `writes`, which the files of 0.3.0 lack.
+    if not isinstance(texts, dict) or set(NAMES) - set(texts) - {"writes"}:
         raise ValueError(f"expected {', '.join(NAMES)}")
     try:
         return Limits().changed(texts)
@@ -61,6 +62,7 @@ class Record:
 
     limits: Annotated[Limits, PlainValidator(_read_limits), PlainSerializer(Limits.texts)]
     standing: PauseState
+    """The user's manual pause and overrides of the limits, which stand until undone or expired."""
     name: str | None
     ended: Literal["left", "finished"] | None
     """Why the node must not be started again until the user joins, or None."""
@@ -68,6 +70,7 @@ class Record:
     def __post_init__(self) -> None:
         if not 0 <= (self.standing.paused_until or 0) < _INSTANT_MAX:
             raise ValueError("the end of the pause is not a time")
+        # `shown_name` changes any name that is not valid. Its peer id is irrelevant here.
         if self.name is not None and shown_name("", self.name) != self.name:
             raise ValueError("the name is not valid")
 
@@ -82,7 +85,11 @@ _RECORD = TypeAdapter(Record)
 
 @dataclass(slots=True)
 class ControlState:
-    """A controller's whole state. It is passed on through exec, even if it could not be saved."""
+    """A controller's whole state.
+
+    A node that pauses replaces its process by exec. The new process gets this state directly, so
+    the state survives even if it could not be saved.
+    """
 
     record: Record = NEW_RECORD
     usage: dict[date, int] = field(default_factory=dict)
@@ -91,14 +98,14 @@ class ControlState:
     is_on_battery: bool | None = None
     """Whether the machine runs on battery. It is None if no limit depends on that."""
     use_min_memory: bool = False
-    """Whether the learner takes its smallest fit, because a larger one broke the memory limit."""
+    """Whether the learner uses as little memory as it can, because it broke the memory limit."""
     failed_start: FailedStart | None = None
     is_told_of_sleep: bool = False
     """Whether the node has said that it cannot keep this machine awake."""
 
 
 def load_kept(directory: Path) -> ControlState:
-    """Loads the record and the traffic count. Raises UserError for damage that affects a limit."""
+    """Loads the saved record and traffic count. Raises UserError if damage affects a limit."""
     record = load_record(directory)
     try:
         advice = "remove it, and the traffic is counted from zero"
@@ -106,6 +113,7 @@ def load_kept(directory: Path) -> ControlState:
     except UserError as error:
         if record.limits.traffic:
             raise
+        # The advice after the message's last semicolon is cut off, as the user need not act.
         logger.warning("the traffic is counted from zero: %s", str(error).rpartition(";")[0])
         usage = None
     return ControlState(record, usage or {})

@@ -1,7 +1,8 @@
 """Reads a running core, its storage and its learner, and turns them into the node's status.
 
 The *core* (`self.node`) is the protocol's state machine, and the *shell* does its I/O. The core has
-one *register* for each fragment of the model, with all that it knows about that fragment.
+one *register* for each fragment of the model, with all that it knows about that fragment. A
+register's `chain` of merge records is None while the node does not hold the fragment.
 
 The status gets two things from here. *Sections* are the figures and tables that the page shows.
 *Facts* are the observations from which `status/diagnosis.py` says how the node is doing.
@@ -82,8 +83,8 @@ class Reporter:
     workload: WorkloadReport = field(default_factory=WorkloadReport)
     save_period_s: float | None = None
     processed_per_target: float | None = None
-    """The number of processed tokens, prompts included, for each token that the run counts. It is
-    None if this peer cannot know that."""
+    """The number of processed tokens, prompts included, for each token that the run counts, which
+    is a *target*. It is None if this peer cannot know that."""
     stopping: bool = False
 
     def __post_init__(self) -> None:
@@ -93,6 +94,7 @@ class Reporter:
         self._versions = MergeRate()
         """Measures merges per second, by counting versions in place of tokens."""
         self._gain = GainWarning()
+        """Follows the *gain*, the estimate of the swarm's speed-up over one machine."""
         self.writes = DayOfWrites()
         self._names: dict[str, str] = {}
         """The members' names by short id. Other threads read it when they log, so it is replaced
@@ -146,11 +148,11 @@ class Reporter:
         self._rate.add(now, self.node.strategy.tokens_merged if is_current else None)
         self._versions.add(now, min(r.version for r in registers) if is_current else None)
         estimate = None
-        # The estimate of the swarm's speed-up over one machine does not apply to RL.
+        # The estimate of the gain does not apply to RL.
         if is_current and not self.spec.traits.rolls_out:
             num_values = sum(fragment.size for fragment in self.storage.replica.fragments)
             tokens_per_s = self._rate.tokens_per_s(now)
-            merges_per_s = self._versions.tokens_per_s(now)
+            merges_per_s = self._versions.tokens_per_s(now)  # Its "tokens" are versions.
             estimate = run_status.estimate_gain(
                 self.node, num_values, tokens_per_s, merges_per_s, self.spec.has_forecast
             )
@@ -215,6 +217,7 @@ class Reporter:
             term=term,
             attempt=attempt,
             synchronizer=synchronizer,
+            # The shell has a strategy of its own, which carries out the actions of the core's.
             disagreement=self.shell.strategy.disagreement(),
             rounds=[
                 view.snapshot(view.Round, r, seconds_ago=self.now() - r.at)
@@ -234,7 +237,7 @@ class Reporter:
                 bytes_on_disk=self.storage.bytes_on_disk,
                 written_last_day_bytes=self.writes.num_bytes,
                 budget_bytes_per_day=self.storage.disk.write_limit or BYTES_PER_DAY,
-                save_period_s=self._at_risk_s(),  # The period grows while saves fail.
+                save_period_s=self._at_risk_s(),  # This field means what a crash can lose.
                 why_over_budget=None if self.storage.disk.keeps_budget else OVER_BUDGET,
                 unsaved_merges=self.storage.log.num_unsaved,
             ),
@@ -267,7 +270,8 @@ class Reporter:
             # A finished node stays finished while it leaves, because an open page keeps showing the
             # last status that it got.
             condition=Condition.FINISHED if ending.is_finished else self.node.condition,
-            # A settled node was asked to join no more rounds, and holds the newest merges.
+            # A node is settled once it has left the rounds and holds the newest merges, after a
+            # request to `/api/settle`, such as the demo's.
             is_settled=self.node.is_settled and not state.is_ending,
             # The run is ending while its nodes agree on a last model. A node may finish without
             # such an agreement, and its model is then not known to be the final one.
@@ -308,7 +312,7 @@ class Reporter:
         return replace(
             facts,
             is_faulty=state.me in state.faulty,
-            # The trial is our check of work that another member has merged without a witness.
+            # Work that another member has merged alone is checked in a trial, and may be refused.
             why_work_is_refused=state.trial.refusal,
             going_back_to=min(targets_of(state.rollback)).version if state.going_back else None,
             # A jump is a held-out loss far above the best, which may call for a rollback.
@@ -318,6 +322,7 @@ class Reporter:
             refusal=self.with_names(facts.refusal) if facts.refusal else facts.refusal,
             is_step_overdue=self.spec.traits.rolls_out and self._versions.is_stalled(self.now()),
             uplink=1e6 * state.uplink_mb_s,
+            # A node `cannot_help` if its uplink is too slow. Its learner then takes no steps.
             needed_uplink=state.plan.needed_uplink if state.plan and state.cannot_help else 0.0,
             poor_gain=self._gain.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
@@ -329,7 +334,7 @@ class Reporter:
         return replace(
             facts,
             learner_death=learner.death,
-            # The fact says "for longer than this", so it gets the threshold and not a measurement.
+            # This fact means "no step for longer than this time", so it gets the threshold.
             learner_still_s=STILL_S if self._is_stalled(learner) else None,
             is_learner_starting=not (works and self.node.state.learner_alive),
             is_script=learner.is_script,
@@ -415,7 +420,6 @@ class Reporter:
     def _learner(self, learner: LearnerReport) -> view.Learner:
         state = self.node.state
         is_detached = learner.state is view.LearnerState.DETACHED
-        # A node `cannot_help` if its uplink is too slow. Its learner then takes no steps.
         is_held_by_uplink = state.cannot_help and learner.state is view.LearnerState.TRAINING
         is_held_by_node = state.is_ending or is_held_by_uplink
         takes_no_steps = is_held_by_node or is_detached or self._is_stalled(learner)
@@ -456,6 +460,7 @@ class Reporter:
             return None
         decays = state.config.decays and state.end_tokens
         decay = decay_at(state.learner.run_tokens, state.end_tokens) if decays else None
+        # This is the time of one optimizer update, with the batch that suits this learner.
         update_s = state.least_steps * state.step_s
         gain = self._gain.newest
         plan = view.Plan.of(state.plan, update_s, scales=state.config.autoscales, decay=decay)
@@ -472,7 +477,7 @@ class Reporter:
         """
         state = self.node.state
         pacer = self.node.state.pacer
-        requests = pacer.served
+        requests = pacer.served  # This sums up the last second's requests.
         fragments = [self._next_sync(r) for r in state.registers]
         nearest = min(fragments, key=lambda f: f.closes - f.steps)
         quiet = self._bound(pacer, syncing=False)
@@ -610,7 +615,7 @@ def _is_current(register: FragmentProgress) -> bool:
 def _describe_sync(sync: view.NextSync) -> str:
     """Says which sync comes next, and why it is ready or deferred."""
     what = f"sync of fragment {sync.fragment} at step {sync.steps}"
-    if sync.steps < sync.opens:  # "At step 3 of 10" counts towards the step at which it may begin.
+    if sync.steps < sync.opens:  # "At step 3 of 10" means that the sync may begin at step 10.
         return f"{what} of {sync.opens}"
     if sync.asks_for_time:
         return f"{what}, by step {sync.closes} at the latest, waiting because {sync.reason}"

@@ -1,5 +1,9 @@
 """Builds a run from a draft: writes its genesis states and the files of its manifest.
 
+The *genesis states* are the initial weights, as version 0 of each fragment. The *manifest* lists
+what else a node needs: the task, files such as the data's shards and the tokenizer, and figures on
+memory. `inputs.workload` supplies the parts in which RL differs from training on data.
+
 *Images* are the data of the task `vision`, which classifies them and is built in `vision_build.py`.
 *Pictures* are those in the chats of the task `pictures`, which trains a language model.
 """
@@ -110,6 +114,8 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
     inputs.workload.write_files(files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
     is_checkpoint_4bit = is_4bit(architecture)
+    # Without an adapter, the whole model is loaded, and `test_step_room` names the device that has
+    # the memory for a test step of training. With an adapter it stays None.
     test_step_room = None
     if not draft.adapter:
         test_step_room = require_room(_num_parameters(inputs, architecture), draft, inputs.device)
@@ -133,13 +139,14 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
         inputs.load_start(model)
 
     config = presets.config_table(model) if draft.model.checkpoint else None
+    # The empty mapping says that a language model has no buffers to merge.
     genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
     if not draft.needs_manifest:
         return Built(completed(draft, genesis, None), class_name, model.config, original, None)
 
     task, data, example_tokens_max = _write_data(inputs, data_set, files, model)
     _write_tokenizer(inputs, files)
-    save_untrained(model, draft, files)
+    save_untrained(model, draft, files)  # These are the parts that training never changes.
     footprint = _measure_footprint(
         inputs, model, task, genesis, example_tokens_max, is_checkpoint_4bit
     )
@@ -180,7 +187,7 @@ def _measure_footprint(
 
 
 def _misleads_short_probe(model: PreTrainedModel) -> bool:
-    """Returns whether the bytes per token of a few tokens do not carry over to a long row."""
+    """Returns whether the memory per token of a short row is a poor guide to that of a long one."""
     has_eager_attention = model.config.get_text_config()._attn_implementation == "eager"
     return has_eager_attention or probes.is_recurrent(model)
 
@@ -211,8 +218,8 @@ def _with_measured_passes(
     if stores_passes:
         return footprint.model_copy(update={"passes": passes})
     may_be_half = model.num_parameters() >= BF16_MIN_PARAMETERS
-    # `is_fused` marks the passes in which fused kernels were allowed, even if the model uses none.
-    # The others are left out, because a member without such kernels adds that memory by itself.
+    # Each pass was measured with fused attention allowed (`is_fused`) and forbidden. Only the first
+    # kind counts, because a member without fused attention adds its cost to the estimate itself.
     usable = [each for each in passes if each.is_fused and (may_be_half or not each.is_half)]
     num_logits = probes.num_embeddings(model) if inputs.workload.has_examples else 0
     return footprint.model_copy(update=bytes_per_token(usable, length, num_logits))
@@ -237,8 +244,9 @@ def _checkpoint_warnings(
 ) -> Iterator[str]:
     """Yields warnings where the run treats the checkpoint otherwise than its owner may expect.
 
-    A 4-bit model is trained in float32, dropout leaves the experts without an adapter, and an
-    adapter on a tied embedding or head unties the two.
+    - Without an adapter, a 4-bit model is trained in float32.
+    - An adapter with dropout leaves out the experts, which cannot have dropout.
+    - An adapter on an *end* of the model, its embedding or head, unties the two if they are tied.
     """
     if adapter is None:
         if is_checkpoint_4bit:
@@ -312,7 +320,8 @@ def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
 def _has_shards(inputs: Inputs) -> bool:
     """Returns whether the owner has examples to write as shards.
 
-    If the members bring their own data, the owner may still have a sample, which is not shared.
+    If the members bring their own data, the owner may still have a sample. That is written as
+    shards too, but members do not get them.
     """
     draft = inputs.draft
     has_data = draft.data.source != "own" or bool(draft.data.paths)
@@ -341,7 +350,7 @@ def _write_data(
     files.data.mkdir(parents=True, exist_ok=True)
     validation = data_set.validation
     with progress_bar("tokenizing") as progress:
-        kind, examples = data_set.examples(progress)
+        kind, examples = data_set.examples(progress)  # `kind` is the task that suits the data.
         held_out = validation.examples(kind, tokenizer) if validation else None
         num_rows = probes.num_embeddings(model)
         if len(tokenizer) > num_rows:
@@ -384,7 +393,8 @@ def _data_facts(
     first, *rejected = first_example.sequences(inputs.draft.traits.num_sequences)
     first_target_index = first.is_target.argmax()
     return DataFacts(
-        # Of the counted answers, only `classes` is reported. The counts themselves are dropped.
+        # `answers` counts how often each short answer occurs. Only the classes that follow from
+        # those counts are reported.
         files=replace(inputs.report, answers=Answers()),
         classes=classes_among(inputs.report.answers),
         num_examples=written.num_examples,

@@ -1,4 +1,7 @@
-"""Saves the members' names, because a restarted core knows members only by id until they speak."""
+"""Chooses the members' names that the shell saves, and validates them when they are read back.
+
+Without them, a restarted node would know members only by id until their next heartbeat.
+"""
 
 from collections.abc import Mapping
 
@@ -8,7 +11,7 @@ from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.names import shown_name
 
 NAMES_KEPT = 32
-"""The most names that are saved, which is twice the members whose addresses a restart knows."""
+"""The most names that are saved. Only half as many addresses are saved (`PEERS_REMEMBERED`)."""
 
 
 def with_heard_names(names: Mapping[PeerId, str], membership: Membership) -> dict[PeerId, str]:
@@ -19,7 +22,7 @@ def with_heard_names(names: Mapping[PeerId, str], membership: Membership) -> dic
     kept = dict(names)
     for member in reversed(membership.last_heard(NAMES_KEPT)):
         kept.pop(member.peer, None)
-        if member.name != short_id(member.peer):
+        if member.name != short_id(member.peer):  # A member without a name goes by its short id.
             kept[member.peer] = member.name
     return dict(list(kept.items())[-NAMES_KEPT:])
 

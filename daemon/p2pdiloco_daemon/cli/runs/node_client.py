@@ -47,7 +47,7 @@ ANSWER_S = 60.0
 A node that has just paused answers only after Python has restarted, perhaps while swapping.
 """
 NOTE_S = 5.0
-"""How long to wait for a node to record its port, which it does right after taking its lock."""
+"""How long to wait for a node to note its port in its directory, right after taking its lock."""
 RETRY_S = 0.2
 
 _ANSWER_BYTES_MAX = 4 << 20
@@ -93,7 +93,7 @@ def find_target(arguments: argparse.Namespace) -> Target:
         refuse_relay(arguments.dir)
         return in_directory(arguments.dir)
     target, _ = default_target(arguments.wanted_run, Need.NODE, Purpose.CHANGE)
-    assert target
+    assert target  # With `Need.NODE`, only a run that has a node here is chosen.
     return target
 
 
@@ -104,17 +104,21 @@ def default_target(
 
     `wanted` is the value of `--run`. The choice is printed on stderr.
 
-    There is one fallback, for a node that was started with `--dir`. Without `--run`, if the chosen
-    run has no running node or there is no run at all, a node that answers on `STATUS_PORT` is
-    returned instead.
+    If no running node is found that way, this asks `STATUS_PORT`. A node that answers there is
+    returned in two cases:
+
+    - It is the chosen run's own node, which could not record its port.
+    - `--run` was not given, and the chosen run has no running node or there is no run at all. This
+      finds a node that was started with `--dir`.
     """
     try:
         run = choose_run(wanted, need, purpose)
-    except NoRunError:
+    except NoRunError:  # This is raised only without `--run`.
         other = _status_or_none(STATUS_PORT)
         if not other:
             raise
         return _on_default_port(other)
+    # `node` describes the run's directory, and `other` is the status from the default port.
     node = run.peer(Need.NODE)
     target = in_directory(node.directory) if node else None
     is_up = target and target.port
@@ -173,7 +177,7 @@ def send_request(
 
 
 def exit_code(control: Control) -> int:
-    """Returns 1 and prints the problem if the node could not save something, and otherwise 0."""
+    """Prints the problem and returns 1 if the node's reply says that a save failed, or else 0."""
     if control.problem:
         print(f"p2pdiloco: {control.problem}", file=sys.stderr)
     return 1 if control.problem else 0
@@ -196,7 +200,8 @@ def in_directory(directory: Path) -> Target:
             "bootstrap peer with --port"
         )
     port = page_port(directory)
-    # Test the lock last, because probing a stopped node's lock could make a starting `join` fail.
+    # Test the lock last. The test holds a free lock for a moment, which could make a starting
+    # `join` fail.
     if port and is_listening(port) and is_in_use(directory):
         return Target(port, directory)
     return Target(directory=directory)

@@ -1,4 +1,8 @@
-"""The worker's side of the grammar process: constraints for the engine, and the process itself.
+"""Makes the answers that a model generates obey a JSON schema.
+
+Before each token, the engine asks the answer's *constraint* which tokens may follow. A child, the
+*grammar process*, computes that mask with llguidance. Here an *answer* is always the model's, and a
+*reply* is the child's.
 
 The process starts when the first schema arrives. If a schema kills it, the next query starts a new
 process, in which the other answers continue.
@@ -62,20 +66,21 @@ class Grammars:
     def constraint(self, schema: str) -> "JsonConstraint":
         """Returns the constraint of one answer. Raises ValueError if it cannot be enforced."""
         constraint = JsonConstraint(self, next(self._ids), schema)
-        constraint.allowed(())
+        constraint.allowed(())  # This compiles the schema, to find its errors now.
         constraint.release()  # A request that waits for its turn needs no matcher.
         if constraint.failure:
             raise ValueError(constraint.failure)
         return constraint
 
     def ask(self, number: int, schema: str, answer: Sequence[int], limit_s: float) -> Allowed:
-        """Returns the tokens that may follow this answer, or an error."""
+        """Returns the tokens that may follow the answer whose id is `number`, or an error."""
         if schema in self._costly:
             return Allowed(error=_TOO_COSTLY)
         try:
             process = self._running_process()
         except (OSError, EOFError, ValueError) as error:
             return Allowed(error=str(error) or "the process that enforces it did not start")
+        # This is None for an answer that is new to the process, which then gets all of it.
         num_told = self._num_told.get(number)
         tokens = array("i", answer[num_told:]).tobytes()
         self._num_told[number] = len(answer)
