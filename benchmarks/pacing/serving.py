@@ -18,7 +18,7 @@ often than `calibrated`, its figures are scaled down by that ratio; they are nev
 gain is shown if the 95 % Student's t interval of the differences within rounds lies above 0 for
 both baselines.
 
-It needs root and two otherwise idle cores for 2.4 hours, and replaces the stored result. A resumed
+It needs root and two otherwise idle cores for 1.6 hours, and replaces the stored result. A resumed
 run has a new warm-up and so a target of its own, which the three arms of a round always share.
 """
 
@@ -53,7 +53,7 @@ from p2pdiloco_daemon.status.view import JsonObject
 INTERLEAVED = replace(RECORDED, within="benchmarks.pacing.arms:interleaved")
 CALIBRATED = "calibrated"
 ROUNDS = 48
-"""They find a gain of 7 points with a power of about 80 %, at the spread of a pilot of 12."""
+"""They find a gain of 9 points with a power of about 80 %, judging by a pilot of 12 rounds."""
 STEP_S = 0.25
 PROMPT_TOKENS, ANSWER_TOKENS = (4, 32), (2, 16)
 ANSWER_TIMEOUT_S = 60.0
@@ -239,7 +239,7 @@ def _verdict(gains: Mapping[str, Interval], num_rounds: int) -> str:
 def _parser() -> argparse.ArgumentParser:
     parser = common_parser(__doc__, seconds=None)
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="six have every order of arms")
-    parser.add_argument("--bursts", type=int, default=3, help="in a block")
+    parser.add_argument("--bursts", type=int, default=2, help="in a block")
     parser.add_argument("--warm-up", type=int, default=12, help="bursts that do not count")
     parser.add_argument("--seed", type=int, default=1000)
     parser.add_argument("--mbit", type=float, default=50, help="of each link, each way")
