@@ -64,6 +64,7 @@ def test_modules_in_commands_exist(page: Path) -> None:
     assert [name for name in MODULE.findall(page.read_text("utf-8")) if not is_runnable(name)] == []
 
 
+@pytest.mark.essential
 def test_pages_that_the_source_cites_exist() -> None:
     files = (path for folder in SOURCE_FOLDERS for path in (ROOT / folder).rglob("*"))
     cited = {
@@ -108,6 +109,7 @@ def test_the_example_keeps_away_from_the_user_s_runs(
 
 
 @pytest.mark.parametrize("name", generate.PAGES)
+@pytest.mark.essential
 def test_a_generated_page_is_current_on_any_terminal_and_account(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -125,6 +125,7 @@ def needed_by(requirements: list[str], extras: set[str], found: set[str]) -> set
     return found
 
 
+@pytest.mark.essential
 def test_the_extra_tested_pins_all_that_is_installed() -> None:
     tested = [Requirement(line) for line in PROJECT["optional-dependencies"]["tested"]]
     assert [each for each in tested if str(each.specifier) != f"=={PINS[each.name]}"] == []

@@ -168,6 +168,7 @@ def test_a_library_still_reads_what_we_set_for_it(module: str) -> None:
 
 
 @pytest.mark.essential
+@pytest.mark.essential
 def test_these_tables_list_every_private_name_that_we_use() -> None:
     of_objects = [names for _, names in OF_OBJECTS.values()]
     listed = set(re.findall(r"\w+", str([IMPORTABLE, of_objects, IN_SOURCE])))

@@ -62,6 +62,7 @@ def test_a_comparison_is_found(source: str) -> None:
     assert list(comparisons(source)) == [1]
 
 
+@pytest.mark.essential
 def test_no_python_compares_a_task_with_a_name() -> None:
     files = [file for folder in FOLDERS for file in (ROOT / folder).rglob("*.py")]
     files.remove(ROOT / EXEMPT)

@@ -147,6 +147,7 @@ def test_a_killed_learner_is_restarted_and_the_others_never_notice(swarm: Swarm)
     assert node.get()["tokens"]["adds_up"]
 
 
+@pytest.mark.essential
 def test_a_killed_network_process_is_started_again_and_the_learner_trains_on(swarm: Swarm) -> None:
     node = swarm.nodes["node-2"]
     before = node.get()["learner"]
