@@ -250,7 +250,7 @@ class CatchUp:
     vouching: tuple[Record, ...]
     records: tuple[Record, ...]
     donors: tuple[PeerId, ...]
-    rolls_back: bool = False
+    is_revert: bool = False
     """Whether this is a revert, so that the old lineage must not come back after a restart."""
     stream_s: float = 0.0
     """If not 0, the time allowed for streaming the single merge from the first donor.

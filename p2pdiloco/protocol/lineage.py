@@ -52,7 +52,7 @@ REFUSAL_BYTES_MAX = 320
 """The longest reason for a refusal, so that a record with the most refusals is not too large."""
 TOKENS_MAX = 2**50
 """The most tokens of one contribution; more are a lie or a bug."""
-ROLLBACK_MAX = 8
+REVERT_DEPTH = 8
 """A false merge is reverted only while it is among this many newest merges of its fragment."""
 
 Magnitude = Annotated[float, Field(ge=0, le=1e30, allow_inf_nan=False)]

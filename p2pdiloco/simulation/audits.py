@@ -9,7 +9,7 @@ from functools import partial
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Attestation, Record
+from p2pdiloco.protocol.lineage import REVERT_DEPTH, Attestation, Record
 from p2pdiloco.protocol.suspicion import Finding
 from p2pdiloco.simulation.disk import digest
 from p2pdiloco.simulation.machine import Contribution, Machine
@@ -32,7 +32,7 @@ def merged_digest(inputs: Iterable[str]) -> str:
 def keep_input(machine: Machine, contribution: Contribution) -> None:
     """Keeps a contribution for auditors, and drops those of the fragment's older versions."""
     p = contribution.round.fragment
-    oldest = contribution.round.version - ROLLBACK_MAX
+    oldest = contribution.round.version - REVERT_DEPTH
     kept = machine.inputs.items()
     machine.inputs = {key: r for key, r in kept if r.fragment != p or r.version > oldest}
     machine.inputs[contribution.digest] = contribution.round

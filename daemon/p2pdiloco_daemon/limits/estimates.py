@@ -36,7 +36,7 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.planning.adaptive import DENSITY_MAX
 from p2pdiloco.planning.fixed_share import SYNCS_PER_PERIOD_MIN
 from p2pdiloco.planning.link_budget import merge_density
-from p2pdiloco.protocol.lineage import ROLLBACK_MAX
+from p2pdiloco.protocol.lineage import REVERT_DEPTH
 from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import SHARDS_AHEAD, listed, training_shards
 from p2pdiloco.strategies.gossip.settings import mixing_bytes_per_parameter
@@ -82,7 +82,7 @@ SPARSE_LOG_STATES = 2.0
 """The log of sparse merges grows to this many states before it is pruned."""
 SNAPSHOTS_HELD = 2
 """The snapshots of each fragment that may wait in memory for the write budget."""
-MERGES_HELD = 2 * ROLLBACK_MAX
+MERGES_HELD = 2 * REVERT_DEPTH
 """The merges of each fragment that may wait in memory for the write budget. If merges are small,
 more of them are held, up to half the size of a state."""
 
@@ -313,7 +313,7 @@ def _audit_bytes(spec: RunSpec, num_values: int) -> int:
 
 
 def _audit_input_bytes(payload_bytes: int) -> int:
-    return min(2 * ROLLBACK_MAX * payload_bytes, RECENT_BYTES_MAX)
+    return min(2 * REVERT_DEPTH * payload_bytes, RECENT_BYTES_MAX)
 
 
 def first_files(spec: RunSpec) -> set[RunFile]:

@@ -149,7 +149,7 @@ class CatchUpHandlers:
         async with self._storage.fallback_lock if node.change else nullcontext():
             chain = node.registers[p].chain
             before = chain.weight if chain else None
-            self._storage.load(state, action.vouching, action.records, before, action.rolls_back)
+            self._storage.load(state, action.vouching, action.records, before, action.is_revert)
         self._shell.post(events.StateReached(p, info.version, info.state_digest, None))
 
     async def _fetch_state(

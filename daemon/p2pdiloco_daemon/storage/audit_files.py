@@ -14,10 +14,10 @@ from pathlib import Path
 
 from p2pdiloco.optim.fragment_state import payload_digest
 from p2pdiloco.optim.paging import Buffer
-from p2pdiloco.protocol.lineage import ROLLBACK_MAX
+from p2pdiloco.protocol.lineage import REVERT_DEPTH
 from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
 
-BATCHES_MAX = 3 * ROLLBACK_MAX
+BATCHES_MAX = 3 * REVERT_DEPTH
 """The most batches that are kept of one fragment. Each version that can still be reverted has up to
 three: our contribution, our group's, and the inputs of our merge. A round that is reopened many
 times pushes older batches out."""
@@ -106,7 +106,7 @@ class AuditFiles:
     def _make_room(self, fragment: int, version: int, num_bytes: int) -> None:
         """Drops old batches, so that a new one of `num_bytes` stays within both limits."""
         own = [b for b in self._batches if b.fragment == fragment]
-        young = [b for b in own if b.version > version - ROLLBACK_MAX][1 - BATCHES_MAX :]
+        young = [b for b in own if b.version > version - REVERT_DEPTH][1 - BATCHES_MAX :]
         kept = [b for b in self._batches if b.fragment != fragment or b in young]
         num_bytes += sum(sum(batch.sizes.values()) for batch in kept)
         while kept and num_bytes > RECENT_BYTES_MAX:

@@ -92,7 +92,7 @@ class Fallback:
         self._kept = None
         self._records = {}
         self._unwritten = {}
-        self._store.end_fallback(restored=self._log.rolled_back)
+        self._store.end_fallback(restored=self._log.reverted)
 
     def lineage(self, fragment: int) -> tuple[tuple[Record, ...], tuple[SnapshotInfo, ...]] | None:
         """Returns the fallback's records and snapshots as a donor would offer them, or None."""

@@ -3,7 +3,7 @@
 A fragment's *lineage* is its chain of merges, and its *log* is that chain on disk: each merge with
 its signed record, and a snapshot of the whole state every few merges. Usually `extend` writes a
 merge, and `snapshot` follows if one is due. Of two lineages, the one with the greater `Weight`
-wins. When the node changes to another, `begin` or `roll_back` restarts the log.
+wins. When the node changes to another, `begin` or `revert` restarts the log.
 
 A merge that is over the `write_budget` stays in memory, with all later merges and snapshots, until
 the budget allows a snapshot of the newest state. The log on disk is therefore always valid, but may
@@ -23,7 +23,7 @@ from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, ver
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import RECORDS_KEPT, ROLLBACK_MAX, Record, Weight, versions_to_pin
+from p2pdiloco.protocol.lineage import RECORDS_KEPT, REVERT_DEPTH, Record, Weight, versions_to_pin
 from p2pdiloco_bootstrap.libp2p.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
@@ -107,15 +107,15 @@ class LineageLog:
     """Logs each fragment's merges, and restarts the log when the lineage changes."""
 
     def __init__(self, store: Store, replica: Replica, disk: DiskQueue) -> None:
-        """Opens the logs. In a robust run, each reaches back `ROLLBACK_MAX` merges.
+        """Opens the logs. In a robust run, each reaches back `REVERT_DEPTH` merges.
 
         A *robust* run audits its merges, and may revert one that is false.
         """
         self._store = store
-        self._depth = ROLLBACK_MAX if replica.is_robust else 0
+        self._depth = REVERT_DEPTH if replica.is_robust else 0
         self._keeps_budget = disk.keeps_budget
         self._switches: dict[int, PendingSwitch] = {}
-        self._rolled_back: set[int] = set()
+        self._reverted: set[int] = set()
         self._sizes = [replica.state_bytes(p.index) for p in replica.fragments]
         self._missed: list[dict[int, bytes]] = [{} for _ in self._sizes]
         """For each fragment, the packed records of the merges that were not written, by version."""
@@ -136,9 +136,9 @@ class LineageLog:
         return any(each.newest or each.average for each in self._deferred)
 
     @property
-    def rolled_back(self) -> list[int]:
+    def reverted(self) -> list[int]:
         """The fragments that were reverted, but whose log on disk still has the old lineage."""
-        return sorted(self._rolled_back)
+        return sorted(self._reverted)
 
     def begin(
         self,
@@ -163,7 +163,7 @@ class LineageLog:
         else:
             self._switches[p] = PendingSwitch(before, records)
 
-    def roll_back(
+    def revert(
         self, state: FragmentState, vouching: Sequence[Record], following: Sequence[Record]
     ) -> None:
         """Reverts the log to a lighter lineage at once.
@@ -173,7 +173,7 @@ class LineageLog:
         records = {record.version: record for record in vouching}
         # Any merge outweighs `Weight()`, so `extend` repeats the restart if this one fails.
         self._switches[state.fragment] = PendingSwitch(Weight(), records)
-        self._rolled_back.add(state.fragment)
+        self._reverted.add(state.fragment)
         self._restart(state, records, following)
 
     def extend(
@@ -262,7 +262,7 @@ class LineageLog:
         )
         missed.clear()
         self._switches.pop(state.fragment, None)
-        self._rolled_back.discard(state.fragment)
+        self._reverted.discard(state.fragment)
 
     def snapshot(
         self, state: FragmentState, record: bytes, leased: Sequence[int], period: int | None = None

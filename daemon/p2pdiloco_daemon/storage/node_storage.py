@@ -286,21 +286,20 @@ class NodeStorage:
         vouching: Sequence[Record],
         following: Sequence[Record],
         before: Weight | None,
-        rolls_back: bool = False,
+        is_revert: bool = False,
     ) -> None:
         """Makes a snapshot the current state.
 
         `vouching` are the records that lead to the snapshot, and `following` are those to apply
         next. `before` is the weight of the old lineage, which stays on disk until the new one
-        outweighs it. With `rolls_back`, the fragment is being reverted, and the log is replaced at
-        once.
+        outweighs it. With `is_revert`, the log is replaced at once.
         """
         self.replica.put(state)
         # The state may already contain an offer of ours.
         self._errors[state.fragment] = ErrorBuffer()
         name = _log_name(state.fragment)
-        if rolls_back:
-            writing = self.disk.save(name, self.log.roll_back, state, vouching, following)
+        if is_revert:
+            writing = self.disk.save(name, self.log.revert, state, vouching, following)
         else:
             writing = self.disk.save(name, self.log.begin, state, vouching, following, before)
         self._newest_write = writing

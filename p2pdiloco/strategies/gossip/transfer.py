@@ -91,7 +91,7 @@ class GossipFetcher(StateFetcher):
         register = node.registers[event.fragment]
         assert register.pursuit and event.record is None
         is_own = register.pursuit.source == node.me
-        adopts = register.pursuit.catch_up.rolls_back
+        adopts = register.pursuit.catch_up.is_revert
         reason = OUTVOTED if adopts else REPLACED
         node.ledger.lose_carried(register.index, event.version if is_own else -1, reason)
         register.chain = Chain(event.version, event.state_digest)

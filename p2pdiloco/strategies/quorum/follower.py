@@ -44,7 +44,7 @@ from p2pdiloco.strategies.quorum.lineage_change import LineageChanges
 from p2pdiloco.strategies.quorum.model_check import ModelCheck
 from p2pdiloco.strategies.quorum.owner_rollback import OwnerRollback
 from p2pdiloco.strategies.quorum.records import line_of, remember
-from p2pdiloco.strategies.quorum.rollback import Rollbacks
+from p2pdiloco.strategies.quorum.reverts import Reverts
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 from p2pdiloco.strategies.quorum.transfer import adopted_chain, plan_catch_up
@@ -68,12 +68,12 @@ class Follower(StateFetcher):
     def __init__(self, node: QuorumState, synchronizer: Synchronizer):
         super().__init__(node)
         self.synchronizer = synchronizer
-        self.rollbacks = Rollbacks(node, self._revert)
+        self.reverts = Reverts(node, self._revert)
         self.owner_rollback = OwnerRollback(node, self._revert)
-        self.auditor = Auditor(node, self.rollbacks.review_all)
+        self.auditor = Auditor(node, self.reverts.review_all)
         self.fallback = SharedFallback(node)
-        self.changes = LineageChanges(node, self.fallback, self.rollbacks.begin)
-        self.check = ModelCheck(node, self.fallback, self.rollbacks.begin, self.ask)
+        self.changes = LineageChanges(node, self.fallback, self.reverts.begin)
+        self.check = ModelCheck(node, self.fallback, self.reverts.begin, self.ask)
 
     def _revert(self, register: QuorumRegister, revert: Revert) -> None:
         """Stops using the fragment's state, and looks for one that may replace it."""
@@ -167,7 +167,7 @@ class Follower(StateFetcher):
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Asks the sender for each lineage in its heartbeat that would be better than ours."""
         self.auditor.heartbeat(sender, heartbeat)
-        self.rollbacks.heartbeat(sender, heartbeat)
+        self.reverts.heartbeat(sender, heartbeat)
         self.check.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
             if not (register.gains_from_head(head) and self.node.obeys(register.index, head)):
@@ -346,7 +346,7 @@ class Follower(StateFetcher):
             vouching=tuple(vouching),
             records=records,
             donors=self._donors(register, source, target),
-            rolls_back=register.revert is not None,
+            is_revert=register.revert is not None,
             stream_s=stream_s,
         )
         register.pursuit = PendingCatchUp(catch_up, lineage, source)

@@ -13,8 +13,8 @@ from p2pdiloco.protocol.register import RevertCause
 from p2pdiloco.strategies.quorum import lone_work
 from p2pdiloco.strategies.quorum.lone_work import LoneWork
 from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
+from p2pdiloco.strategies.quorum.reverts import sound_part
 from p2pdiloco.strategies.quorum.rivals import Rivals
-from p2pdiloco.strategies.quorum.rollback import sound_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 BRIEF_S = 30.0

@@ -104,7 +104,7 @@ class QuorumStrategy(Strategy):
             self.state.speeds.resume(saved["speeds"])
 
     def ledger_restored(self) -> None:
-        self.fetcher.rollbacks.resume()
+        self.fetcher.reverts.resume()
         if self.state.config.by_invite:
             # The node may have restarted from its fallback, which lacks the later merges.
             for register in self.state.registers:
@@ -132,7 +132,7 @@ class QuorumStrategy(Strategy):
         self._answer_early_invitations()
         contributor.release_held_offers(self.state)
         contributor.resume_for_last_step(self.state)
-        self.fetcher.rollbacks.poll(beats)
+        self.fetcher.reverts.poll(beats)
         self.fetcher.check.poll(beats)
         self.synchronizer.poll()
         self.synchronizer.announcer.poll()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.optim.fragment_state import payload_digest
-from p2pdiloco.protocol.lineage import ROLLBACK_MAX
+from p2pdiloco.protocol.lineage import REVERT_DEPTH
 from p2pdiloco_daemon.storage import audit_files
 from p2pdiloco_daemon.storage.audit_files import BATCHES_MAX, AuditFiles
 
@@ -23,7 +23,7 @@ def test_inputs_stay_as_long_as_their_merge_can_be_undone(tmp_path: Path) -> Non
     files.keep(1, 1, batch(0, 99))
     for version in range(20):
         files.keep(0, version, batch(version))
-    assert kept(files) == [0, *range(20 - ROLLBACK_MAX, 20), 99]
+    assert kept(files) == [0, *range(20 - REVERT_DEPTH, 20), 99]
 
 
 def test_reopened_rounds_and_large_inputs_push_older_ones_out(

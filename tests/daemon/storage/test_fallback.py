@@ -37,7 +37,7 @@ async def go_back(storage: NodeStorage) -> None:
     records, (snapshot, *_) = storage.fallback.lineage(P)
     state = await storage.read_state(P, snapshot.version, snapshot.state_digest)
     vouching, following = records[: state.version], records[state.version :]
-    storage.load(state, vouching, following, HISTORY.records[-1].weight, rolls_back=True)
+    storage.load(state, vouching, following, HISTORY.records[-1].weight, is_revert=True)
     for record in following:
         payload = await storage.merge_payload(P, record.version, record.payload_digest)
         await storage.apply(record, payload)

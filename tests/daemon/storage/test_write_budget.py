@@ -23,7 +23,7 @@ from tiny_run import (
 
 from benchmarks.harness import virtual_swarm
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco.protocol.lineage import ROLLBACK_MAX
+from p2pdiloco.protocol.lineage import REVERT_DEPTH
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.export.checkpoint import current_model, newest_states
@@ -191,7 +191,7 @@ def test_inputs_of_audits_in_memory_are_bounded_like_files(tmp_path: Path) -> No
     files = AuditFiles(tmp_path, in_memory=True)
     for version in range(20):
         files.keep(0, version, {str(version): b"payload"})
-    assert [v for v in range(20) if files.read(str(v))] == [*range(20 - ROLLBACK_MAX, 20)]
+    assert [v for v in range(20) if files.read(str(v))] == [*range(20 - REVERT_DEPTH, 20)]
     assert not any(tmp_path.iterdir())
 
 
@@ -215,16 +215,16 @@ def after_merges(directory: Path, head: int, then: Callable[[NodeStorage], objec
 
 @pytest.mark.parametrize("head", [8, 15, 16, 17, 20])
 @pytest.mark.usefixtures("spent")
-def test_the_deepest_rollback_works_from_memory(tmp_path: Path, head: int) -> None:
-    async def roll_back(storage: NodeStorage) -> None:
-        version = head - ROLLBACK_MAX
+def test_the_deepest_revert_works_from_memory(tmp_path: Path, head: int) -> None:
+    async def revert(storage: NodeStorage) -> None:
+        version = head - REVERT_DEPTH
         info = next(each for each in storage.snapshots(P) if each.version <= version)
         state = await storage.read_state(P, info.version, info.state_digest)
         vouching, following = (
             HISTORY.records[: info.version],
             HISTORY.records[info.version : version],
         )
-        storage.load(state, vouching, following, HISTORY.records[-1].weight, rolls_back=True)
+        storage.load(state, vouching, following, HISTORY.records[-1].weight, is_revert=True)
         for record in following:
             payload = await storage.merge_payload(P, record.version, record.payload_digest)
             await storage.apply(record, payload)
@@ -232,7 +232,7 @@ def test_the_deepest_rollback_works_from_memory(tmp_path: Path, head: int) -> No
         await storage.disk.run(lambda: None)
         assert storage.snapshots(P)[0].version == version
 
-    assert after_merges(tmp_path, head, roll_back) == head - ROLLBACK_MAX
+    assert after_merges(tmp_path, head, revert) == head - REVERT_DEPTH
 
 
 @pytest.mark.usefixtures("spent")

@@ -118,7 +118,7 @@ def test_lone_work_from_before_any_speed_was_known_is_taken_once_one_is() -> Non
     assert run_default_trial(10356).model_checks.num_trials
 
 
-def test_a_rollback_goes_on_after_a_restart_and_a_failed_trial_ends() -> None:
+def test_a_revert_goes_on_after_a_restart_and_a_failed_trial_ends() -> None:
     assert any(machine.is_faulty for machine in run_default_trial(20395).learners)
 
 

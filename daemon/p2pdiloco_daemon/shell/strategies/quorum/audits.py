@@ -7,7 +7,7 @@ from typing import NamedTuple
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Record
+from p2pdiloco.protocol.lineage import REVERT_DEPTH, Record
 from p2pdiloco_bootstrap.http.peer_api import audit_path
 from p2pdiloco_daemon.peers.checked_fetch import check_payload
 from p2pdiloco_daemon.peers.download import Download
@@ -74,7 +74,7 @@ class Audits:
         record = action.record
         register = self._shell.node.state.registers[record.fragment]
         age = max(register.version, register.newest_seen) - record.version
-        return record.synchronizer in action.donors and age < ROLLBACK_MAX - 1
+        return record.synchronizer in action.donors and age < REVERT_DEPTH - 1
 
     async def _collect(
         self, action: actions.AuditMerge, wanted: Sequence[_Wanted]

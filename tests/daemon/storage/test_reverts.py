@@ -11,17 +11,17 @@ from tiny_run import FRAGMENTS, GENESIS, RUN, A, B
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.ids import RoundId
-from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Attestation, Contributor
+from p2pdiloco.protocol.lineage import REVERT_DEPTH, Attestation, Contributor
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 
-async def roll_back(storage: NodeStorage, version: int) -> None:
+async def revert(storage: NodeStorage, version: int) -> None:
     """Goes back to that version with nothing but the node's own disk."""
     snapshot = next(each for each in storage.snapshots(P) if each.version <= version)
     state = await storage.read_state(P, snapshot.version, snapshot.state_digest)
     vouching, following = HISTORY.records[: state.version], HISTORY.records[state.version : version]
-    storage.load(state, vouching, following, HISTORY.records[-1].weight, rolls_back=True)
+    storage.load(state, vouching, following, HISTORY.records[-1].weight, is_revert=True)
     for record in following:
         payload = await storage.merge_payload(P, record.version, record.payload_digest)
         await storage.apply(record, payload)
@@ -38,29 +38,27 @@ def version_after_restart(directory: Path) -> int:
 
 
 @pytest.mark.parametrize("head", [8, 15, 16, 17, 20])
-def test_the_deepest_rollback_needs_no_peer_and_survives_a_restart(
-    tmp_path: Path, head: int
-) -> None:
+def test_the_deepest_revert_needs_no_peer_and_survives_a_restart(tmp_path: Path, head: int) -> None:
     async def scenario(storage: NodeStorage) -> None:
         await advance(storage, head)
         assert len(storage.snapshots(P)) <= 3
-        await roll_back(storage, head - ROLLBACK_MAX)
+        await revert(storage, head - REVERT_DEPTH)
 
     play(tmp_path, scenario)
-    assert version_after_restart(tmp_path) == head - ROLLBACK_MAX
+    assert version_after_restart(tmp_path) == head - REVERT_DEPTH
 
 
 def test_a_second_conviction_can_go_back_further(tmp_path: Path) -> None:
     async def scenario(storage: NodeStorage) -> None:
         await advance(storage, 18)
-        await roll_back(storage, 17)
-        await roll_back(storage, 10)
+        await revert(storage, 17)
+        await revert(storage, 10)
 
     play(tmp_path, scenario)
     assert version_after_restart(tmp_path) == 10
 
 
-def test_a_rollback_that_the_disk_refuses_is_repeated_with_the_next_merge(tmp_path: Path) -> None:
+def test_a_revert_that_the_disk_refuses_is_repeated_with_the_next_merge(tmp_path: Path) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise StoreError("the disk is full")
 
@@ -68,7 +66,7 @@ def test_a_rollback_that_the_disk_refuses_is_repeated_with_the_next_merge(tmp_pa
         await advance(storage, 18)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(storage.store, "restart_log", refuse)
-            await roll_back(storage, 12)
+            await revert(storage, 12)
         await advance(storage, 13)
 
     play(tmp_path, scenario)

@@ -6,7 +6,7 @@ from protocol_builders import A, B, C, D, Script, attested_record, make_chain, p
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.wire import Disputed
-from p2pdiloco.strategies.quorum.rollback import REVERT_S
+from p2pdiloco.strategies.quorum.reverts import REVERT_S
 
 
 def convicted_for_v7() -> tuple[Script, list[Record]]:
@@ -29,7 +29,7 @@ def offer(script: Script, records: list[Record], *versions: int) -> list[actions
 def test_as_many_of_its_merges_are_undone_as_the_snapshots_allow(snapshots, kept) -> None:
     script, records = convicted_for_v7()
     [catch_up] = offer(script, records, *snapshots)
-    assert isinstance(catch_up, actions.CatchUp) and catch_up.rolls_back
+    assert isinstance(catch_up, actions.CatchUp) and catch_up.is_revert
     assert [*catch_up.vouching, *catch_up.records] == records[:kept]
 
 

@@ -1,7 +1,6 @@
 """Decides when a fragment must be *reverted*, so that its lineage gives way to a lighter one.
 
-The names in this module say "rollback" for such a revert. The owner's rollback is something else;
-see `owner_rollback.py`. A fragment is reverted in these cases:
+A fragment is reverted in these cases:
 
 - A member that is proven faulty has made one of its newest merges.
 - Flagged members have made most of its recent merges among themselves, which is to *usurp* it.
@@ -20,7 +19,7 @@ from collections.abc import Callable, Sequence
 
 from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import ROLLBACK_MAX, Chain, Record
+from p2pdiloco.protocol.lineage import REVERT_DEPTH, Chain, Record
 from p2pdiloco.protocol.register import Revert, RevertCause
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -31,7 +30,7 @@ USURPED_WINDOW = 64
 """The number of newest merges from which we judge whether a lineage is usurped."""
 
 
-class Rollbacks:
+class Reverts:
     """Calls `revert` for each fragment whose lineage must give way."""
 
     def __init__(self, node: QuorumState, revert: Callable[[QuorumRegister, Revert], None]) -> None:
@@ -135,7 +134,7 @@ def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
 
     One false merge discredits that member's other recent merges, whose inputs it could withhold.
     """
-    newest = _since_order(node, records[-ROLLBACK_MAX:])
+    newest = _since_order(node, records[-REVERT_DEPTH:])
     return next((r.version for r in newest if node.proof_against(r.synchronizer)), None)
 
 
@@ -147,7 +146,7 @@ def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
     recent = _since_order(node, records[-USURPED_WINDOW:]) if node.faulty else ()
     own = [r for r in recent if all(part.peer in node.faulty for part in r.contributors)]
     is_most = 2 * sum(r.tokens for r in own) > sum(r.tokens for r in recent)
-    return is_most and len(own) >= ROLLBACK_MAX
+    return is_most and len(own) >= REVERT_DEPTH
 
 
 def sound_part(
@@ -181,8 +180,8 @@ def sound_part(
     if revert:
         judged = [r for r in records if r.version >= revert.version]
     else:
-        judged = [r for r in records[-ROLLBACK_MAX:] if chain.digest_at(r.version) != r.digest]
-        oldest = max(oldest, chain.version - ROLLBACK_MAX)
+        judged = [r for r in records[-REVERT_DEPTH:] if chain.digest_at(r.version) != r.digest]
+        oldest = max(oldest, chain.version - REVERT_DEPTH)
     for record in _since_order(node, judged):
         proof = node.proof_against(record.synchronizer)
         if proof and (record.version > oldest or record == proof):
