@@ -28,7 +28,7 @@ from p2pdiloco.protocol.partners import Partners
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat
 
-WITNESSES_MAX = 16
+RECENT_PEERS_MAX = 16
 """A node compares its final model with those of this many members, the most recently heard."""
 LINGER_HEARTBEATS = 3
 """Agreement must last for this many heartbeats, so that the other nodes see it too."""
@@ -295,7 +295,7 @@ class Ending:
         node = self.node
         return [
             (member, member.heartbeat)
-            for member in node.membership.last_heard(WITNESSES_MAX)
+            for member in node.membership.last_heard(RECENT_PEERS_MAX)
             if member.heartbeat
             and member.alive(node.now - ABSENT_S)
             and member.peer not in node.faulty
