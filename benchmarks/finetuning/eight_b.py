@@ -53,7 +53,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.first_peer.owner_files import lock_after_commands
-from p2pdiloco_daemon.preflight import signing, trial
+from p2pdiloco_daemon.preflight import draft_check, signing
 from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
@@ -115,8 +115,8 @@ def make_run(work: Path, num_layers: int) -> None:
     )
     with (
         lock_after_commands(work / "boot"),
-        patch.object(signing, "check_draft", lambda request, _: trial.try_draft(request)),
-        patch.object(trial, "_try_model", lambda *_: None),
+        patch.object(signing, "check_draft", lambda request, _: draft_check.try_draft(request)),
+        patch.object(draft_check, "_try_model", lambda *_: None),
     ):
         signing.prepare_run(
             draft, owner, work / "boot", work, lambda r: print(*r.lines(), sep="\n")

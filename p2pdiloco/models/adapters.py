@@ -274,7 +274,7 @@ def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
     if not (isinstance(layer, torch.nn.Linear) and "transformers" in type(layer).__module__):
         return True
     try:
-        # The layer is one of transformers' own subclasses, so a trial call shows whether it acts as
+        # The layer is one of transformers' own subclasses, so a test call shows whether it acts as
         # a Linear.
         output = layer(layer.weight.new_zeros(1, layer.in_features))
     except (RuntimeError, TypeError, ValueError):

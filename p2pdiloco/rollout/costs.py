@@ -19,7 +19,7 @@ from operator import mul
 
 WIDTHS = (1, 2, 3, 5, 9, 17)
 """Tokens per sequence at which T is measured; between them it is interpolated."""
-_TRIAL_S_MAX = 0.25
+_TIMED_S_MAX = 0.25
 """Once a timed step takes longer than this, larger steps are extrapolated. That keeps calibration
 to a few seconds."""
 _WIDE_TOKENS = 64
@@ -36,9 +36,9 @@ _PROBED = 4
 _NUM_BINS = 10
 _NUM_LENGTHS = 6
 """The bins of match length: 1 token, up to 3, up to 7, ..., 32 and more."""
-_PRIOR_TRIALS = 4.0
+_PRIOR_WEIGHT = 4.0
 """The weight of the drafter's own probability, as a number of observations."""
-_TRIALS_MAX = 500.0
+_OBSERVATIONS_MAX = 500.0
 """A bin's counts are halved at this many observations, because the policy and the texts change."""
 
 
@@ -61,7 +61,7 @@ class CostTable:
     def measure(self, batches: Sequence[int], timed: Callable[[int, int], float]) -> None:
         """Fills the table. `timed(batch, width)` runs such a step and returns its duration.
 
-        Once steps take longer than `_TRIAL_S_MAX`, only one wide step is timed, and its time per
+        Once steps take longer than `_TIMED_S_MAX`, only one wide step is timed, and its time per
         token prices all further tokens. A slow step may be mostly a fixed cost, which drafts save.
         """
         timed = cache(timed)
@@ -69,7 +69,7 @@ class CostTable:
         wide = next((batch for batch in batches if batch * widest >= _WIDE_TOKENS), batches[-1])
 
         def after(known_s: float, known_tokens: int, batch: int, width: int) -> float:
-            if known_s <= _TRIAL_S_MAX:
+            if known_s <= _TIMED_S_MAX:
                 return timed(batch, width)
             token_s = min(known_s / known_tokens, timed(wide, widest) / (wide * widest))
             return known_s + token_s * (batch * width - known_tokens)
@@ -173,22 +173,23 @@ class Reliability:
     """
 
     def __init__(self) -> None:
-        self._trials = [0.0] * _NUM_BINS * _NUM_LENGTHS
+        self._observed = [0.0] * _NUM_BINS * _NUM_LENGTHS
         self._held = [0.0] * _NUM_BINS * _NUM_LENGTHS
 
     def observe(self, chance: float, length: int, held: bool) -> None:
         """Records whether a drafted token, all of whose predecessors were right, was right."""
         index = _bin(chance, length)
-        if self._trials[index] >= _TRIALS_MAX:
-            self._trials[index] /= 2
+        if self._observed[index] >= _OBSERVATIONS_MAX:
+            self._observed[index] /= 2
             self._held[index] /= 2
-        self._trials[index] += 1
+        self._observed[index] += 1
         self._held[index] += held
 
     def chance(self, claimed: float, length: int) -> float:
         """Returns the calibrated probability of a token after a match of this length."""
         index = _bin(claimed, length)
-        return (self._held[index] + _PRIOR_TRIALS * claimed) / (self._trials[index] + _PRIOR_TRIALS)
+        weight = self._observed[index] + _PRIOR_WEIGHT
+        return (self._held[index] + _PRIOR_WEIGHT * claimed) / weight
 
     def path_chances(self, claimed: Sequence[float], length: int) -> list[float]:
         """Returns the probability that each prefix of a draft is accepted."""

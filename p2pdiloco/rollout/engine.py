@@ -51,10 +51,10 @@ _CALIBRATION_SLOTS = CALIBRATION_TOKENS + WIDTHS[-1]
 _SMOOTHING = 0.05
 """The weight of a step in the average size of the rows. It is small because prefixes must last
 until their next turn, and a brief lull must not admit a burst."""
-_TRIALS = 3
+_TIMINGS = 3
 """How often a calibration step is timed. The fastest time counts, because other programs can only
 slow a step down."""
-_TRIALS_S_MAX = 0.04
+_TIMINGS_S_MAX = 0.04
 """A step that takes longer is timed once, since all that time delays the worker's start."""
 _ADAPTER_SWAPS_PER_PROBE = 16
 """With an adapter, the tie-breaker's margin is measured only once in this many weight swaps.
@@ -322,7 +322,7 @@ class Engine:
         num_rows_max = min(self.scheduler.num_rows_max, num_fitting)
         batches = [1 << power for power in range(num_rows_max.bit_length())]
         self.cache.clear()
-        self.costs.measure(batches, self._trial_seconds)
+        self.costs.measure(batches, self._time_step)
         num_prompt_tokens = min(self._chunk_tokens, CALIBRATION_TOKENS, num_positions(self.model))
         self.pace.prefilled(num_prompt_tokens, self._prompt_seconds(num_prompt_tokens))
         self.cache.clear()
@@ -357,7 +357,7 @@ class Engine:
         elif all(work.num_wanted < len(work.segment.tokens) for work in works):
             self.pace.prefilled(num_tokens, seconds)
 
-    def _trial_seconds(self, batch: int, width: int) -> float:
+    def _time_step(self, batch: int, width: int) -> float:
         """Times a step. Context, then width, is reduced to fit the model's positions."""
         positions = num_positions(self.model)
         width = min(width, positions)
@@ -368,7 +368,7 @@ class Engine:
         if self.cache.rows.num_rows != batch:
             self.cache.rows.resize(batch, _CALIBRATION_SLOTS)
         seconds: list[float] = []
-        while len(seconds) < _TRIALS and sum(seconds) < _TRIALS_S_MAX:
+        while len(seconds) < _TIMINGS and sum(seconds) < _TIMINGS_S_MAX:
             started = self._clock()
             logits_NV = self._forward(segments, range(batch * width))
             decide(logits_NV, samplings, keys, self.referee.margin)

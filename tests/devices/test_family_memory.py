@@ -116,7 +116,7 @@ def test_tables_per_layer_never_reach_a_card(tmp_path: Path, ledger: Ledger) -> 
 
 @pytest.mark.usefixtures("ledger")
 @pytest.mark.parametrize(("row", "types"), [(AMPERE, ("float32", "bf16")), (MPS, ())])
-def test_a_trial_finds_fused_attention(row: DeviceTraits, types: tuple[str, ...]) -> None:
+def test_a_check_finds_fused_attention(row: DeviceTraits, types: tuple[str, ...]) -> None:
     with imitating(row):
         assert fused_attention.try_fused_attention(DEVICE, 32) == types
 

@@ -32,9 +32,9 @@ from p2pdiloco_daemon.learner.fitting import choose_fit
 from p2pdiloco_daemon.learner.learner import Died, LearnerOptions
 from p2pdiloco_daemon.learner.messages import Fitted, Start, StepsDone
 from p2pdiloco_daemon.preflight import room
-from p2pdiloco_daemon.preflight.launch import Hardware, TrialRequest
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware
 from p2pdiloco_daemon.preflight.report import Report
-from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.rl.worker import process as worker
 
 GEMMA = {**TINY, "model_type": "gemma3_text", "head_dim": 16, "vocab_size": 4096}
@@ -51,7 +51,7 @@ def gemma(folder: Path, norm_weight: float = 40_000.0) -> RunSpec:
 
 def check(draft: RunSpec, folder: Path, precision: Precision | None = None) -> Report:
     hardware, directory = Hardware(precision=precision), folder / "run"
-    request = TrialRequest(
+    request = CheckRequest(
         draft=with_defaults(draft), base=folder, directory=directory, hardware=hardware
     )
     return try_draft(request).report
@@ -81,7 +81,7 @@ def test_the_model_is_finite_in_bf16(tmp_path: Path) -> None:
     ("has_adapter", "wanted", "expected"),
     [(True, "4bit", "4bit"), (True, None, "float32"), (False, None, "float32")],
 )
-def test_the_trial_does_without_fp16_and_says_so(
+def test_the_check_does_without_fp16_and_says_so(
     has_adapter: bool, wanted: Precision | None, expected: Precision, tmp_path: Path
 ) -> None:
     draft = gemma(tmp_path)

@@ -23,10 +23,10 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.doctor import sample_runs
 from p2pdiloco_daemon.export.checkpoint import describe_held_out
 from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.preflight import assessment, room, trial
-from p2pdiloco_daemon.preflight.launch import Hardware, TrialRequest
+from p2pdiloco_daemon.preflight import assessment, draft_check, room
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware
 from p2pdiloco_daemon.preflight.summary import summary_rows
-from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.rl import checks
 from p2pdiloco_daemon.rl.checks import require_decodable
 
@@ -38,7 +38,7 @@ def test_the_device_changes_nothing_that_is_signed(
     base = write_checkpoint(tmp_path / "base", tiny_model().to(torch.bfloat16))
     data = DataSpec(source="files", paths=(str(write_chats(tmp_path / "chats.jsonl")),))
     draft = with_defaults(fine_tuning("a", str(base), data, adapter, 128))
-    request, checks = TrialRequest(draft=draft, directory=tmp_path / "first"), []
+    request, checks = CheckRequest(draft=draft, directory=tmp_path / "first"), []
     for name in ("cpu", device):
         monkeypatch.setattr(room, "choose_device", lambda _, name=name: name)
         checks.append(try_draft(request))
@@ -61,7 +61,7 @@ def test_an_rl_run_is_checked_on_a_device_without_float64(
 ) -> None:
     monkeypatch.setattr(room, "choose_device", lambda _: device)
     draft = with_defaults(sample_runs.rl(tmp_path))
-    checked = try_draft(TrialRequest(draft=draft, directory=tmp_path / "first"))
+    checked = try_draft(CheckRequest(draft=draft, directory=tmp_path / "first"))
     assert checked.report.step.device == device
 
 
@@ -71,10 +71,10 @@ def test_a_step_that_only_lowers_the_loss_scale_fails_no_check(
     monkeypatch.setattr(room, "choose_device", lambda _: device)
     monkeypatch.setattr(mixed_precision, "FIRST_LOSS_SCALE", 2.0**24)
     monkeypatch.setattr(
-        trial, "load_model", lambda task, *_, **__: (task.model("fp16", device), "fp16")
+        draft_check, "load_model", lambda task, *_, **__: (task.model("fp16", device), "fp16")
     )
     draft = with_defaults(sample_runs.chat(tmp_path))
-    request = TrialRequest(draft=draft, base=tmp_path, directory=tmp_path / "first")
+    request = CheckRequest(draft=draft, base=tmp_path, directory=tmp_path / "first")
     assert try_draft(request).report.step.precision == "fp16"
 
 
@@ -104,10 +104,12 @@ def test_check_times_the_fit_of_a_member(
     part: str, row: DeviceTraits, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fits: list[Fit] = []
-    monkeypatch.setattr(trial, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1])
+    monkeypatch.setattr(
+        draft_check, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1]
+    )
     draft, first = with_defaults(getattr(sample_runs, part)(tmp_path)), tmp_path / "first"
     with imitating(row):
-        checked = try_draft(TrialRequest(draft=draft, base=tmp_path, directory=first))
+        checked = try_draft(CheckRequest(draft=draft, base=tmp_path, directory=first))
         member = sample_runs.SampleRun(draft.with_genesis(checked.genesis), first).trainer(DEVICE)
     assert replace(fits[0], budget=None) == replace(member.fit, budget=None)
     tokens = [fit.budget.num_tokens if fit.budget else 0 for fit in (fits[0], member.fit)]
@@ -151,7 +153,7 @@ def test_check_decodes_in_the_precision_of_a_member(
     draft = with_defaults(sample_runs.rl(tmp_path))
     load_checkpoint(draft.model.checkpoint).to(stored).save_pretrained(draft.model.checkpoint)
     with imitating(row):
-        try_draft(TrialRequest(draft=draft, directory=tmp_path / "first"))
+        try_draft(CheckRequest(draft=draft, directory=tmp_path / "first"))
     assert dtypes == {float_type(row.precision)}
 
 
@@ -172,12 +174,12 @@ def card_is_best(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("part", ["text", "chat", "vit"])
 @pytest.mark.usefixtures("card_is_best")
-def test_a_trial_on_the_cpu_leaves_the_card_alone(
+def test_a_check_on_the_cpu_leaves_the_card_alone(
     part: str, ledger: Ledger, tmp_path: Path
 ) -> None:
     draft = with_defaults(getattr(sample_runs, part)(tmp_path))
     hardware = Hardware(device="cpu", precision="float32")
-    request = TrialRequest(draft=draft, base=tmp_path, directory=tmp_path / "a", hardware=hardware)
+    request = CheckRequest(draft=draft, base=tmp_path, directory=tmp_path / "a", hardware=hardware)
     with ledger.recording() as events:
         checked = try_draft(request)
     assert not events.counts
@@ -189,12 +191,12 @@ def test_a_trial_on_the_cpu_leaves_the_card_alone(
     [("chat", "float32"), ("chat", "fp16"), ("chat", "4bit"), ("text", "float32")],
 )
 @pytest.mark.usefixtures("card_is_best")
-def test_a_trial_computes_in_the_owner_s_precision(
+def test_a_check_computes_in_the_owner_s_precision(
     part: str, precision: Precision, tmp_path: Path
 ) -> None:
     draft = with_defaults(getattr(sample_runs, part)(tmp_path))
     hardware = Hardware(precision=precision)
-    request = TrialRequest(draft=draft, base=tmp_path, directory=tmp_path / "a", hardware=hardware)
+    request = CheckRequest(draft=draft, base=tmp_path, directory=tmp_path / "a", hardware=hardware)
     with imitating(AMPERE):
         step = try_draft(request).report.step
     assert (step.device, step.precision) == (DEVICE, precision)

@@ -16,7 +16,7 @@ from p2pdiloco.recipes import draft_warnings, release_warning, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.options.numbers import count_of
-from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.preflight.signing import build_draft
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.terminal import warn
@@ -55,7 +55,7 @@ def run(arguments: argparse.Namespace) -> int:
             _print_examples(draft, base, arguments.examples)
             return 0
         with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
-            request = TrialRequest(draft=draft, base=base, directory=Path(scratch), is_kept=False)
+            request = CheckRequest(draft=draft, base=base, directory=Path(scratch), is_kept=False)
             _, report = build_draft(request)
     except UserError as error:
         print(f"p2pdiloco: {error}", file=sys.stderr)

@@ -25,7 +25,7 @@ from p2pdiloco.models.earlier import ADAPTER_CONFIG
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.preflight.gguf_trial import use_older_names, why_converter
+from p2pdiloco_daemon.preflight.gguf_check import use_older_names, why_converter
 from p2pdiloco_daemon.system.gguf_converter import convert, require_tools
 
 _HEAD = len(b"output.weight").to_bytes(8, "little") + b"output.weight"

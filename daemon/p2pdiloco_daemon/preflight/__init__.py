@@ -1,7 +1,6 @@
 """The preflight check, which builds, tests and describes a run before the owner signs it.
 
-`signing.py` turns a draft into a run. It has `launch.py` start a child process, in which `trial.py`
-calls `build.py` to write the run's files, and then takes a test step. `assessment.py` turns the
-results into the report that `report.py` defines. Where a file or a public name here says "trial",
-it means the preflight check, and not the trial of unwitnessed work.
+`signing.py` turns a draft into a run. It has `launch.py` start a child process, in which
+`draft_check.py` calls `build.py` to write the run's files, and then takes a test step.
+`assessment.py` turns the results into the report that `report.py` defines.
 """

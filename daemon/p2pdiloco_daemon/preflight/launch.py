@@ -1,6 +1,6 @@
 """Runs the preflight checks in child processes, whose exit frees the model's memory.
 
-It declares the requests and replies of `trial`, `survey` and `gguf_trial`.
+It declares the requests and replies of `draft_check`, `survey` and `gguf_check`.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ class Hardware(BaseModel, frozen=True):
 ANY_HARDWARE = Hardware()
 
 
-class TrialRequest(BaseModel):
+class CheckRequest(BaseModel):
     """Asks a child process to build a draft and to test it."""
 
     draft: RunSpec
@@ -61,7 +61,9 @@ class TrialRequest(BaseModel):
     hardware: Hardware = ANY_HARDWARE
 
 
-TRIAL = ChildFunction("p2pdiloco_daemon.preflight.trial", TrialRequest, NoneType, Checked)
+DRAFT_CHECK = ChildFunction(
+    "p2pdiloco_daemon.preflight.draft_check", CheckRequest, NoneType, Checked
+)
 
 
 class SurveyRequest(BaseModel):
@@ -93,23 +95,23 @@ class Survey(BaseModel):
 
 SURVEY = ChildFunction("p2pdiloco_daemon.preflight.survey", SurveyRequest, NoneType, Survey)
 
-GGUF_TRIAL = ChildFunction("p2pdiloco_daemon.preflight.gguf_trial", Path, NoneType, GgufFacts)
+GGUF_CHECK = ChildFunction("p2pdiloco_daemon.preflight.gguf_check", Path, NoneType, GgufFacts)
 
 
 def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> None:
     """Raises UserError if `export --gguf` would fail for the run of this bootstrap peer."""
     timeouts = Timeouts(total_s=2 * START_S)
     with interruptible():
-        facts = asyncio.run(call_in_child(GGUF_TRIAL, directory, timeouts, forkserver=forkserver))
+        facts = asyncio.run(call_in_child(GGUF_CHECK, directory, timeouts, forkserver=forkserver))
     if facts.problem:
         raise UserError(facts.problem)
 
 
-def check_draft(request: TrialRequest, forkserver: Forkserver | None = None) -> Checked:
+def check_draft(request: CheckRequest, forkserver: Forkserver | None = None) -> Checked:
     """Builds and tests the run in a child process. Raises UserError if it cannot be trained."""
     try:
         with interruptible(), queuing_children():
-            check = call_in_child(TRIAL, request, forkserver=forkserver, shares_stderr=True)
+            check = call_in_child(DRAFT_CHECK, request, forkserver=forkserver, shares_stderr=True)
             return asyncio.run(check)
     except ChildFailed as error:
         if error.exit_code == -signal.SIGKILL:

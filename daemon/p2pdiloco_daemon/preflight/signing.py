@@ -14,7 +14,7 @@ from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
-from p2pdiloco_daemon.preflight.launch import ANY_HARDWARE, Hardware, TrialRequest, check_draft
+from p2pdiloco_daemon.preflight.launch import ANY_HARDWARE, CheckRequest, Hardware, check_draft
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.files import write_whole
@@ -49,7 +49,7 @@ def prepare_run(
     if existing is not None:
         _require_same_run(existing, draft, owner, directory)
         return existing
-    request = TrialRequest(
+    request = CheckRequest(
         draft=draft, directory=directory, base=base, num_members=num_members, hardware=hardware
     )
     genesis, report = build_draft(request, forkserver)
@@ -62,7 +62,7 @@ def prepare_run(
 
 
 def build_draft(
-    request: TrialRequest, forkserver: Forkserver | None = None
+    request: CheckRequest, forkserver: Forkserver | None = None
 ) -> tuple[GenesisSpec, AnyReport]:
     """Builds the run in the request's directory. Raises UserError if it cannot be trained."""
     if request.draft.model.module:

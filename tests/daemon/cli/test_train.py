@@ -205,7 +205,7 @@ def test_a_place_that_the_export_would_refuse_is_refused_at_the_start(
         ("--devices cpu,cpu", Hardware(device="cpu")),
     ],
 )
-def test_the_trial_is_asked_for_the_hardware_of_the_node(
+def test_the_check_is_asked_for_the_hardware_of_the_node(
     options: str, expected: Hardware, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def opened_run(*arguments: object) -> None:

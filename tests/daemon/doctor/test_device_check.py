@@ -106,7 +106,7 @@ def test_the_report_has_the_traceback_without_folders(
 
 @pytest.mark.usefixtures("faulty_device")
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_a_trial_on_the_cpu_says_that_no_gpu_was_tested(
+def test_a_check_on_the_cpu_says_that_no_gpu_was_tested(
     device: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     main(["doctor", "--device", device, "--report", "report.txt"])
@@ -120,7 +120,7 @@ def test_a_trial_on_the_cpu_says_that_no_gpu_was_tested(
 
 
 @pytest.mark.usefixtures("faulty_device")
-def test_what_a_killed_trial_left_is_removed_but_not_the_files_of_a_running_one(
+def test_what_a_killed_check_left_is_removed_but_not_the_files_of_a_running_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -194,7 +194,7 @@ def test_the_command_tries_every_part(
     assert "answer tokens/s, peak" in report and "more memory than planned" not in report
 
 
-def test_a_trial_that_does_not_end_keeps_the_earlier_report(
+def test_a_check_that_does_not_end_keeps_the_earlier_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:

@@ -173,7 +173,7 @@ def test_a_node_that_only_serves_shows_nothing_of_training(page: Page, node: Ser
     expect(page.locator("#detail")).to_contain_text("It serves its model")
     expect(page.locator("#export")).to_contain_text("export the present model")
     expect(button(page, "Leave the run…")).to_be_visible()
-    for part_of_training in ("#headline", "#chart-card", "#trial-card"):
+    for part_of_training in ("#headline", "#chart-card", "#chat-card"):
         expect(page.locator(part_of_training)).to_be_hidden()
 
 
@@ -450,12 +450,12 @@ def test_the_chat_box_keeps_answers_as_text_with_their_versions(page: Page, node
         node,
         replace(status(), run=replace(status().run, generates_text=True), rollouts=served),
     )
-    expect(page.locator("#trial-sum")).to_have_text("version 5")
+    expect(page.locator("#chat-sum")).to_have_text("version 5")
     say(page, MARKUP)
-    expect(page.locator("#trial-log dd")).to_have_text([MARKUP, f"{MARKUP}!"])
-    expect(page.locator("#trial-log dd *")).to_have_count(0)
-    expect(page.locator("#trial-log small")).to_have_text("v4\N{EN DASH}5")
-    expect(page.locator("#trial-note")).to_have_text("3 tokens")
+    expect(page.locator("#chat-log dd")).to_have_text([MARKUP, f"{MARKUP}!"])
+    expect(page.locator("#chat-log dd *")).to_have_count(0)
+    expect(page.locator("#chat-log small")).to_have_text("v4\N{EN DASH}5")
+    expect(page.locator("#chat-note")).to_have_text("3 tokens")
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
@@ -469,18 +469,18 @@ def test_the_page_of_train_chats_while_its_node_serves(page: Page, node: Served)
 
     node.forward_to(worker := Worker(part("Hello", 1), Finished(1, "stop", 2)))
     tell(NodeNews(is_training=True))
-    expect(page.locator("#trial-card")).to_be_hidden()
+    expect(page.locator("#chat-card")).to_be_hidden()
     tell(NodeNews(rollouts=asdict(view.Rollouts())))
-    expect(page.locator("#trial-why")).to_contain_text("is starting")
+    expect(page.locator("#chat-why")).to_contain_text("is starting")
     tell(NodeNews(rollouts={"state": "serving", "policy_version": 4}))
-    expect(page.locator("#trial-sum")).to_have_text("version 4")
+    expect(page.locator("#chat-sum")).to_have_text("version 4")
     say(page, "Hi")
-    expect(page.locator("#trial-log small")).to_have_text("v4")
+    expect(page.locator("#chat-log small")).to_have_text("v4")
     say(page, "Again")
-    expect(page.locator("#trial-log dd")).to_have_text(["Hi", "Hello", "Again", "Hello"])
+    expect(page.locator("#chat-log dd")).to_have_text(["Hi", "Hello", "Again", "Hello"])
     assert "Hello" in repr(worker.questions[1])
     tell(NodeNews())
-    expect(page.locator("#trial-card")).to_be_hidden()
+    expect(page.locator("#chat-card")).to_be_hidden()
 
 
 def test_an_accuracy_has_the_name_that_its_task_gives_it(page: Page, node: Served) -> None:

@@ -20,7 +20,7 @@ import p2pdiloco_daemon.doctor.device_process
 import p2pdiloco_daemon.export.generate
 import p2pdiloco_daemon.first_peer.scoring
 import p2pdiloco_daemon.learner.process
-import p2pdiloco_daemon.preflight.trial
+import p2pdiloco_daemon.preflight.draft_check
 import p2pdiloco_daemon.provision.first_states_process
 import p2pdiloco_daemon.rl.worker.process
 

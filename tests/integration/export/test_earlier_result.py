@@ -28,8 +28,8 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
 SPEC, FIRST = Path("project/run.toml"), Path("first")
@@ -75,7 +75,7 @@ def new(model: str, *options: str) -> int:
 
 def signed() -> Task:
     draft = read_spec_file(SPEC)
-    checked = try_draft(TrialRequest(draft=draft, directory=FIRST, base=SPEC.parent))
+    checked = try_draft(CheckRequest(draft=draft, directory=FIRST, base=SPEC.parent))
     return open_task(draft.with_genesis(checked.genesis), RunFiles.in_directory(FIRST))
 
 

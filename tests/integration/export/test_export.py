@@ -34,8 +34,8 @@ from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path, write_best
 from p2pdiloco_daemon.first_peer.directory import write_model
 from p2pdiloco_daemon.first_peer.scores import Scores
-from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.store import Store
@@ -66,7 +66,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Node:
     draft, directory = RunSpec(name="test", seed=7), tmp_path_factory.mktemp("node")
     owner = Identity.generate()
     spec = draft.with_genesis(
-        try_draft(TrialRequest(draft=draft, directory=tmp_path_factory.getbasetemp())).genesis
+        try_draft(CheckRequest(draft=draft, directory=tmp_path_factory.getbasetemp())).genesis
     )
     spec_bytes = canonical_bytes(spec)
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))

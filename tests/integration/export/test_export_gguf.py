@@ -22,7 +22,7 @@ from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export.checkpoint import export_checkpoint
-from p2pdiloco_daemon.preflight.gguf_trial import try_gguf
+from p2pdiloco_daemon.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.preflight.report import GgufFacts
 from p2pdiloco_daemon.storage.files import remove_killed_exports, unfinished_export
 from p2pdiloco_daemon.system import gguf_converter

@@ -30,9 +30,9 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.preflight import room
-from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.preflight.report import Checked, StepFacts
-from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
@@ -51,7 +51,7 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def check(draft: RunSpec) -> Checked:
-    return try_draft(TrialRequest(draft=draft, directory=FIRST))
+    return try_draft(CheckRequest(draft=draft, directory=FIRST))
 
 
 def start(draft: RunSpec) -> Task:
@@ -244,7 +244,7 @@ def test_a_node_that_would_compute_something_else_is_noticed(
     def shifted(directory: Path, spec: RunSpec) -> list[np.ndarray]:
         return [anchor + 0.1 for anchor in genesis_anchors(directory, spec)]
 
-    monkeypatch.setattr("p2pdiloco_daemon.preflight.trial.genesis_anchors", shifted)
+    monkeypatch.setattr("p2pdiloco_daemon.preflight.draft_check.genesis_anchors", shifted)
     with pytest.raises(UserError, match="would not rebuild this model faithfully"):
         check(LORA)
 

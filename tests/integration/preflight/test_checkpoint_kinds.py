@@ -35,8 +35,8 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.limits.options import NodeOptions
-from p2pdiloco_daemon.preflight import trial
-from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight import draft_check
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.preflight.room import load_to_score, room_to_score
 from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
 from p2pdiloco_daemon.provision.first_states_process import write_first_states
@@ -62,7 +62,7 @@ def start(adapter: AdapterSpec | None) -> tuple[Task, str]:
     # The rounding of a merged adapter is close to the tolerance, and depends on its weights.
     inner = {"batch_size": 2} | ({"betas": (0.7, 0.95)} if adapter else {})
     draft = draft.model_copy(update={"inner": draft.inner.model_copy(update=inner)})
-    checked = trial.try_draft(TrialRequest(draft=draft, directory=FIRST))
+    checked = draft_check.try_draft(CheckRequest(draft=draft, directory=FIRST))
     task = open_task(draft.with_genesis(checked.genesis), RunFiles.in_directory(FIRST))
     return task, "\n".join(checked.report.warnings)
 

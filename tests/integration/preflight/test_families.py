@@ -19,8 +19,8 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 
 
 def start(model: PreTrainedModel, folder: Path, defaults: str = DEFAULTS) -> tuple[Task, str]:
@@ -32,7 +32,7 @@ def start(model: PreTrainedModel, folder: Path, defaults: str = DEFAULTS) -> tup
     draft = with_defaults(
         RunSpec(name="a", defaults=defaults, model=base, adapter=AdapterSpec(), data=data)
     )
-    checked = try_draft(TrialRequest(draft=draft, directory=folder / "run"))
+    checked = try_draft(CheckRequest(draft=draft, directory=folder / "run"))
     task = open_task(draft.with_genesis(checked.genesis), RunFiles.in_directory(folder / "run"))
     return task, "\n".join(checked.report.warnings)
 

@@ -14,9 +14,9 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
-from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE, prepare_run
-from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 
 pytestmark = pytest.mark.loopback
@@ -51,7 +51,7 @@ def test_only_the_owner_needs_the_checkpoint_that_a_run_starts_from(tmp_path: Pa
     build_model(ModelSpec(preset="tiny"), 3, 128).save_pretrained(checkpoint)  # type: ignore[operator]
     draft = RunSpec(name="a", model=ModelSpec(checkpoint=str(checkpoint)))
     spec = draft.with_genesis(
-        try_draft(TrialRequest(draft=draft, directory=tmp_path / "run")).genesis
+        try_draft(CheckRequest(draft=draft, directory=tmp_path / "run")).genesis
     )
     shutil.rmtree(checkpoint)
     built = build_model(spec.architecture, spec.seed, spec.data.sequence_length)
@@ -70,7 +70,7 @@ def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -
         prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
     roomier = draft.model_copy(update={"data": DataSpec(sequence_length=15)})
-    assert try_draft(TrialRequest(draft=roomier, directory=tmp_path)).report.task == "rl"
+    assert try_draft(CheckRequest(draft=roomier, directory=tmp_path)).report.task == "rl"
 
 
 def test_a_model_that_cannot_be_built_is_told(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_a_model_beyond_the_memory_is_told(tmp_path: Path) -> None:
     }
     draft = RunSpec(name="a", model=ModelSpec(config=config))
     with pytest.raises(UserError, match="not enough memory"):
-        try_draft(TrialRequest(draft=draft, directory=tmp_path))
+        try_draft(CheckRequest(draft=draft, directory=tmp_path))
     assert not list(tmp_path.iterdir())
 
 
@@ -105,7 +105,7 @@ def test_a_tokenizer_with_more_tokens_than_the_model_is_told(tmp_path: Path) -> 
     with pytest.raises(
         UserError, match=r"'bytes' has 256 tokens, .* for 100; .* vocab_size of 256"
     ):
-        try_draft(TrialRequest(draft=draft, directory=tmp_path))
+        try_draft(CheckRequest(draft=draft, directory=tmp_path))
     assert not list(tmp_path.iterdir())
 
 

@@ -30,8 +30,8 @@ from p2pdiloco.tasks.rl.packing import select
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.demo.warm_start import CHAT_TEMPLATE
-from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 
 pytestmark = [pytest.mark.loopback, pytest.mark.filterwarnings("ignore:::torch.utils.data")]
@@ -92,7 +92,7 @@ def checked_run(folder: Path, tools: str) -> RunSpec:
         | {"num_groups": 2, "group_size": GROUP, "turns_max": 2, "answer_tokens_max": 40},
     }
     draft = with_defaults(RunSpec.model_validate({"name": "a", "defaults": "0.4", **tables}))
-    request = TrialRequest(draft=draft, directory=folder / "first", base=folder)
+    request = CheckRequest(draft=draft, directory=folder / "first", base=folder)
     return draft.with_genesis(try_draft(request).genesis)
 
 

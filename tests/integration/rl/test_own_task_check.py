@@ -15,9 +15,9 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks.rl.environments import Ended
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.preflight.report import Report
-from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 
 pytestmark = pytest.mark.loopback
@@ -42,7 +42,7 @@ def check(source: str, rows: list[object] = ROWS) -> tuple[RunSpec, Report]:
     write_sources(Path(), source, rows)
     assert main([*NEW, *FILES]) == 0
     draft = with_defaults(read_spec_file(Path("spec/run.toml")))
-    checked = try_draft(TrialRequest(draft=draft, directory=FIRST, base=Path("spec").absolute()))
+    checked = try_draft(CheckRequest(draft=draft, directory=FIRST, base=Path("spec").absolute()))
     return draft.with_genesis(checked.genesis), checked.report
 
 

@@ -38,9 +38,9 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.pictures import PictureTask
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.options import require_servable
-from p2pdiloco_daemon.preflight.launch import TrialRequest
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.preflight.report import Report
-from p2pdiloco_daemon.preflight.trial import try_draft
 from p2pdiloco_daemon.provision.tokenize_process import update_shards
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
@@ -92,7 +92,7 @@ def start(
     data = DataSpec(**{"source": "files", "paths": (str(path),), "sequence_length": length, **keys})
     draft = fine_tuning("a", str(BASE), DataSpec(), AdapterSpec())
     draft = with_defaults(draft.model_copy(update={"task": "pictures", "data": data}))
-    checked = try_draft(TrialRequest(draft=draft, directory=FIRST))
+    checked = try_draft(CheckRequest(draft=draft, directory=FIRST))
     task = open_task(draft.with_genesis(checked.genesis), RunFiles.in_directory(FIRST))
     assert isinstance(task, PictureTask)
     return task, checked.report

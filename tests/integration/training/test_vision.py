@@ -26,8 +26,8 @@ from p2pdiloco.tasks.vision import VisionTask
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.learner.answers import answers_of
-from p2pdiloco_daemon.preflight.launch import TrialRequest
-from p2pdiloco_daemon.preflight.trial import try_draft
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
 from p2pdiloco_daemon.provision.first_states_process import write_first_states
 from p2pdiloco_daemon.provision.tokenize_process import update_shards
@@ -61,7 +61,7 @@ class Run:
         assert main(["new", str(path), "--data", str(photos), *map(str, options)]) == 0
         path.write_text(path.read_text().replace("[data]\n", f"[data]\n{lines}\n"))
         draft = with_defaults(read_spec_file(path))
-        checked = try_draft(TrialRequest(draft=draft, directory=root / "peer", base=root))
+        checked = try_draft(CheckRequest(draft=draft, directory=root / "peer", base=root))
         self.report, self.spec = checked.report, draft.with_genesis(checked.genesis)
         self.task = VisionTask(self.spec, RunFiles.in_directory(root / "peer"))
 
@@ -215,7 +215,7 @@ def test_what_cannot_be_trained_is_refused_with_its_cause(
         write_checkpoint(tmp_path / "resnet", "resnet", CLASSES)
     with pytest.raises(UserError, match=cause):
         draft = with_defaults(parse_spec(f'name = "a"\ndata.paths = ["photos"]\n{lines}', "spec"))
-        try_draft(TrialRequest(draft=draft, directory=tmp_path / "peer", base=tmp_path))
+        try_draft(CheckRequest(draft=draft, directory=tmp_path / "peer", base=tmp_path))
 
 
 def test_only_the_augmentation_that_says_so_mirrors_an_image() -> None:

@@ -88,7 +88,7 @@ def test_a_model_that_would_mix_examples_gets_padding_and_says_so(model_type: st
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_the_trial_is_exact_in_16_bits(dtype: torch.dtype) -> None:
+def test_the_check_is_exact_in_16_bits(dtype: torch.dtype) -> None:
     assert objection_to_packing(tiny_model().to(dtype)) is None
     assert objection_to_packing(tiny_model("lfm2", **MIXED["lfm2"]).to(dtype))
 

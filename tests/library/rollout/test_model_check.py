@@ -36,7 +36,7 @@ SIZES = {
 }
 GROUPED = {"num_key_value_heads": 2, "head_dim": 8}
 WINDOW = GROUPED | {"sliding_window": 44}
-"""Longer than the trial at the start, shorter than the sequences here."""
+"""Longer than the check at the start, shorter than the sequences here."""
 MIXED = WINDOW | {"layer_types": ["sliding_attention", "full_attention"]}
 EXPERTS = {"num_experts_per_tok": 2, "moe_intermediate_size": 16}
 RIGHT = {

@@ -4,13 +4,13 @@
 // hold text, never as markup: nothing in this file parses a string as HTML.
 
 import { accuracy, apart, chart, drawRewards } from "./chart.js";
+import { chat } from "./chat.js";
 import { Connection } from "./connection.js";
 import { drawControls, startControls } from "./controls.js";
 import { drawEpisodes } from "./episodes.js";
 import { experts } from "./experts.js";
 import { drawHero } from "./hero.js";
 import { drawResult } from "./result.js";
-import { trial } from "./trial.js";
 import {
   whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
   inviteNames, withInviteNames, onlyServes,
@@ -377,7 +377,7 @@ function draw(status) {
   drawCard(status, "plan");
   drawPacing(status);
   drawLedger(status);
-  trial.show(status);
+  chat.show(status);
   drawEpisodes(status);
   drawRollouts(status);
   drawDispatching(status);
@@ -390,7 +390,7 @@ chart.start();
 accuracy.start();
 experts.start();
 apart.start();
-trial.start();
+chat.start();
 const connection = new Connection(draw);
 startControls(connection);
 connection.start();

@@ -59,7 +59,7 @@ _DRAFTS = {
     "num_speculative_tokens": _DRAFT_TOKENS_MAX,
     "num_speculative_tokens_per_batch_size": _DRAFTS_BY_BATCH,
 }
-_TRIAL_TOKENS = 4
+_TIMED_TOKENS = 4
 """The tokens that each request generates when `calibrate` times a batch size."""
 
 
@@ -204,10 +204,10 @@ class VllmEngine:
         num_rows = max(1, self.num_rows_of(self.length_max))
         self._costs.measure(
             [1 << power for power in range(num_rows.bit_length())],
-            lambda batch, _width: self._trial_seconds(batch, 1, _TRIAL_TOKENS) / _TRIAL_TOKENS,
+            lambda batch, _width: self._time_requests(batch, 1, _TIMED_TOKENS) / _TIMED_TOKENS,
         )
         num_tokens = min(CALIBRATION_TOKENS, self.length_max - 1)
-        self.pace.prefilled(num_tokens, self._trial_seconds(1, num_tokens, 1))
+        self.pace.prefilled(num_tokens, self._time_requests(1, num_tokens, 1))
 
     def close(self) -> None:
         self._interrupt(list(self._running))
@@ -289,12 +289,14 @@ class VllmEngine:
         self.num_drafted = int(metrics["vllm:spec_decode_num_draft_tokens_total"].value)
         self.num_held = int(metrics["vllm:spec_decode_num_accepted_tokens_total"].value)
 
-    def _trial_seconds(self, batch: int, num_prompt_tokens: int, num_tokens: int) -> float:
+    def _time_requests(self, batch: int, num_prompt_tokens: int, num_tokens: int) -> float:
         """Returns the time that `batch` made-up requests of these lengths take together."""
         started = self._clock()
-        trial = partial(Request, prompt=(0,) * num_prompt_tokens, num_tokens_max=num_tokens)
+        made_up = partial(Request, prompt=(0,) * num_prompt_tokens, num_tokens_max=num_tokens)
         for name in map(str, range(batch)):
-            self.submit(trial(id=name, trajectory=str(started), sampling=Sampling(seed=int(name))))
+            self.submit(
+                made_up(id=name, trajectory=str(started), sampling=Sampling(seed=int(name)))
+            )
         while self.has_work:
             self.step()
         return self._clock() - started

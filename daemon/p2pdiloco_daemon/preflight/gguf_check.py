@@ -17,7 +17,7 @@ from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.preflight.launch import GGUF_TRIAL
+from p2pdiloco_daemon.preflight.launch import GGUF_CHECK
 from p2pdiloco_daemon.preflight.report import GgufFacts
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.system.gguf_converter import convert, require_tools
@@ -120,4 +120,4 @@ def _try_signed(directory: Path) -> GgufFacts:
 
 if __name__ == "__main__":
     quiet_libraries()
-    serve(GGUF_TRIAL, lambda directory, _: _try_signed(directory))
+    serve(GGUF_CHECK, lambda directory, _: _try_signed(directory))

@@ -60,9 +60,9 @@ from p2pdiloco_daemon.preflight import report
 from p2pdiloco_daemon.preflight.assessment import Tried, assess, has_foreseeable_end, step_tokens_of
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.evaluation_forecast import keep_forecast
-from p2pdiloco_daemon.preflight.gguf_trial import try_gguf
+from p2pdiloco_daemon.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.launch import OUT_OF_MEMORY, TRIAL, TrialRequest
+from p2pdiloco_daemon.preflight.launch import DRAFT_CHECK, OUT_OF_MEMORY, CheckRequest
 from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.preflight.unsigned_keys import keep_unsigned_keys
@@ -71,7 +71,7 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.workload.checks import WorkloadChecks
 
-TRIAL_IMAGES = 8
+TEST_STEP_IMAGES = 8
 """The images in a test step on the CPU. A single image would say little about the time of a batch,
 and would skip batch normalization."""
 
@@ -90,7 +90,7 @@ _NOT_FINITE_IN_FP16 = (
 )
 
 
-def try_draft(request: TrialRequest) -> report.Checked:
+def try_draft(request: CheckRequest) -> report.Checked:
     """Builds and tests the run in the request's directory. Raises UserError if it cannot train."""
     segments = _segments_folder(request)
     files = RunFiles.in_directory(request.directory)
@@ -126,7 +126,7 @@ def _forecast_evaluations(
         keep_forecast(spec, directory, token_s, sample_tokens)
 
 
-def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: TrialRequest) -> Tried | None:
+def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: CheckRequest) -> Tried | None:
     """Rebuilds the model as a node would, and takes a test step.
 
     Returns None if this machine has no room for the base. Like a node, it tries again without fp16
@@ -234,7 +234,7 @@ def _room_for_base(spec: RunSpec, device: str, wanted: Precision | None) -> Room
     return room
 
 
-def _segments_folder(request: TrialRequest) -> Path | None:
+def _segments_folder(request: CheckRequest) -> Path | None:
     """Returns the folder that caches tokenized data across interrupted attempts, if there is one.
 
     A run that is only checked has a temporary directory, so it uses the user's cache instead.
@@ -309,7 +309,7 @@ def _take_test_step(
     on_cpu = room.device == "cpu"
     batch_size = inner.batch_size
     if on_cpu:
-        batch_size = min(batch_size, TRIAL_IMAGES if built.images else 1)
+        batch_size = min(batch_size, TEST_STEP_IMAGES if built.images else 1)
     test_inner = inner.model_copy(update={"batch_size": batch_size})
     spec = built.spec.model_copy(update={"inner": test_inner})
     # Gradient checkpointing is forced if the weights are held below float32, and the step runs on
@@ -373,4 +373,4 @@ if __name__ == "__main__":
     quiet_libraries()
     torch.set_num_threads(1)
     with redirect_stdout(sys.stderr):
-        serve(TRIAL, lambda request, _: try_draft(request))
+        serve(DRAFT_CHECK, lambda request, _: try_draft(request))

@@ -6,7 +6,7 @@ import { plural, byId, el, onlyServes, setText, whole } from "./text.js";
 const ANSWER_TOKENS = 256;
 const TEMPERATURE = 0.7;
 
-export const trial = {
+export const chat = {
   model: null,
   isLooking: false,
   isServing: false,
@@ -14,30 +14,30 @@ export const trial = {
   running: null,
 
   start() {
-    byId("trial-form").addEventListener("submit", (event) => {
+    byId("chat-form").addEventListener("submit", (event) => {
       event.preventDefault();
       if (this.running) this.running.abort();
       else this.ask();
     });
-    byId("trial-text").addEventListener("keydown", (event) => {
+    byId("chat-text").addEventListener("keydown", (event) => {
       if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
       event.preventDefault();
       this.ask();
     });
-    byId("trial-clear").addEventListener("click", () => this.clear());
+    byId("chat-clear").addEventListener("click", () => this.clear());
   },
 
   show(status) {
     const { rollouts, learning, run, overview } = status;
     const cannotGenerate = Boolean(overview && !rollouts) || onlyServes(status);
-    byId("trial-card").hidden = cannotGenerate || !run.generates_text;
+    byId("chat-card").hidden = cannotGenerate || !run.generates_text;
     this.isServing = rollouts?.state === "serving";
-    setText("trial-sum", this.isServing ? `version ${whole.format(rollouts.policy_version)}` : "");
+    setText("chat-sum", this.isServing ? `version ${whole.format(rollouts.policy_version)}` : "");
     if (!rollouts) this.model = null;
     if (this.isServing && !this.model) this.look();
     const hasWorker = Boolean(rollouts || learning);
-    byId("trial-off").hidden = hasWorker;
-    for (const id of ["trial-why", "trial-log", "trial-form"]) byId(id).hidden = !hasWorker;
+    byId("chat-off").hidden = hasWorker;
+    for (const id of ["chat-why", "chat-log", "chat-form"]) byId(id).hidden = !hasWorker;
     this.draw();
   },
 
@@ -59,28 +59,28 @@ export const trial = {
     const isReady = this.isServing && this.model;
     const chats = this.model?.chats;
     const why = chats ? "Chat with the model as it is trained so far." : "Begin a text, and the model continues it, as it is trained so far.";
-    setText("trial-why", isReady ? why : "The worker that generates text is starting.");
-    setText("trial-send", this.running ? "Stop" : chats ? "Send" : "Continue");
-    byId("trial-text").placeholder = chats ? "Your message" : "The start of a text";
-    byId("trial-send").disabled = !isReady && !this.running;
-    byId("trial-clear").hidden = !byId("trial-log").childElementCount;
+    setText("chat-why", isReady ? why : "The worker that generates text is starting.");
+    setText("chat-send", this.running ? "Stop" : chats ? "Send" : "Continue");
+    byId("chat-text").placeholder = chats ? "Your message" : "The start of a text";
+    byId("chat-send").disabled = !isReady && !this.running;
+    byId("chat-clear").hidden = !byId("chat-log").childElementCount;
   },
 
   tell(text, tone = "") {
-    setText("trial-note", text);
-    byId("trial-note").className = `soft ${tone}`;
+    setText("chat-note", text);
+    byId("chat-note").className = `soft ${tone}`;
   },
 
   clear() {
     this.running?.abort();
     this.messages = [];
-    byId("trial-log").replaceChildren();
+    byId("chat-log").replaceChildren();
     this.tell("");
     this.draw();
   },
 
   async ask() {
-    const text = byId("trial-text").value;
+    const text = byId("chat-text").value;
     if (this.running || !this.isServing || !this.model || !text.trim()) return;
     const { chats } = this.model;
     if (!chats) this.clear();
@@ -90,14 +90,14 @@ export const trial = {
     const rows = chats
       ? [el("dt", "", "You"), el("dd", "read", text), el("dt", "", "Model", version), el("dd", "written", answer)]
       : [el("dt", "", "Text", version), el("dd", "read", text, el("span", "written", answer))];
-    byId("trial-log").append(...rows);
-    if (chats) byId("trial-text").value = "";
+    byId("chat-log").append(...rows);
+    if (chats) byId("chat-text").value = "";
     await this.stream(chats ? { messages: [...messages, asked] } : { prompt: text }, answer, version);
     if (answer.data) {
       messages.push(asked, { role: "assistant", content: answer.data });
     } else {
       rows.forEach((row) => row.remove());
-      byId("trial-text").value ||= text;
+      byId("chat-text").value ||= text;
     }
     this.draw();
   },
@@ -118,7 +118,7 @@ export const trial = {
         answer.appendData(choice.text ?? choice.delta.content);
         versions.push(...choice.policy_versions);
         if (versions.length) version.textContent = `v${[...new Set([versions[0], versions.at(-1)])].join("–")}`;
-        byId("trial-log").scrollTop = byId("trial-log").scrollHeight;
+        byId("chat-log").scrollTop = byId("chat-log").scrollHeight;
         const cut = choice.finish_reason === "length" ? ", cut at the limit" : "";
         if (usage) this.tell(`${plural(usage.completion_tokens, "token")}${cut}`);
       }

@@ -1,4 +1,4 @@
-"""The doctor's trials on a real disk, real ports and real children."""
+"""The doctor's probes on a real disk, real ports and real children."""
 
 import os
 import socket
