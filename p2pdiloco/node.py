@@ -262,8 +262,8 @@ class Node:
             case events.LearnerStarted(overhead_s):
                 state.learner.overhead_s = overhead_s
                 self._learner_started()
-            case events.ScoringChanged(is_scoring):
-                learner.scoring_changed(state, is_scoring)
+            case events.EvaluatingChanged(is_evaluating):
+                learner.evaluating_changed(state, is_evaluating)
             case events.BatchesSeen(tag):
                 state.learner.batches_tag = tag
             case events.LoopEnded():

@@ -146,8 +146,8 @@ class DropFallback:
 
 
 @dataclass(frozen=True, slots=True)
-class ScoreModel:
-    """Evaluate the replica's held-out loss, always on the same batches. Answer: ModelScored."""
+class EvaluateModel:
+    """Evaluate the replica's held-out loss, always on the same batches. Answer: ModelEvaluated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,7 +383,7 @@ class BlendValues:
 
 ContributionAction = PrepareContribution | DropContribution | PullContribution | SkipInstall
 AuditAction = ScreenContributions | AuditMerge | DropProof
-CheckAction = KeepFallback | DropFallback | ScoreModel
+CheckAction = KeepFallback | DropFallback | EvaluateModel
 MergeAction = MergeRound | MergeGroup | DropRound | CommitRecord
 QuorumAction = ContributionAction | AuditAction | CheckAction | MergeAction
 MixAction = OpenMix | FetchMix | CutRound | FinishRound | TakeValues | BlendValues

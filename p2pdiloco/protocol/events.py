@@ -65,10 +65,10 @@ class StepsDone:
 
 
 @dataclass(frozen=True, slots=True)
-class ScoringChanged:
+class EvaluatingChanged:
     """The learner has stopped training to evaluate a model, or has finished the evaluation."""
 
-    is_scoring: bool
+    is_evaluating: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,8 +230,8 @@ class FallbackKept:
 
 
 @dataclass(frozen=True, slots=True)
-class ModelScored:
-    """Answers ScoreModel with the held-out loss of the model whose heads have these `digests`.
+class ModelEvaluated:
+    """Answers EvaluateModel with the held-out loss of the model whose heads have these `digests`.
 
     `loss` is infinite if the model has diverged. It is None if the run has no held-out loss, or if
     there is a `failure`.
@@ -466,12 +466,12 @@ class LeaveAsked:
     """The node is asked to leave the run."""
 
 
-ActivityEvent = StepsDone | ScoringChanged | BatchesSeen | LoopEnded
+ActivityEvent = StepsDone | EvaluatingChanged | BatchesSeen | LoopEnded
 LearnerEvent = ActivityEvent | LearnerStarted | LearnerStopped | FragmentInstalled
 CatchUpEvent = RecordsFetched | RecordsFailed | StateReached | CatchUpFailed | StateDamaged
 ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPulled | PullFailed
 AuditEvent = MergeAudited | AuditFailed
-CheckEvent = FallbackKept | ModelScored
+CheckEvent = FallbackKept | ModelEvaluated
 MergeEvent = RoundMerged | GroupMerged | MergeFailed
 RolloutEvent = DispatcherIdle | CodeFailed
 QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | RolloutEvent | StreamFailed

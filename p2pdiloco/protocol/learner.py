@@ -104,7 +104,7 @@ def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
         node.loss = before + LOSS_SMOOTHING * (event.loss - before)
 
 
-def scoring_changed(node: CoreState, is_scoring: bool) -> None:
+def evaluating_changed(node: CoreState, is_evaluating: bool) -> None:
     """Tracks the learner's evaluations, during which our heartbeats ask the others to wait.
 
     If the others merged without us, that merge would be unwitnessed and cause even more
@@ -115,12 +115,12 @@ def scoring_changed(node: CoreState, is_scoring: bool) -> None:
     config = node.config
     if not (config.features.allows_for_scores and config.by_invite) or config.gossip:
         return
-    if is_scoring and learner.scoring_since is None:
-        learner.scoring_since = node.now
+    if is_evaluating and learner.evaluating_since is None:
+        learner.evaluating_since = node.now
         learner.excused_until = inf
-    elif not is_scoring and learner.scoring_since is not None:
-        learner.excused_until = node.now + (node.now - learner.scoring_since)
-        learner.scoring_since = None
+    elif not is_evaluating and learner.evaluating_since is not None:
+        learner.excused_until = node.now + (node.now - learner.evaluating_since)
+        learner.evaluating_since = None
         node.standstill.active_at = node.now
 
 
@@ -131,7 +131,7 @@ def mark_stopped(node: CoreState, reason: str) -> None:
     node.tokens_per_s = 0.0
     node.learner.batches_tag = 0
     node.learner.at_loop_end = None
-    node.learner.scoring_since = None
+    node.learner.evaluating_since = None
     node.learner.excused_until = -inf
     node.note(f"the learner stopped: {reason}")
 

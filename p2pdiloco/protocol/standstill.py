@@ -28,8 +28,8 @@ def watch(node: CoreState, event: events.Event, is_held: bool) -> None:
     either, because the daemon ends a learner that hangs in one.
     """
     rests = node.learner.is_resting and all(r.installed == r.version for r in node.registers)
-    is_scoring = node.learner.scoring_since is not None
-    if is_held or rests or is_scoring or _shows_life(node, event):
+    is_evaluating = node.learner.evaluating_since is not None
+    if is_held or rests or is_evaluating or _shows_life(node, event):
         node.standstill.active_at = node.now
     was_stalled = node.standstill.is_stalled
     node.standstill.is_stalled = _stands_still(node)

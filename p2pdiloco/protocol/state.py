@@ -233,7 +233,7 @@ class CoreState:
     @property
     def is_loaded(self) -> bool:
         """Whether the learner holds the whole model and is not evaluating, and so could step."""
-        is_free = self.ready and self.learner.scoring_since is None
+        is_free = self.ready and self.learner.evaluating_since is None
         return is_free and all(r.installed is not None for r in self.registers)
 
     @property

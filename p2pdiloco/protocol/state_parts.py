@@ -74,10 +74,10 @@ class LearnerView:
     """Whether the learner has used up its `Allowance` or ended its loop, and waits for a merge."""
     busy_until: float = float("-inf")
     """The expected end of the update that was under way when the learner was told to rest."""
-    scoring_since: float | None = None
+    evaluating_since: float | None = None
     """When the learner's current evaluation began, or None if it is not evaluating."""
     excused_until: float = float("-inf")
-    """Until when heartbeats say that the learner is evaluating; see `learner.scoring_changed`."""
+    """Until when heartbeats say that the learner evaluates; see `learner.evaluating_changed`."""
     batches_tag: int = 0
     """A digest of the first batches of an attached script; 0 if there is none."""
     at_loop_end: Totals | None = None

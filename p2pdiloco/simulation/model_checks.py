@@ -42,7 +42,7 @@ class ModelChecks:
         disk = machine.disk
         if isinstance(action, actions.DropFallback):
             disk.fallback = None
-        elif isinstance(action, actions.ScoreModel):
+        elif isinstance(action, actions.EvaluateModel):
             if not machine.is_observer:
                 learner = machine.learner
                 self.tokens_while_scoring += SCORE_S / learner.step_s * learner.tokens_per_step
@@ -58,11 +58,11 @@ class ModelChecks:
             kept = events.FallbackKept("the disk is full" if disk.full else "")
             world.soon(machine, KEEP_S, partial(world.handle, machine, kept))
 
-    def _report(self, machine: Machine, scored: events.ModelScored) -> None:
+    def _report(self, machine: Machine, scored: events.ModelEvaluated) -> None:
         """Delivers an evaluation. If the learner hangs, the evaluation fails when it is
         restarted."""
         if machine.learner.is_hung:
-            failed = events.ModelScored(None, failure="the learner died")
+            failed = events.ModelEvaluated(None, failure="the learner died")
             self.world.soon(machine, SCORE_S, partial(self._report, machine, failed))
         else:
             self.world.handle(machine, scored)
@@ -73,17 +73,17 @@ class ModelChecks:
             head = self.world.records.get(head.parent)
         return head is not None and head.digest in self.ruined
 
-    def _score(self, machine: Machine) -> events.ModelScored:
+    def _score(self, machine: Machine) -> events.ModelEvaluated:
         """Evaluates the machine's model by the formula, unless this evaluation is set to fail."""
         assert machine.node
         if self.failing[machine.name]:
             self.failing[machine.name] -= 1
-            return events.ModelScored(None, failure="the learner died")
+            return events.ModelEvaluated(None, failure="the learner died")
         heads = [head_of(register.chain) for register in machine.node.state.registers]
         digests = tuple(head.digest for head in heads)
         if any(self.is_ruined(self.world.records.get(digest)) for digest in digests):
-            return events.ModelScored(RUINED_LOSS, digests)
+            return events.ModelEvaluated(RUINED_LOSS, digests)
         tokens = min(head.tokens_total for head in heads)
         noise = random.Random(digests[0]).uniform(-NOISE, NOISE)
         loss = 1 + 4 / (1 + tokens / HALF_LEARNT_TOKENS)
-        return events.ModelScored(loss * (1 + noise), digests)
+        return events.ModelEvaluated(loss * (1 + noise), digests)

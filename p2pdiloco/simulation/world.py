@@ -310,7 +310,7 @@ class World(DataPlane):
                 self.audits.audit(machine, action)
             case actions.DropProof(digest):
                 machine.disk.proofs.pop(digest, None)
-            case actions.KeepFallback() | actions.DropFallback() | actions.ScoreModel():
+            case actions.KeepFallback() | actions.DropFallback() | actions.EvaluateModel():
                 self.model_checks.carry_out(machine, action)
             case actions.SaveOrders():
                 self._save_orders(machine)

@@ -48,7 +48,7 @@ def test_the_device_changes_nothing_that_is_signed(
     task = open_task(
         draft.with_genesis(checks[0].genesis), RunFiles.in_directory(request.directory)
     )
-    model = room.load_to_score(task, room.room_to_score(task.spec))
+    model = room.load_to_evaluate(task, room.room_to_evaluate(task.spec))
     assert model.device.type == torch.device(device).type
     expected = task.score(task.model()).nats_per_token
     assert task.score(model).nats_per_token == pytest.approx(expected, 1e-3)
@@ -123,7 +123,7 @@ def test_a_score_does_not_depend_on_the_card_s_precision(
 ) -> None:
     task = sample("chat").task()
     with imitating(AMPERE):
-        score = task.score(room.load_to_score(task, room.room_to_score(task.spec)))
+        score = task.score(room.load_to_evaluate(task, room.room_to_evaluate(task.spec)))
     assert score.nats_per_token == pytest.approx(task.score(task.model()).nats_per_token, 1e-6)
 
 

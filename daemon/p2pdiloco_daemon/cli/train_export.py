@@ -118,14 +118,14 @@ class FinalExport:
                 "place with --out"
             ) from error
 
-    async def write(self, may_score: bool = True) -> None:
+    async def write(self, may_evaluate: bool = True) -> None:
         """Exports the model, converts and uploads it if asked to, and sets `exit_code`.
 
-        With `may_score`, the export evaluates a model that has no stored held-out loss.
+        With `may_evaluate`, the export evaluates a model that has no stored held-out loss.
         """
         model, closing = await asyncio.to_thread(self._prepare)
         options = [f"--from={model.source}"]
-        if not may_score:
+        if not may_evaluate:
             options.append("--no-evaluate")
         if self.device != "auto":
             options.append(f"--device={self.device}")

@@ -52,7 +52,7 @@ from p2pdiloco_daemon.first_peer.best_model import (
 )
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.scores import read_scores
-from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
+from p2pdiloco_daemon.preflight.room import NoRoom, load_to_evaluate, room_to_evaluate
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
@@ -449,7 +449,7 @@ def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device
 def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:
     """Evaluates the model as the bootstrap peer does, and returns the result in words."""
     try:
-        model = load_to_score(task, room_to_score(task.spec, device))
+        model = load_to_evaluate(task, room_to_evaluate(task.spec, device))
         set_weights(model, task.spec, anchors)
         evaluation = task.score(model)
     except (NoRoom, MemoryError, RuntimeError) as error:

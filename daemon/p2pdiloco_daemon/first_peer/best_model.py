@@ -20,7 +20,7 @@ from p2pdiloco.optim.paging import pieces
 from p2pdiloco.planning.evaluation import FULL_SAMPLE
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.first_peer.directory import FOLDER
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.storage.files import (
     disk_access,
     logging_store_errors,
@@ -53,9 +53,9 @@ class ScoredModel(BaseModel, frozen=True):
     sample_share: float = FULL_SAMPLE
     """The part of the held-out sample on which the model was evaluated."""
 
-    def with_score(self, measured: Measured, sample_share: float) -> "ScoredModel":
+    def with_score(self, score: HeldOutScore, sample_share: float) -> "ScoredModel":
         """Returns the same model with the result of another evaluation."""
-        return self.model_copy(update={**measured._asdict(), "sample_share": sample_share})
+        return self.model_copy(update={**score._asdict(), "sample_share": sample_share})
 
     def has_weights_of(self, other: "ScoredModel") -> bool:
         return self.digests == other.digests and self.is_average == other.is_average

@@ -22,9 +22,14 @@ from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import FULL_SAMPLE, Costs, Decision, Facts, Job, next_evaluation
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.first_peer.evaluation_child import (
+    EvaluationHangs,
+    EvaluationOptions,
+    Findings,
+    NotEnoughMemory,
+)
 from p2pdiloco_daemon.first_peer.evaluator import Evaluator
-from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions, ScorerHangs
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.shell.interface import Expected
 
 POLL_S = 1.0
@@ -45,7 +50,7 @@ class Executors(Protocol):
     async def learner_costs(self) -> Costs | None:
         """Returns the learner's costs, or None if it is not ready."""
 
-    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         """Evaluates the anchors, if any, and whatever else `wanted` asks for."""
 
 
@@ -53,7 +58,7 @@ class _Check(NamedTuple):
     """A model that the core has on trial, and the future that receives its result."""
 
     anchors: Sequence[Vector]
-    answer: asyncio.Future[Measured | None]
+    answer: asyncio.Future[HeldOutScore | None]
 
 
 class _Interrupted(Exception):
@@ -70,7 +75,7 @@ class EvaluationLoop:
         self._evaluator = evaluator
         self._executors = executors
         self._checks: deque[_Check] = deque()
-        self._tried_preparations: set[ScoreOptions] = set()
+        self._tried_preparations: set[EvaluationOptions] = set()
         self._wake_up = asyncio.Event()
         self._speeds: deque[float] = deque(maxlen=SPEED_POLLS)
         self._num_base_tries = 0
@@ -83,7 +88,7 @@ class EvaluationLoop:
         self._child_spent_s = 0.0
         self._was_interrupted = False
 
-    async def check(self, anchors: Sequence[Vector]) -> Measured | None:
+    async def check(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates unwitnessed work ahead of all other jobs. Returns None if this machine
         cannot."""
         check = _Check(anchors, asyncio.get_running_loop().create_future())
@@ -158,7 +163,7 @@ class EvaluationLoop:
             progress=new_tokens / (node.state.end_tokens or math.inf),
         )
 
-    def _preparations(self) -> list[ScoreOptions]:
+    def _preparations(self) -> list[EvaluationOptions]:
         """Returns the work on the base that an idle learner can do ahead of the final result.
 
         `OwnLearner` caches what is found. Before the run starts, only the answers are generated:
@@ -170,10 +175,10 @@ class EvaluationLoop:
             return []
         wanted = []
         if state.awaits_start or state.end.is_drained:
-            wanted.append(ScoreOptions(samples=True))
+            wanted.append(EvaluationOptions(samples=True))
         # A drained run has merged its last work, so its learner has nothing left to train.
         if state.end.is_drained and scores.on_sample(FULL_SAMPLE).base is None:
-            wanted.append(ScoreOptions(base=True))
+            wanted.append(EvaluationOptions(base=True))
         return [each for each in wanted if each not in self._tried_preparations]
 
     def _is_training(self) -> bool:
@@ -227,21 +232,21 @@ class EvaluationLoop:
         wanted = self._preparations()[0]
         self._tried_preparations.add(wanted)
         with suppress(*Expected):
-            await self._executors.examine((), wanted)
+            await self._executors.evaluate((), wanted)
         self.wake_up()
 
     async def _answer(self, check: _Check) -> None:
         """Evaluates a model on trial, and passes the result or the error to the waiting caller."""
-        measured = None
+        score = None
         try:
-            with suppress(NotEnoughMemory, ScorerHangs):
-                wanted = ScoreOptions(is_urgent=True)
-                measured = (await self._executors.examine(check.anchors, wanted)).merged
+            with suppress(NotEnoughMemory, EvaluationHangs):
+                wanted = EvaluationOptions(is_urgent=True)
+                score = (await self._executors.evaluate(check.anchors, wanted)).merged
         except Expected as error:
             if not check.answer.cancelled():
                 check.answer.set_exception(error)
         if not check.answer.done():
-            check.answer.set_result(measured)
+            check.answer.set_result(score)
 
     async def _add_base(self, sample_share: float) -> None:
         await self._evaluator.evaluate_base(self._evaluate_interruptibly, sample_share)
@@ -262,7 +267,7 @@ class EvaluationLoop:
         self._last_point_epoch = epoch
 
     async def _evaluate_interruptibly(
-        self, anchors: Sequence[Vector], wanted: ScoreOptions
+        self, anchors: Sequence[Vector], wanted: EvaluationOptions
     ) -> Findings:
         """Evaluates the anchors, and raises `_Interrupted` if an urgent job comes up meanwhile.
 
@@ -273,8 +278,8 @@ class EvaluationLoop:
             self._was_interrupted = False
             wanted = wanted._replace(is_urgent=True)
         if wanted.is_urgent or not self._executors.uses_child:
-            return await self._executors.examine(anchors, wanted)
-        work = asyncio.create_task(self._executors.examine(anchors, wanted))
+            return await self._executors.evaluate(anchors, wanted)
+        work = asyncio.create_task(self._executors.evaluate(anchors, wanted))
         work.add_done_callback(lambda _: self._wake_up.set())
         try:
             while not work.done():

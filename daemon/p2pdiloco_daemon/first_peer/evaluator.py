@@ -33,10 +33,15 @@ from p2pdiloco_daemon.first_peer.best_keeper import BestKeeper, is_void
 from p2pdiloco_daemon.first_peer.best_model import Scale, ScoredModel, on_sample
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
 from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, write_model
+from p2pdiloco_daemon.first_peer.evaluation_child import (
+    EvaluationOptions,
+    Findings,
+    GaveWay,
+    NotEnoughMemory,
+)
 from p2pdiloco_daemon.first_peer.retention import KEPT_SHARE, CheckpointRetention
 from p2pdiloco_daemon.first_peer.scores import Result, Scores, read_scores
-from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, NotEnoughMemory, ScoreOptions
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump
@@ -50,8 +55,8 @@ JUMP_SHARE = 0.1
 JUMP_MIN = 0.05
 """The smallest rise that counts as a jump, in nats."""
 
-Score = Callable[[Sequence[Vector], ScoreOptions], Awaitable[Findings]]
-"""A function that evaluates a model, given as its fragments' anchors. See `scoring.examine`."""
+EvaluationFunction = Callable[[Sequence[Vector], EvaluationOptions], Awaitable[Findings]]
+"""Evaluates a model, given as its fragments' anchors. See `evaluation_child.evaluate`."""
 
 logger = logging.getLogger(__name__)
 
@@ -172,7 +177,7 @@ class Evaluator:
         return self._node.state.epoch, sum(state.version for state in states)
 
     def _compare_with_best(
-        self, states: Sequence[FragmentState], best: ScoredModel | None, last: Measured
+        self, states: Sequence[FragmentState], best: ScoredModel | None, last: HeldOutScore
     ) -> None:
         """Records for `export` if the best model is clearly better than the model in `states`.
 
@@ -214,34 +219,34 @@ class Evaluator:
         if self._is_finished:
             self._storage.disk.save_deferred(ignores_budget=True)
 
-    async def evaluate_base(self, score: Score, sample_share: float) -> None:
+    async def evaluate_base(self, evaluate: EvaluationFunction, sample_share: float) -> None:
         """Evaluates the model before training, whose loss begins the curve."""
         wanted = self._options(sample_share)._replace(base=True)
         try:
-            await self._score((), score, wanted)
+            await self._findings_of((), evaluate, wanted)
         except Expected as error:
             if self._is_put_off(error):
                 logger.info("the evaluation is put off: %s", error)
             else:
                 self._report_comparison_failure(reason_of(error))
 
-    async def evaluate_model(self, score: Score, sample_share: float) -> None:
+    async def evaluate_model(self, evaluate: EvaluationFunction, sample_share: float) -> None:
         """Evaluates the held model, and adds the result to the curve."""
-        await self._evaluate(score, self._options(sample_share))
+        await self._evaluate(evaluate, self._options(sample_share))
 
-    async def evaluate_final(self, score: Score, sample_share: float) -> None:
+    async def evaluate_final(self, evaluate: EvaluationFunction, sample_share: float) -> None:
         """Adds the final model to the curve, and computes the run's result on the full sample.
 
         `sample_share` is the curve's part of the sample. If it is the full sample, one evaluation
         serves both purposes.
         """
         is_full = sample_share == FULL_SAMPLE
-        await self._evaluate(score, self._options(sample_share)._replace(samples=is_full))
+        await self._evaluate(evaluate, self._options(sample_share)._replace(samples=is_full))
         states = self._held_states()
         if is_full or not self._is_evaluated(states):
             return
         try:
-            await self._evaluate_result(states, score)
+            await self._evaluate_result(states, evaluate)
         except Expected as error:
             self._record_failure(states, error)
 
@@ -249,10 +254,10 @@ class Evaluator:
     def _is_finished(self) -> bool:
         return self._node.condition is Condition.FINISHED
 
-    def _options(self, sample_share: float) -> ScoreOptions:
+    def _options(self, sample_share: float) -> EvaluationOptions:
         """Returns the options of an evaluation now, which is urgent once the run has finished."""
         is_final = self._is_finished
-        return ScoreOptions(is_urgent=is_final, is_final=is_final, sample_share=sample_share)
+        return EvaluationOptions(is_urgent=is_final, is_final=is_final, sample_share=sample_share)
 
     def _held_states(self) -> list[FragmentState]:
         """Returns the held states if they form a whole merged model, and otherwise an empty list.
@@ -283,7 +288,7 @@ class Evaluator:
         newest = self._scores.newest
         return bool(self.best and newest and newest.digests == _digests(states))
 
-    def _take_base(self, base: Measured) -> None:
+    def _take_base(self, base: HeldOutScore) -> None:
         """Records and logs the base's result, or reports a loss that is not finite."""
         if not math.isfinite(base.loss):
             self._report_comparison_failure(f"its loss is {base.loss}")
@@ -296,14 +301,14 @@ class Evaluator:
         self._comparison_problem = f"the comparison with the base model failed: {reason}"
         logger.warning("%s", self._comparison_problem)
 
-    def _record(self, scores: Scores, tokens: int, measured: Measured) -> None:
+    def _record(self, scores: Scores, tokens: int, score: HeldOutScore) -> None:
         """Adopts `scores` and saves them, and adds the new result to the TensorBoard curves."""
-        self._scores = scores.with_precision(measured, self._scores)
+        self._scores = scores.with_precision(score, self._scores)
         disk = self._storage.disk
         disk.save("scores", write_model, self._path, self._scores)
-        disk.save("curves", self._curves.add, tokens, self._scores.scalars(measured, self._scale))
+        disk.save("curves", self._curves.add, tokens, self._scores.scalars(score, self._scale))
 
-    async def _evaluate(self, score: Score, wanted: ScoreOptions) -> None:
+    async def _evaluate(self, evaluate: EvaluationFunction, wanted: EvaluationOptions) -> None:
         """Evaluates the held model, and updates the curve, the best model and the kept states.
 
         The result is discarded if a rollback or a false merge has voided the model in the meantime.
@@ -315,20 +320,20 @@ class Evaluator:
         lacks_base = self._scores.on_sample(wanted.sample_share).base is None
         try:
             anchors, is_average = await self._anchors_of(states)
-            findings = await self._score(anchors, score, wanted._replace(base=lacks_base))
-            measured = findings.merged
-            assert measured
-            await self._make_comparable(measured.precision, score)
-            if not math.isfinite(measured.loss):
+            findings = await self._findings_of(anchors, evaluate, wanted._replace(base=lacks_base))
+            score = findings.merged
+            assert score
+            await self._make_comparable(score.precision, evaluate)
+            if not math.isfinite(score.loss):
                 # A diverged model gets no point on the curve, but the best one may replace it.
                 self._diverged_epoch = epoch
-                self._compare_with_best(states, self.best, measured)
-                raise UserError(f"its loss is {measured.loss}")
+                self._compare_with_best(states, self.best, score)
+                raise UserError(f"its loss is {score.loss}")
             scored = ScoredModel(
                 versions=tuple(state.version for state in states),
                 digests=_digests(states),
                 tokens=tokens,
-                **measured._asdict(),
+                **score._asdict(),
                 is_average=is_average,
                 epoch=epoch,
                 sample_share=findings.sample_share,
@@ -348,10 +353,10 @@ class Evaluator:
         self._diverged_epoch = None
         self.problem = None
         self._compared_digests = scored.digests if wanted.samples else ()
-        self._record(scores, tokens, measured)
+        self._record(scores, tokens, score)
         # A part of the sample is too little evidence for exporting another model.
         if scored.sample_share == FULL_SAMPLE:
-            self._compare_with_best(states, self.best, measured)
+            self._compare_with_best(states, self.best, score)
         self._log(scored)
 
     async def _anchors_of(self, states: Sequence[FragmentState]) -> tuple[list[Vector], bool]:
@@ -371,7 +376,9 @@ class Evaluator:
         if self._jump():
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
-    async def _evaluate_result(self, states: Sequence[FragmentState], score: Score) -> None:
+    async def _evaluate_result(
+        self, states: Sequence[FragmentState], evaluate: EvaluationFunction
+    ) -> None:
         """Evaluates the base, the final model and the curve's best model on the full sample.
 
         It stores the results and the final model's answers as the run's result. The final model
@@ -381,16 +388,16 @@ class Evaluator:
         assert newest
         anchors, _ = await self._anchors_of(states)
         wanted = self._options(FULL_SAMPLE)._replace(base=True, samples=True)
-        findings = await score(anchors, wanted)
-        measured = findings.merged
-        assert measured
-        if not math.isfinite(measured.loss):
-            self._compare_with_best(states, self.best, measured)
-            raise UserError(f"the final model's loss on the full sample is {measured.loss}")
-        final = newest.with_score(measured, FULL_SAMPLE)
+        findings = await evaluate(anchors, wanted)
+        score = findings.merged
+        assert score
+        if not math.isfinite(score.loss):
+            self._compare_with_best(states, self.best, score)
+            raise UserError(f"the final model's loss on the full sample is {score.loss}")
+        final = newest.with_score(score, FULL_SAMPLE)
         best = final
         if self.best and not self.best.has_weights_of(final):
-            earlier, _ = await self._reevaluate_best(score, measured.precision, FULL_SAMPLE)
+            earlier, _ = await self._reevaluate_best(evaluate, score.precision, FULL_SAMPLE)
             if earlier and earlier.loss < final.loss:
                 best = earlier
             else:  # The curve's smaller sample was misleading: the final model is the best.
@@ -406,10 +413,10 @@ class Evaluator:
         self._scores = self._scores.model_copy(update={"result": result, "samples": samples})
         self._compared_digests = final.digests
         self._storage.disk.save("scores", write_model, self._path, self._scores)
-        self._compare_with_best(states, best, measured)
+        self._compare_with_best(states, best, score)
 
     async def _reevaluate_best(
-        self, score: Score, precision: str, sample_share: float
+        self, evaluate: EvaluationFunction, precision: str, sample_share: float
     ) -> tuple[ScoredModel | None, Sequence[Vector]]:
         """Evaluates the best model again, and returns it with the new result, and its weights.
 
@@ -418,15 +425,15 @@ class Evaluator:
         best, anchors = await self._keeper.read()
         if best is None:
             return None, ()
-        findings = await score(anchors, self._options(sample_share))
-        measured = findings.merged
-        if not measured or measured.precision != precision or findings.sample_share != sample_share:
+        findings = await evaluate(anchors, self._options(sample_share))
+        score = findings.merged
+        if not score or score.precision != precision or findings.sample_share != sample_share:
             raise UserError("the precision or the sample of the evaluation has changed again")
-        if not math.isfinite(measured.loss):
+        if not math.isfinite(score.loss):
             return None, ()
-        return best.with_score(measured, sample_share), anchors
+        return best.with_score(score, sample_share), anchors
 
-    async def _make_comparable(self, precision: str, score: Score) -> None:
+    async def _make_comparable(self, precision: str, evaluate: EvaluationFunction) -> None:
         """Evaluates the best model and the base again, where their results are not comparable.
 
         A result is comparable if it has this precision, and the curve's part of the sample.
@@ -439,7 +446,7 @@ class Evaluator:
         if not is_comparable:
             basis = precision + on_sample(sample_share)
             logger.warning("results are in %s now, so the best model is evaluated again", basis)
-            best, anchors = await self._reevaluate_best(score, precision, sample_share)
+            best, anchors = await self._reevaluate_best(evaluate, precision, sample_share)
             self._scores = self._scores.model_copy(update={"newest": None})
             if self._retention:
                 await self._retention.reset_scores(best)
@@ -449,7 +456,7 @@ class Evaluator:
                 self._keeper.scored = None
         if self._scores.base and self._scores.base.precision != precision:
             self._scores = self._scores.model_copy(update={"base": None})
-            await self.evaluate_base(score, sample_share)
+            await self.evaluate_base(evaluate, sample_share)
 
     def _is_put_off(self, error: Exception) -> bool:
         """Whether the evaluation only gave way to this machine's node, and will be made later."""
@@ -471,14 +478,14 @@ class Evaluator:
             if is_news:
                 logger.warning("%s; it is tried again later", self.problem)
 
-    async def _score(
-        self, anchors: Sequence[Vector], score: Score, wanted: ScoreOptions
+    async def _findings_of(
+        self, anchors: Sequence[Vector], evaluate: EvaluationFunction, wanted: EvaluationOptions
     ) -> Findings:
         """Evaluates the anchors, and records any result or problem that concerns the base.
 
         A result on another part of the sample begins a new curve.
         """
-        findings = await score(anchors, wanted)
+        findings = await evaluate(anchors, wanted)
         self._comparison_problem = None
         if findings.merged or findings.base:
             self._scores = self._scores.on_sample(findings.sample_share)

@@ -33,15 +33,15 @@ from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.first_peer.best_model import Scale
 from p2pdiloco_daemon.first_peer.context import FirstPeer
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, scalars_of
+from p2pdiloco_daemon.first_peer.evaluation_child import why_no_room, why_unscored
 from p2pdiloco_daemon.first_peer.evaluation_loop import POLL_S, EvaluationLoop
 from p2pdiloco_daemon.first_peer.evaluator import Evaluator
 from p2pdiloco_daemon.first_peer.farewell import farewell
 from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner
 from p2pdiloco_daemon.first_peer.retention import CheckpointRetention
-from p2pdiloco_daemon.first_peer.scoring import why_no_room, why_unscored
 from p2pdiloco_daemon.first_peer.tally import Tally
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.limits.resources import write_cache_to_follow
 from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
@@ -163,7 +163,7 @@ class Observer:
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
 
-    async def _held_out_loss(self, anchors: Sequence[Vector]) -> Measured | None:
+    async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates a model for the core's trial of unwitnessed work, or returns None if it
         cannot."""
         if self.why_unscored or not self.workload.evaluates_loss:

@@ -2,10 +2,10 @@
 
 That learner already holds the model, so the machine needs no memory for a second copy. Its side of
 the exchange is `learner/lending.py`. Without the learner, evaluations run in a child process; see
-`scoring.py`.
+`evaluation_child.py`.
 
 `OwnLearner.watch` follows the heartbeats of that node on a Unix socket, and keeps its `Presence`
-current. `OwnLearner.examine` chooses the learner or a child by that presence, and waits while the
+current. `OwnLearner.evaluate` chooses the learner or a child by that presence, and waits while the
 node is expected. Here the *base* is the model before training, and a *check* is an evaluation of
 merges that no second invite has witnessed.
 """
@@ -26,8 +26,13 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import FULL_SAMPLE, Costs, learner_check_period_s
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
-from p2pdiloco_daemon.first_peer import scoring
-from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, ScoreOptions, ScorerHangs
+from p2pdiloco_daemon.first_peer import evaluation_child
+from p2pdiloco_daemon.first_peer.evaluation_child import (
+    EvaluationHangs,
+    EvaluationOptions,
+    Findings,
+    GaveWay,
+)
 from p2pdiloco_daemon.learner.handshake import Refused
 from p2pdiloco_daemon.learner.lending import (
     BEAT_S,
@@ -38,7 +43,7 @@ from p2pdiloco_daemon.learner.lending import (
     Request,
     Stopping,
 )
-from p2pdiloco_daemon.learner.messages import Answers, IncomingScored, Measured
+from p2pdiloco_daemon.learner.messages import Answers, HeldOutScore, IncomingScored
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
@@ -102,7 +107,7 @@ class OwnLearner:
         self._check_s = 0.0
         self._supports_parts = True
         """Whether the node can evaluate a part of the sample. Nodes of 0.5.0 or earlier cannot."""
-        self._full_base_score: Measured | None = None
+        self._full_base_score: HeldOutScore | None = None
         self._base_answers: Answers | None = None
 
     @property
@@ -174,8 +179,8 @@ class OwnLearner:
             self.presence = presence
             self._is_busy = beats[-1:] == BUSY
 
-    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
-        """Evaluates as `scoring.examine` does, in the learner if possible.
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        """Evaluates as `evaluation_child.evaluate` does, in the learner if possible.
 
         The final evaluation is retried if the learner comes or goes in the middle of it.
         """
@@ -185,13 +190,15 @@ class OwnLearner:
             await asyncio.sleep(2 * BEAT_S)  # `watch` can update `presence` meanwhile.
         return await self._evaluate_once(anchors, wanted)
 
-    async def _evaluate_once(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def _evaluate_once(
+        self, anchors: Sequence[Vector], wanted: EvaluationOptions
+    ) -> Findings:
         """Evaluates in the learner or a child, and gives up if the learner comes or goes."""
         while self.presence is Presence.EXPECTED:  # noqa: ASYNC110 (`watch` polls too)
             await asyncio.sleep(POLL_S)
         in_child = self.uses_child
-        score = self._in_child if in_child else self._in_learner
-        work = asyncio.create_task(score(anchors, wanted))
+        evaluate = self._in_child if in_child else self._in_learner
+        work = asyncio.create_task(evaluate(anchors, wanted))
         try:
             while in_child == self.uses_child:
                 done, _ = await asyncio.wait((work,), timeout=BEAT_S)
@@ -204,13 +211,13 @@ class OwnLearner:
             raise GaveWay("this machine's node has started, and needs the memory")
         raise ConnectionError("this machine's node does not respond")
 
-    async def _in_child(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def _in_child(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         """Evaluates in a child process. If that hangs, a second child gets twice the time."""
         now = asyncio.get_running_loop().time
         if now() >= self._rests_until:
             for patience in (1, 2):
-                with suppress(ScorerHangs):  # The log has the hang, with the child's stack.
-                    return await scoring.examine(
+                with suppress(EvaluationHangs):  # The log has the hang, with the child's stack.
+                    return await evaluation_child.evaluate(
                         self._spec,
                         self._directory,
                         anchors,
@@ -221,13 +228,13 @@ class OwnLearner:
                     )
             self._rests_until = now() + REST_S
             logger.warning("for %.0f s nothing is evaluated, not even unwitnessed work", REST_S)
-        raise ScorerHangs("the evaluation process has hung twice")
+        raise EvaluationHangs("the evaluation process has hung twice")
 
-    async def _in_learner(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def _in_learner(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         """Evaluates in the learner. A failure with the base or the answers becomes a `problem`."""
         found = Findings(sample_share=wanted.sample_share if self._supports_parts else FULL_SAMPLE)
         if anchors:
-            found = found._replace(merged=await self._score(anchors, found.sample_share))
+            found = found._replace(merged=await self._score_of(anchors, found.sample_share))
         try:
             if wanted.base:
                 found = found._replace(base=await self._evaluate_base(found))
@@ -235,7 +242,9 @@ class OwnLearner:
                 self._base_answers = await self._answers(await self._base_anchors())
             if wanted.samples and anchors:
                 assert self._base_answers is not None
-                samples = scoring.samples_of(self._base_answers, await self._answers(anchors))
+                samples = evaluation_child.samples_of(
+                    self._base_answers, await self._answers(anchors)
+                )
                 found = found._replace(samples=samples)
         except GaveWay:
             raise
@@ -243,40 +252,40 @@ class OwnLearner:
             return found._replace(problem=str(error))
         return found
 
-    async def _evaluate_base(self, found: Findings) -> Measured:
+    async def _evaluate_base(self, found: Findings) -> HeldOutScore:
         """Evaluates the base on the same part of the sample as `found`.
 
         A result on the full sample is cached, and is reused if `found` has the same precision.
         """
         if found.sample_share < FULL_SAMPLE:
-            return await self._score(await self._base_anchors(), found.sample_share)
+            return await self._score_of(await self._base_anchors(), found.sample_share)
         score = self._full_base_score
         if not (score and found.merged and score.precision == found.merged.precision):
-            score = await self._score(await self._base_anchors(), FULL_SAMPLE)
+            score = await self._score_of(await self._base_anchors(), FULL_SAMPLE)
             self._full_base_score = score
         return score
 
     async def _base_anchors(self) -> list[Vector]:
-        return await asyncio.to_thread(scoring.base_anchors, self._directory, self._spec)
+        return await asyncio.to_thread(evaluation_child.base_anchors, self._directory, self._spec)
 
     async def _answers(self, anchors: Sequence[Vector]) -> Answers:
         answers: Answers = json.loads((await self._ask(Request.ANSWERS, anchors)).answers)
         return answers
 
-    async def _score(self, anchors: Sequence[Vector], sample_share: float) -> Measured:
+    async def _score_of(self, anchors: Sequence[Vector], sample_share: float) -> HeldOutScore:
         """Has the learner compute a loss. On the full sample, it also notes the time taken."""
         if sample_share < FULL_SAMPLE:
-            request = Request.SCORE_PART + SAMPLE_SHARE.pack(sample_share)
-            return (await self._ask(request, anchors)).measured
-        scored = await self._ask(Request.SCORE, anchors)
-        self._check_s = scored.seconds  # A check also uses the full sample, so it takes as long.
-        return scored.measured
+            request = Request.EVALUATE_PART + SAMPLE_SHARE.pack(sample_share)
+            return (await self._ask(request, anchors)).score
+        reply = await self._ask(Request.EVALUATE, anchors)
+        self._check_s = reply.seconds  # A check also uses the full sample, so it takes as long.
+        return reply.score
 
     async def _ask(self, request: bytes, anchors: Sequence[Vector]) -> IncomingScored:
         """Sends the learner a request with these weights. Raises ConnectionError if it has no
         result."""
         kinds: list[type[IncomingScored | Refused | Stopping]] = [IncomingScored, Refused, Stopping]
-        async with scoring.weights_file(self._directory, anchors) as weights:
+        async with evaluation_child.weights_file(self._directory, anchors) as weights:
             reply = await self._reply_to(request, kinds, weights.fileno())
         if reply is None:
             raise ConnectionError("this machine's node ended during the evaluation")

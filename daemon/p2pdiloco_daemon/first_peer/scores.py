@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from p2pdiloco.planning.evaluation import FULL_SAMPLE
 from p2pdiloco_daemon.first_peer.best_model import Scale, ScoredModel, on_sample
 from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, read_model
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation, Sample
@@ -20,7 +20,7 @@ _Curve = tuple[tuple[int, float], ...]
 class Result(BaseModel, frozen=True):
     """The final results on the full sample, for a run whose curve used only a part of it."""
 
-    base: Measured | None
+    base: HeldOutScore | None
     final: ScoredModel
     best: ScoredModel | None
     """The better of the final model and the curve's best model."""
@@ -33,7 +33,7 @@ class Scores(BaseModel, frozen=True):
     """The model that was evaluated last."""
     curve: _Curve = ()
     accuracy_curve: _Curve = ()
-    base: Measured | None = None
+    base: HeldOutScore | None = None
     """The result before training. It is apart from the curve, so thinning or a rollback keeps
     it."""
     samples: tuple[Sample, ...] | None = None
@@ -72,7 +72,7 @@ class Scores(BaseModel, frozen=True):
             accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
         )
 
-    def with_precision(self, measured: Measured, before: "Scores") -> "Scores":
+    def with_precision(self, score: HeldOutScore, before: "Scores") -> "Scores":
         """Adds the precision of a new evaluation to `precisions`.
 
         A curve without any recorded precision is from an earlier release, which always used
@@ -81,17 +81,17 @@ class Scores(BaseModel, frozen=True):
         earlier = self.precisions
         if not earlier and before.curve:
             earlier = ("float32",)
-        precisions = tuple(dict.fromkeys((*earlier, measured.precision)))
+        precisions = tuple(dict.fromkeys((*earlier, score.precision)))
         return self.model_copy(update={"precisions": precisions})
 
-    def scalars(self, measured: Measured, scale: Scale) -> dict[str, float]:
+    def scalars(self, score: HeldOutScore, scale: Scale) -> dict[str, float]:
         """Returns a result by TensorBoard tag. Each precision and sample has its own curve."""
-        is_first = measured.precision == self.precisions[0]
-        name = "held_out" if is_first else f"held_out_{measured.precision}"
+        is_first = score.precision == self.precisions[0]
+        name = "held_out" if is_first else f"held_out_{score.precision}"
         if self.sample_share < FULL_SAMPLE:
             name += f"_on_{100 * self.sample_share:.0f}_percent"
-        accuracies = {} if measured.accuracy is None else {f"accuracy/{name}": measured.accuracy}
-        return {f"{scale.name}/{name}": scale.of(measured.loss)} | accuracies
+        accuracies = {} if score.accuracy is None else {f"accuracy/{name}": score.accuracy}
+        return {f"{scale.name}/{name}": scale.of(score.loss)} | accuracies
 
     def status(self, best: ScoredModel | None, scale: Scale, is_final: bool) -> Evaluation:
         """Summarizes the results for the status page. A final model shows its `result`."""
@@ -145,7 +145,7 @@ def _as_rewards(losses: Evaluation) -> Evaluation:
     )
 
 
-def _comparison(base: Measured | None, final: ScoredModel, scale: Scale) -> str:
+def _comparison(base: HeldOutScore | None, final: ScoredModel, scale: Scale) -> str:
     """Returns the sentence that compares the final model with the base."""
     what = scale.title if final.precision == "float32" else f"{scale.title} in {final.precision}"
     what += on_sample(final.sample_share)

@@ -94,7 +94,7 @@ class Transfers:
         self._changed = asyncio.Event()
         self.returns_memory = True
         self.pending: dict[int, Delivery] = {}
-        self.to_score: deque[_EvaluationRequest] = deque()
+        self.to_evaluate: deque[_EvaluationRequest] = deque()
         """The requested evaluations. The first stays in the queue until the learner answers."""
         self._to_discard: set[int] = set()
         """The fragments whose `incoming` vector has been read, so its memory can be released."""
@@ -113,20 +113,20 @@ class Transfers:
     ) -> IncomingScored | None:
         """Has the learner evaluate `anchors`, and returns its reply, or None if it has ended."""
         answer: asyncio.Future[IncomingScored | None] = asyncio.get_running_loop().create_future()
-        self.to_score.append(_EvaluationRequest(anchors, command, answer))
+        self.to_evaluate.append(_EvaluationRequest(anchors, command, answer))
         self._changed.set()
         return await answer
 
     def answer(self, scored: IncomingScored | None) -> None:
         """Completes the oldest requested evaluation with this reply."""
-        request = self.to_score.popleft()
+        request = self.to_evaluate.popleft()
         if not request.answer.cancelled():
             request.answer.set_result(scored)
 
     def clear(self) -> None:
         """Drops all queued transfers, and answers the requested evaluations with None."""
         self.pending.clear()
-        while self.to_score:
+        while self.to_evaluate:
             self.answer(None)
 
     def was_read(self, child: Connection[Command], fragment: int) -> None:
@@ -156,10 +156,10 @@ class Transfers:
                 fragment = self._to_discard.pop()
                 vector = self._memory.incoming[fragment]
                 await loop.run_in_executor(self._executor, self._memory.discard, vector)
-            if self.to_score and not child.installing:
+            if self.to_evaluate and not child.installing:
                 # An evaluation occupies every `incoming` vector, so installs must wait.
                 child.installing.update(range(len(self._memory.incoming)))
-                request = self.to_score[0]
+                request = self.to_evaluate[0]
                 await self.write_model(request.anchors)
                 child.send(request.command)
                 continue

@@ -37,9 +37,9 @@ from p2pdiloco_daemon.learner.messages import (
     Blend,
     Command,
     EndRound,
+    HeldOutScore,
     IncomingScored,
     Install,
-    Measured,
     Message,
     Notice,
     Ready,
@@ -370,14 +370,14 @@ class Learner(Supervisor[Command, Message]):
         """Requests an evaluation. `Evaluated` answers, unless the learner is not running."""
         self._send(messages.Evaluate())
 
-    async def score(self, anchors: Sequence[Vector]) -> Measured | None:
+    async def score_of(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates these anchors. Returns None if the run has no held-out data."""
         if not self._options.spec.traits.has_held_out:
             return None
-        reply = await self.examine(anchors, wants_answers=False)
-        return reply.measured
+        reply = await self.evaluate_anchors(anchors, wants_answers=False)
+        return reply.score
 
-    async def examine(
+    async def evaluate_anchors(
         self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float = FULL_SAMPLE
     ) -> IncomingScored:
         """Has the learner evaluate these anchors, or answer held-out prompts with them.
@@ -500,7 +500,7 @@ class Learner(Supervisor[Command, Message]):
                 self._on_event(RoundLeft(p, version, steps, tokens, values))
                 return
             case IncomingScored():
-                if self._transfers.to_score:  # an attached script may send this unasked
+                if self._transfers.to_evaluate:  # an attached script may send this unasked
                     self._finish_evaluation(child, message)
                 return
             case Ready():
@@ -514,7 +514,7 @@ class Learner(Supervisor[Command, Message]):
 
     def _finish_evaluation(self, child: Connection[Command], reply: IncomingScored) -> None:
         """Answers the oldest requested evaluation, and frees the `incoming` vectors."""
-        self._charge(self._transfers.to_score[0].command, reply)
+        self._charge(self._transfers.to_evaluate[0].command, reply)
         self._transfers.answer(replace(reply, precision=self._evaluation_precision))
         for p in range(len(self.sizes)):
             self._transfers.was_read(child, p)

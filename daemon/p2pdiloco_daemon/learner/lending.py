@@ -47,15 +47,15 @@ class Request(bytes, Enum):
 
     WATCH = b"w"
     """Asks for the learner's state every `BEAT_S`, until the caller disconnects."""
-    SCORE = b"s"
+    EVALUATE = b"s"
     """Asks for an evaluation. `IncomingScored`, `Refused` or `Stopping` answers this request, and
     also `ANSWERS`."""
     ANSWERS = b"a"
-    SCORE_PART = b"p"
-    """Like `SCORE`, but followed by the fraction of the sample, packed as `SAMPLE_SHARE`."""
+    EVALUATE_PART = b"p"
+    """Like `EVALUATE`, but followed by the fraction of the sample, packed as `SAMPLE_SHARE`."""
     COSTS = b"c"
     """Asks for the learner's `Costs`. A node of 0.5.0 or earlier disconnects instead, and does not
-    know `SCORE_PART` either."""
+    know `EVALUATE_PART` either."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +136,9 @@ class Lender:
                 raise P2PDilocoError("the learner is not running")
             anchors = mapped_anchors(fd, self.learner.sizes)
             wants_answers = Request(request[:1]) is Request.ANSWERS
-            result = await self.learner.examine(anchors, wants_answers, _sample_share(request))
+            result = await self.learner.evaluate_anchors(
+                anchors, wants_answers, _sample_share(request)
+            )
             return pack(result)
         except StoppedError:
             return pack(Stopping())
@@ -163,7 +165,7 @@ def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
 
 def _sample_share(request: bytes) -> float:
     """Returns the requested fraction of the sample. Raises ValueError or struct.error."""
-    if request[:1] != Request.SCORE_PART:
+    if request[:1] != Request.EVALUATE_PART:
         return FULL_SAMPLE
     sample_share: float = SAMPLE_SHARE.unpack(request[1:])[0]
     if not 0 < sample_share <= FULL_SAMPLE:

@@ -42,7 +42,7 @@ Answers = list[tuple[str, str, bool]]
 """Tuples of a prompt, the model's answer, and whether a limit cut that answer short."""
 
 
-class Measured(NamedTuple):
+class HeldOutScore(NamedTuple):
     """The result of an evaluation. Only results of the same `precision` may be compared."""
 
     loss: float
@@ -402,9 +402,9 @@ class IncomingScored:
     seconds: float = 0.0
 
     @property
-    def measured(self) -> Measured:
+    def score(self) -> HeldOutScore:
         accuracy = None if math.isnan(self.accuracy) else self.accuracy
-        return Measured(self.loss, accuracy, self.precision, self.num_examples)
+        return HeldOutScore(self.loss, accuracy, self.precision, self.num_examples)
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,7 @@ DAEMON_FIXED_BYTES = 500_000_000
 """The memory of the daemon, the forkserver and p2pd with their libraries, for any model."""
 LEARNER_FIXED_BYTES = 250_000_000
 """The memory of a learner process, for any model. A rollout worker takes the same amount."""
-SCORER_FIXED_BYTES = 500_000_000
+EVALUATION_FIXED_BYTES = 500_000_000
 """The memory of an evaluation process with torch and transformers loaded."""
 
 VECTOR_BYTES_PER_PARAMETER = 4
@@ -321,13 +321,13 @@ def first_files(spec: RunSpec) -> set[RunFile]:
     return set(listed(spec)) - set(training_shards(spec)[1 + SHARDS_AHEAD :])
 
 
-def scorer_bytes(spec: RunSpec) -> int:
+def evaluation_bytes(spec: RunSpec) -> int:
     """Returns the memory of the bootstrap peer's evaluator: a learner that does not train."""
     assert spec.genesis
     learner = learner_bytes(spec, Fit(stored_precision(spec), 1, gradient_checkpointing=True))
     # Of what training needs for each parameter, an evaluation holds only the weight.
     spared_per_parameter = trained_bytes_per_parameter(spec) - VECTOR_BYTES_PER_PARAMETER
-    return SCORER_FIXED_BYTES + learner - spared_per_parameter * spec.genesis.num_parameters
+    return EVALUATION_FIXED_BYTES + learner - spared_per_parameter * spec.genesis.num_parameters
 
 
 def _has_error_buffers(spec: RunSpec) -> bool:

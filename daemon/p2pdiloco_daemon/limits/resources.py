@@ -39,9 +39,9 @@ from p2pdiloco_daemon.limits.estimates import (
     daemon_bytes,
     disk_bytes,
     estimate_memory,
+    evaluation_bytes,
     first_files,
     plan_write_cache,
-    scorer_bytes,
     scratch_bytes,
 )
 from p2pdiloco_daemon.limits.obstacles import Obstacle, ShortageError
@@ -141,7 +141,7 @@ def write_cache_to_follow(spec: RunSpec, scores: bool) -> WriteCache:
     """
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
-    evaluation = scorer_bytes(spec) + 3 * weights if scores else 0
+    evaluation = evaluation_bytes(spec) + 3 * weights if scores else 0
     return _write_cache(spec, max(0, free_host_bytes() - daemon_bytes(spec) - evaluation))
 
 

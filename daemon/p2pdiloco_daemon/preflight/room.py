@@ -22,7 +22,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.learner.device import choose_device
 from p2pdiloco_daemon.learner.fitting import measure_device
-from p2pdiloco_daemon.limits.estimates import SCORER_FIXED_BYTES, scorer_bytes
+from p2pdiloco_daemon.limits.estimates import EVALUATION_FIXED_BYTES, evaluation_bytes
 from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 
@@ -65,16 +65,16 @@ def find_room(
     raise NoRoom(f"needs {' or '.join(shortages.values())}")
 
 
-def room_to_score(spec: RunSpec, device: str = "auto") -> Room:
+def room_to_evaluate(spec: RunSpec, device: str = "auto") -> Room:
     """Finds room to evaluate the model in its stored precision. Raises NoRoom.
 
     There is no fallback to fewer bits, because the losses are compared with each other.
     """
-    needed_bytes = scorer_bytes(spec) - SCORER_FIXED_BYTES
+    needed_bytes = evaluation_bytes(spec) - EVALUATION_FIXED_BYTES
     return find_room([stored_precision(spec)], lambda _: needed_bytes, device)
 
 
-def load_to_score(task: Task, room: Room) -> PreTrainedModel:
+def load_to_evaluate(task: Task, room: Room) -> PreTrainedModel:
     """Loads the model for an evaluation.
 
     It computes in float32 on any device, so that rounding does not decide which model is best. A

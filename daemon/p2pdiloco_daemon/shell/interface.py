@@ -14,14 +14,14 @@ from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco_daemon.learner.delivery import Weights
 from p2pdiloco_daemon.learner.learner import Snapshot
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 Expected = (OSError, TimeoutError, P2PDilocoError)
 """The errors of networks, peers and disks, which a handler turns into events."""
 
-HeldOutLoss = Callable[[Sequence[Vector]], Awaitable[Measured | None]]
+HeldOutLoss = Callable[[Sequence[Vector]], Awaitable[HeldOutScore | None]]
 """Evaluates the model that has these anchors, one per fragment. It returns None if this node cannot
 evaluate, and raises `Expected` errors."""
 
@@ -44,7 +44,7 @@ class LearnerCommands(Protocol):
     def snapshot(self, fragment: int, base_version: int, *, hold: bool = False) -> int: ...
     def end_round(self, fragment: int, version: int, base: Vector, share: float) -> bool: ...
     def blend(self, fragment: int, version: int, change: Vector) -> bool: ...
-    async def score(self, anchors: Sequence[Vector]) -> Measured | None: ...
+    async def score_of(self, anchors: Sequence[Vector]) -> HeldOutScore | None: ...
 
 
 class Shell(Protocol):

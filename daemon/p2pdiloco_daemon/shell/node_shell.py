@@ -25,7 +25,7 @@ from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Order
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.peers.client import Exchange
 from p2pdiloco_daemon.shell.catch_up import CatchUpHandlers
 from p2pdiloco_daemon.shell.interface import Expected, HeldOutLoss, LearnerCommands, Shell
@@ -79,7 +79,7 @@ class NodeShell:
         self.held_out_loss: HeldOutLoss = self._evaluate_in_learner
         """Evaluates a model, by default in the learner. A node without a learner sets its own."""
         self.check_interval_s: Callable[[], float] = lambda: 0.0
-        """Returns `events.ModelScored.interval_s`. Only the bootstrap peer sets its own."""
+        """Returns `events.ModelEvaluated.interval_s`. Only the bootstrap peer sets its own."""
         self.wall_clock: Callable[[], float] = time.time
         self.finished = asyncio.Event()
         """Set while the run is finished."""
@@ -240,10 +240,10 @@ class NodeShell:
         elif not self.node.state.settling:
             self.learner.resume()
 
-    async def _evaluate_in_learner(self, anchors: Sequence[Vector]) -> Measured | None:
+    async def _evaluate_in_learner(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         if self.learner is None:
             raise P2PDilocoError("the learner is not running")
-        return await self.learner.score(anchors)
+        return await self.learner.score_of(anchors)
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Runs `work` in a task that is cancelled when the node leaves."""

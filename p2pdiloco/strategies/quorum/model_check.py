@@ -8,7 +8,7 @@ A trial passes through these stages, and then returns to IDLE:
 
     PREPARING   keeps the current model as the fallback, and evaluates it
     FOLLOWING   fetches the unwitnessed work
-    SCORING     evaluates the model with that work
+    EVALUATING  evaluates the model with that work
     RETURNING   reverts to the fallback, only if the work has failed
 
 The learner keeps training between the two evaluations. But a fragment on trial takes no part in
@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 
 from p2pdiloco.planning.evaluation import check_period_s
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.actions import ScoreModel
+from p2pdiloco.protocol.actions import EvaluateModel
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
@@ -49,9 +49,9 @@ LOSS_FLOOR = 0.2
 FOLLOW_S = (60.0, 1800.0)
 """Fetching unwitnessed work may take as long as making it did, but within these bounds."""
 TOO_SLOW = "it could not be fetched in time"
-RESCORE_S = 5.0
+REEVALUATE_S = 5.0
 """The pause before a failed evaluation is tried again."""
-SCORE_TRIES = 12
+EVALUATION_TRIES = 12
 """After this many failed evaluations, a node takes the work unchecked and logs that."""
 LEARNER_S = 600.0
 """At the end of the run, a node also takes the work unchecked after this long without a learner.
@@ -66,7 +66,7 @@ class Stage(enum.Enum):
     IDLE = enum.auto()
     PREPARING = enum.auto()
     FOLLOWING = enum.auto()
-    SCORING = enum.auto()
+    EVALUATING = enum.auto()
     RETURNING = enum.auto()
 
 
@@ -92,7 +92,7 @@ class _Progress:
     evaluate_at: float | None = None
     """When the next evaluation is due."""
     num_failures: int = 0
-    before: events.ModelScored | None = None
+    before: events.ModelEvaluated | None = None
     """The evaluation of the model without the work."""
     reason: str = ""
     """Why the work is given up."""
@@ -124,7 +124,7 @@ class ModelCheck:
         self._is_evaluating = False
         self._fetches_early = True
         """Whether fetching overlaps the first evaluation. If that fails, the trial starts again."""
-        self._last_evaluation = events.ModelScored(None)
+        self._last_evaluation = events.ModelEvaluated(None)
         self._asked_at = 0.0
         self._evaluation_s = 0.0
         self._refused_at = (0, 0)
@@ -191,7 +191,7 @@ class ModelCheck:
         """
         if invite not in self._progress.makers:
             has_failed = any(map(self.node.refused_work.count, [invite, *self._progress.makers]))
-            if self._progress.makers and (has_failed or self.stage is Stage.SCORING):
+            if self._progress.makers and (has_failed or self.stage is Stage.EVALUATING):
                 return False
             self._progress.makers.append(invite)
         return True
@@ -212,7 +212,7 @@ class ModelCheck:
         self._progress.fetched.add(register.index)
         self._trial.awaited.discard(register.index)
 
-    def scored(self, event: events.ModelScored) -> None:
+    def evaluated(self, event: events.ModelEvaluated) -> None:
         """Takes the result of an evaluation, which may decide the trial."""
         node = self.node
         self._is_evaluating = False
@@ -228,7 +228,7 @@ class ModelCheck:
             self._begin_revert("the model before the unwitnessed work could not be evaluated")
         elif event.failure:
             self._evaluation_failed(event.failure)
-        elif self.stage is not Stage.SCORING:
+        elif self.stage is not Stage.EVALUATING:
             self._progress.before = event
             self._fetches_early = True
         elif any(event.digests[r.index] != head_of(r.chain).digest for r in self._on_trial):
@@ -330,7 +330,7 @@ class ModelCheck:
                 self._ask(node.registers[fragment], donor)
 
     def _follow(self) -> None:
-        """Moves on to SCORING once all fragments are fetched, or the time for that is up.
+        """Moves on to EVALUATING once all fragments are fetched, or the time for that is up.
 
         Evaluating earlier would be unfair, since a mix of old and new fragments has a high loss.
         """
@@ -348,7 +348,7 @@ class ModelCheck:
             self._refuse(TOO_SLOW)
         elif node.config.is_observer and not node.is_ending and waited_s < self._interval_s:
             return
-        self.stage = Stage.SCORING
+        self.stage = Stage.EVALUATING
         self._progress.evaluate_at = node.now
 
     @property
@@ -390,14 +390,14 @@ class ModelCheck:
             self._is_evaluating = True
             self._progress.evaluate_at = None
             self._asked_at = node.now
-            node.do(ScoreModel())
+            node.do(EvaluateModel())
         elif node.is_ending and node.now > self._progress.evaluate_at + LEARNER_S:
             self._give_up("no learner is running")
 
     def _evaluation_failed(self, failure: str) -> None:
         self._progress.num_failures += 1
-        if self._progress.num_failures < SCORE_TRIES:
-            self._progress.evaluate_at = self.node.now + RESCORE_S
+        if self._progress.num_failures < EVALUATION_TRIES:
+            self._progress.evaluate_at = self.node.now + REEVALUATE_S
         else:
             self._give_up(failure)
 
@@ -410,7 +410,7 @@ class ModelCheck:
             )
             return
         self.node.note(f"unwitnessed work is taken without a loss check: {sentence(failure)}")
-        if self.stage is Stage.SCORING:
+        if self.stage is Stage.EVALUATING:
             self._end()
 
     def _judge(self, after: float | None) -> None:

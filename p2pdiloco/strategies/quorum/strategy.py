@@ -177,8 +177,8 @@ class QuorumStrategy(Strategy):
                 self.fetcher.auditor.failed(event)
             case events.FallbackKept():
                 self.fetcher.fallback.answered(event)
-            case events.ModelScored():
-                self.fetcher.check.scored(event)
+            case events.ModelEvaluated():
+                self.fetcher.check.evaluated(event)
             case events.RecordsFetched():
                 self.fetcher.records_fetched(event)
             case events.StateReached():

@@ -17,11 +17,15 @@ from p2pdiloco.planning.evaluation import FORWARD_SHARE, Costs, TimeAccount
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.first_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter
+from p2pdiloco_daemon.first_peer.evaluation_child import (
+    EvaluationOptions,
+    Findings,
+    NotEnoughMemory,
+)
 from p2pdiloco_daemon.first_peer.evaluation_loop import EvaluationLoop
 from p2pdiloco_daemon.first_peer.evaluator import Evaluator
 from p2pdiloco_daemon.first_peer.scores import read_scores
-from p2pdiloco_daemon.first_peer.scoring import Findings, NotEnoughMemory, ScoreOptions
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from tests.daemon.first_peer.test_evaluator import BASE_LOSS, SAMPLES, Run
 
 STEP_S = 2.0
@@ -46,7 +50,7 @@ class TrainingRun(Run):
         """The time that the steps predict for an evaluation, over its true time."""
         self.loss_on_part: Callable[[float], float] = lambda loss: loss + PART_BIAS
         self.account = TimeAccount()
-        self.asked: list[ScoreOptions] = []
+        self.asked: list[EvaluationOptions] = []
         self.shares_of_time: list[tuple[float, float]] = []
         """After each evaluation in training: the time since the first step, and their share."""
         self.base_at: float | None = None
@@ -83,16 +87,16 @@ class TrainingRun(Run):
     async def learner_costs(self) -> Costs:
         return self.account.costs(asyncio.get_running_loop().time())
 
-    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         self.asked.append(wanted)
         return Findings(
-            merged=await self._measure(float(anchors[0][0]), wanted) if anchors else None,
-            base=await self._measure(BASE_LOSS, wanted) if wanted.base else None,
+            merged=await self._evaluate_loss(float(anchors[0][0]), wanted) if anchors else None,
+            base=await self._evaluate_loss(BASE_LOSS, wanted) if wanted.base else None,
             samples=SAMPLES if wanted.samples else (),
             sample_share=wanted.sample_share,
         )
 
-    async def _measure(self, loss: float, wanted: ScoreOptions) -> Measured:
+    async def _evaluate_loss(self, loss: float, wanted: EvaluationOptions) -> HeldOutScore:
         seconds = wanted.sample_share * self.full_sample_s * self._random.uniform(0.9, 1.1)
         async with self._learner:
             await asyncio.sleep(seconds)
@@ -101,7 +105,7 @@ class TrainingRun(Run):
         if not wanted.is_final:
             self.shares_of_time.append((costs.elapsed_s, costs.spent_s / costs.elapsed_s))
             self.base_at = self.base_at or costs.elapsed_s
-        return Measured(loss if wanted.sample_share == 1 else self.loss_on_part(loss))
+        return HeldOutScore(loss if wanted.sample_share == 1 else self.loss_on_part(loss))
 
 
 @pytest.fixture
@@ -191,12 +195,12 @@ def test_a_model_that_is_better_only_on_a_part_of_the_sample_replaces_nothing(
 def test_a_result_that_lacks_the_full_sample_says_so(
     run: TrainingRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def examine(anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def evaluate(anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         if wanted.sample_share == 1:
             raise UserError("no memory")
-        return await TrainingRun.examine(run, anchors, wanted)
+        return await TrainingRun.evaluate(run, anchors, wanted)
 
-    monkeypatch.setattr(run, "examine", examine)
+    monkeypatch.setattr(run, "evaluate", evaluate)
     evaluator = run.train(overfitting(60))
     status = evaluator.status()
     assert "% of the sample: 9.5000 before training, 6.5000 after" in status.comparison
@@ -242,7 +246,7 @@ class Children(Run):
     num_running = 0
     error: Exception | None = None
 
-    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         self.num_running += 1
         try:
             assert self.num_running == 1
@@ -250,7 +254,7 @@ class Children(Run):
             if self.error:
                 raise self.error
             return Findings(
-                Measured(1.0) if anchors else None, Measured(2.0) if wanted.base else None
+                HeldOutScore(1.0) if anchors else None, HeldOutScore(2.0) if wanted.base else None
             )
         finally:
             self.num_running -= 1
@@ -271,7 +275,7 @@ def test_checks_go_first_and_the_score_that_gave_way_still_ends(
         now = asyncio.get_running_loop().time
         await asyncio.sleep(delay_s)
         asked_at = now()
-        assert await loop.check(MODEL) == Measured(1.0)
+        assert await loop.check(MODEL) == HeldOutScore(1.0)
         assert now() - asked_at == pytest.approx(URGENT_S)
         for _ in range(2):
             await asyncio.sleep(5)
@@ -316,16 +320,16 @@ def test_a_loop_that_is_cancelled_leaves_no_child(children: Children) -> None:
 def test_only_an_idle_learner_prepares_the_result_and_only_once(
     run: TrainingRun, waits_for: str, uses_child: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def fail(_anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def fail(_anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         run.asked.append(wanted)
         raise UserError("no memory")
 
-    monkeypatch.setattr(run, "examine", fail)
+    monkeypatch.setattr(run, "evaluate", fail)
     run.uses_child = uses_child
     run.node.state.awaits_start = waits_for == "the start"
     run.node.state.end.is_drained = waits_for == "the end"
     evaluator = run.play(lambda *_: asyncio.sleep(60))
-    answers, score = ScoreOptions(samples=True), ScoreOptions(base=True)
+    answers, score = EvaluationOptions(samples=True), EvaluationOptions(base=True)
     expected = {"the start": [answers], "the end": [answers, score], "nothing": []}[waits_for]
     assert run.asked == ([] if uses_child else expected)
     assert evaluator.status().comparison_problem is None

@@ -27,10 +27,10 @@ from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.first_peer import scores
 from p2pdiloco_daemon.first_peer.best_model import Scale, best_path, read_best
 from p2pdiloco_daemon.first_peer.curves import CurveWriter, curves_path
+from p2pdiloco_daemon.first_peer.evaluation_child import EvaluationOptions, Findings, GaveWay
 from p2pdiloco_daemon.first_peer.evaluation_loop import EvaluationLoop
 from p2pdiloco_daemon.first_peer.evaluator import Evaluator
-from p2pdiloco_daemon.first_peer.scoring import Findings, GaveWay, ScoreOptions
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
@@ -121,10 +121,10 @@ class Run:
         now = asyncio.get_running_loop().time()
         return None if self.is_learner_starting else self.account.costs(now)
 
-    def _measured(self, loss: float) -> Measured:
-        return Measured(loss + 2 * (self.precision == "4bit"), precision=self.precision)
+    def _score_of(self, loss: float) -> HeldOutScore:
+        return HeldOutScore(loss + 2 * (self.precision == "4bit"), precision=self.precision)
 
-    async def examine(self, anchors: Sequence[Vector], wanted: ScoreOptions) -> Findings:
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         self.num_scores += 1
         self.num_base_scores += wanted.base
         if self.finishes_meanwhile and not wanted.is_urgent:
@@ -138,8 +138,8 @@ class Run:
         if self.fails_at == "node":
             raise GaveWay("the node has started")
         found = Findings(
-            merged=self._measured(float(anchors[0][0])) if anchors else None,
-            base=self._measured(BASE_LOSS) if wanted.base else None,
+            merged=self._score_of(float(anchors[0][0])) if anchors else None,
+            base=self._score_of(BASE_LOSS) if wanted.base else None,
         )
         if self.fails_at == "samples":
             return found._replace(problem="no cache")
@@ -445,6 +445,6 @@ def test_a_learner_gets_only_the_scores_that_are_paid_for_and_the_base_first(
 
 def test_the_result_names_the_accuracy_and_counts_its_examples(run: Run) -> None:
     run.node.condition, run.scale = Condition.FINISHED, Scale(accuracy_name="exact match")
-    run._measured = lambda loss: Measured(loss, 1 - loss / 10, num_examples=50)
+    run._score_of = lambda loss: HeldOutScore(loss, 1 - loss / 10, num_examples=50)
     words = run.follow([2]).status().comparison
     assert words.endswith("; exact match: 10.0% before, 80.0% after, on 50 examples")

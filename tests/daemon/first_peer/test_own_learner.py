@@ -16,21 +16,21 @@ import pytest
 
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
-from p2pdiloco_daemon.first_peer import own_learner, scoring
+from p2pdiloco_daemon.first_peer import evaluation_child, own_learner
+from p2pdiloco_daemon.first_peer.evaluation_child import EvaluationOptions, Findings
 from p2pdiloco_daemon.first_peer.own_learner import OwnLearner, Presence
-from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions
 from p2pdiloco_daemon.learner import lending
 from p2pdiloco_daemon.learner.learner import StoppedError
 from p2pdiloco_daemon.learner.lending import SAMPLE_SHARE, Lender, Request
 from p2pdiloco_daemon.learner.local_evaluations import LocalEvaluations
-from p2pdiloco_daemon.learner.messages import IncomingScored, Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore, IncomingScored
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 
 pytestmark = pytest.mark.loopback
 
 MODEL, BASE = ([np.zeros(3, np.float32), np.full(2, loss, np.float32)] for loss in (2, 9))
-FINAL = ScoreOptions(samples=True, is_final=True)
-BY_CHILD = Findings(Measured(1.0))
+FINAL = EvaluationOptions(samples=True, is_final=True)
+BY_CHILD = Findings(HeldOutScore(1.0))
 
 
 class Machine:
@@ -67,7 +67,7 @@ class Machine:
                 is_failing=False,
                 evaluations=LocalEvaluations(100, has_own_data=False),
                 sizes=(3, 2),
-                examine=self.learner,
+                evaluate_anchors=self.learner,
             )
             wanted = Presence.READY if is_up else Presence.EXPECTED
             await until(lambda: lender.callers and self.own.presence is wanted)
@@ -90,8 +90,8 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
     for name in ("BEAT_S", "POLL_S", "RETURN_S"):
         monkeypatch.setattr(own_learner, name, 0.01)
     monkeypatch.setattr(lending, "BEAT_S", 0.01)
-    monkeypatch.setattr(scoring, "examine", machine.child)
-    monkeypatch.setattr(scoring, "base_anchors", lambda *_: BASE)
+    monkeypatch.setattr(evaluation_child, "evaluate", machine.child)
+    monkeypatch.setattr(evaluation_child, "base_anchors", lambda *_: BASE)
 
     async def main(scene: Scene) -> None:
         watching = asyncio.create_task(machine.own.watch(machine.concluded, is_expected=False))
@@ -104,10 +104,14 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
 def test_who_scores_is_decided_anew_each_time(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         for num_children in (1, 2):
-            assert await machine.own.examine(MODEL, ScoreOptions()) == BY_CHILD
+            assert await machine.own.evaluate(MODEL, EvaluationOptions()) == BY_CHILD
             async with machine.node():
-                found = await machine.own.examine(MODEL, ScoreOptions(base=True, samples=True))
-            assert [found.merged, found.base] == [Measured(loss, None, "4bit") for loss in (2, 9)]
+                found = await machine.own.evaluate(
+                    MODEL, EvaluationOptions(base=True, samples=True)
+                )
+            assert [found.merged, found.base] == [
+                HeldOutScore(loss, None, "4bit") for loss in (2, 9)
+            ]
             [sample] = found.samples
             assert (sample.before.text, sample.after.text) == ("9.0", "2.0")
             assert machine.num_children == num_children
@@ -121,7 +125,7 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_
 ) -> None:
     async def scene(machine: Machine) -> None:
         machine.may_end.clear()
-        last = asyncio.create_task(machine.own.examine(MODEL, FINAL))
+        last = asyncio.create_task(machine.own.evaluate(MODEL, FINAL))
         await until(lambda: machine.num_children)
         async with machine.node(is_up=False) as lender:
             await asyncio.wait((last,), timeout=0.2)
@@ -137,15 +141,15 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_
 def test_the_final_evaluation_reuses_what_is_known_of_the_base(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         async with machine.node():
-            for wanted in (ScoreOptions(samples=True), ScoreOptions(base=True)):
-                assert (await machine.own.examine((), wanted)).problem is None
+            for wanted in (EvaluationOptions(samples=True), EvaluationOptions(base=True)):
+                assert (await machine.own.evaluate((), wanted)).problem is None
             assert machine.num_asked == 2
-            found = await machine.own.examine(MODEL, FINAL._replace(base=True))
+            found = await machine.own.evaluate(MODEL, FINAL._replace(base=True))
             assert machine.num_asked == 4
             [sample] = found.samples
             assert (found.base.loss, sample.before.text, sample.after.text) == (9, "9.0", "2.0")
             machine.precision = "bf16"
-            found = await machine.own.examine(MODEL, FINAL._replace(base=True))
+            found = await machine.own.evaluate(MODEL, FINAL._replace(base=True))
             assert found.base.precision == found.merged.precision == "bf16"
 
     play(scene)
@@ -158,10 +162,14 @@ def test_the_node_tells_its_costs_and_evaluates_the_part_that_is_asked_for(play:
             lender.learner.evaluations.account.charge(3.0, sample_share=0.25)
             costs = await machine.own.learner_costs()
             assert (costs.spent_s, costs.full_sample_s) == (3, 12) and not costs.affords(0.25)
-            found = await machine.own.examine(MODEL, ScoreOptions(base=True, sample_share=0.25))
+            found = await machine.own.evaluate(
+                MODEL, EvaluationOptions(base=True, sample_share=0.25)
+            )
             assert found.sample_share == 0.25 and machine.sample_shares == [0.25, 0.25]
             assert not machine.own.check_interval_s(), "a check takes longer than a part does"
-            assert (await machine.own.examine(MODEL, ScoreOptions(is_urgent=True))).merged.loss == 2
+            assert (
+                await machine.own.evaluate(MODEL, EvaluationOptions(is_urgent=True))
+            ).merged.loss == 2
             assert machine.own.check_interval_s() == pytest.approx(150)
         await until(lambda: machine.own.presence is Presence.ABSENT)
         assert machine.own.uses_child and not machine.own.check_interval_s()
@@ -191,10 +199,10 @@ def test_a_released_node_evaluates_the_full_sample_when_its_beats_allow(
             lender._health = lambda: b"1"
             await until(lambda: not machine.own._is_busy)
             assert (await machine.own.learner_costs()).affords(1)
-            found = await machine.own.examine(MODEL, ScoreOptions(sample_share=0.25))
+            found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=0.25))
             assert found.sample_share == 1 and machine.sample_shares == [1]
 
-    released = Stub(WATCH=b"w", SCORE=b"s", ANSWERS=b"a", COSTS=b"?")  # a node hangs up on this
+    released = Stub(WATCH=b"w", EVALUATE=b"s", ANSWERS=b"a", COSTS=b"?")  # a node hangs up on this
     monkeypatch.setattr(own_learner, "Request", released)
     play(scene)
 
@@ -203,7 +211,7 @@ def test_a_node_that_ends_during_a_score_fails_it_with_the_reason(play: Play) ->
     async def scene(machine: Machine) -> None:
         machine.may_end.clear()
         async with machine.node():
-            score = asyncio.create_task(machine.own.examine(MODEL, ScoreOptions()))
+            score = asyncio.create_task(machine.own.evaluate(MODEL, EvaluationOptions()))
             await until(lambda: machine.num_asked)
         with pytest.raises(ConnectionError, match="node ended during the evaluation"):
             await score
@@ -232,10 +240,10 @@ def test_the_socket_is_private_and_outlives_wrong_requests(play: Play) -> None:
                     caller.sendall(words)
             for part in (b"", SAMPLE_SHARE.pack(0.0), SAMPLE_SHARE.pack(float("nan"))):
                 with pytest.raises(ConnectionError, match="on this machine"):
-                    await machine.own._ask(Request.SCORE_PART + part, MODEL)
+                    await machine.own._ask(Request.EVALUATE_PART + part, MODEL)
             with pytest.raises(ConnectionError, match="on this machine"):
-                await machine.own.examine(MODEL[:1], ScoreOptions())
-            assert (await machine.own.examine(MODEL, ScoreOptions())).merged.loss == 2
+                await machine.own.evaluate(MODEL[:1], EvaluationOptions())
+            assert (await machine.own.evaluate(MODEL, EvaluationOptions())).merged.loss == 2
 
     play(scene)
 
@@ -250,8 +258,8 @@ def test_the_child_takes_over_the_final_score_from_what_hangs(play: Play, what: 
             await asyncio.Event().wait()
 
         async with machine.node() as lender:
-            lender.learner.examine = hang
-            assert await machine.own.examine(MODEL, FINAL) == BY_CHILD
+            lender.learner.evaluate_anchors = hang
+            assert await machine.own.evaluate(MODEL, FINAL) == BY_CHILD
 
     play(scene)
 
@@ -259,15 +267,15 @@ def test_the_child_takes_over_the_final_score_from_what_hangs(play: Play, what: 
 def test_nothing_waits_for_a_third_hung_child(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     async def hang(*arguments: object) -> None:
         patiences.append(arguments[5])
-        raise scoring.ScorerHangs("hung")
+        raise evaluation_child.EvaluationHangs("hung")
 
     async def scene(machine: Machine) -> None:
         for _ in range(3):
-            with pytest.raises(scoring.ScorerHangs, match="hung twice"):
-                await machine.own.examine(MODEL, FINAL)
+            with pytest.raises(evaluation_child.EvaluationHangs, match="hung twice"):
+                await machine.own.evaluate(MODEL, FINAL)
 
     patiences: list[object] = []
-    monkeypatch.setattr(scoring, "examine", hang)
+    monkeypatch.setattr(evaluation_child, "evaluate", hang)
     play(scene)
     assert patiences == [1, 2]
 
@@ -276,9 +284,9 @@ def test_nothing_waits_for_a_third_hung_child(play: Play, monkeypatch: pytest.Mo
 def test_a_node_that_is_asked_to_stop_has_not_failed(play: Play, anchors: list[Vector]) -> None:
     async def scene(machine: Machine) -> None:
         async with machine.node() as lender:
-            lender.learner.examine = AsyncMock(side_effect=StoppedError())
+            lender.learner.evaluate_anchors = AsyncMock(side_effect=StoppedError())
             with pytest.raises(own_learner.GaveWay, match="pauses or leaves"):
-                await machine.own.examine(anchors, ScoreOptions(base=True))
+                await machine.own.evaluate(anchors, EvaluationOptions(base=True))
 
     play(scene)
 

@@ -55,4 +55,4 @@ def test_a_learner_that_was_stopped_has_not_died(learner_with: Callable[..., Lea
     learner = learner_with()
     learner._stopping.set()
     with pytest.raises(StoppedError):
-        asyncio.run(learner.examine([], wants_answers=False))
+        asyncio.run(learner.evaluate_anchors([], wants_answers=False))

@@ -29,7 +29,7 @@ from p2pdiloco.strategies.quorum.records import line_of
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.learner import learner as learners
 from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.shell.node_shell import INBOX_MAX, SENDS_PER_PEER_MAX
 from p2pdiloco_daemon.storage import disk_queue
@@ -149,36 +149,36 @@ def test_a_node_answers_itself_with_its_fallback_until_that_is_dropped(tmp_path:
 
 
 def test_a_score_is_of_the_heads_that_the_core_knows(tmp_path: Path) -> None:
-    async def diverged(anchors: object) -> Measured:
-        return Measured(float("nan"))
+    async def diverged(anchors: object) -> HeldOutScore:
+        return HeldOutScore(float("nan"))
 
     async def scenario(bench: Bench) -> None:
         history = make_history(1)
         hold_genesis(bench)
-        failed = await bench.answer(actions.ScoreModel(), events.ModelScored)
+        failed = await bench.answer(actions.EvaluateModel(), events.ModelEvaluated)
         assert failed.failure == "the learner is not running"
         bench.shell.held_out_loss = diverged
         await bench.storage.apply(history.records[0], history.payloads[0])
-        bench.want(actions.ScoreModel())
+        bench.want(actions.EvaluateModel())
         await asyncio.sleep(1)
         bench.core.state.registers[P].chain.append(history.records[0])
-        scored = await bench.told(events.ModelScored)
+        scored = await bench.told(events.ModelEvaluated)
         assert (scored.loss, scored.digests[P]) == (float("inf"), history.records[0].digest)
 
     play(tmp_path, scenario)
 
 
 def test_a_check_waits_for_a_slow_score_and_names_its_precision(tmp_path: Path) -> None:
-    async def score(anchors: object) -> Measured:
+    async def score(anchors: object) -> HeldOutScore:
         await asyncio.sleep(1200)
-        return Measured(2.0, precision="4bit")
+        return HeldOutScore(2.0, precision="4bit")
 
     async def scenario(bench: Bench) -> None:
         hold_genesis(bench)
         bench.shell.held_out_loss = score
-        bench.want(actions.ScoreModel())
+        bench.want(actions.EvaluateModel())
         await asyncio.sleep(1201)
-        scored = await bench.told(events.ModelScored)
+        scored = await bench.told(events.ModelEvaluated)
         assert (scored.loss, scored.precision) == (2.0, "4bit")
 
     play(tmp_path, scenario)

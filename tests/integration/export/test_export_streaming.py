@@ -135,7 +135,7 @@ def test_the_export_is_whole_before_it_is_scored(
         shutil.copytree(tmp_path / "out", tmp_path / "if killed")
         raise RuntimeError("no such kernel")
 
-    monkeypatch.setattr(checkpoint, "load_to_score", fail)
+    monkeypatch.setattr(checkpoint, "load_to_evaluate", fail)
     monkeypatch.setattr(progress, "LINE_EVERY_S", 0.0)
     assert export(member, tmp_path / "out") == 0
     said = capsys.readouterr()
@@ -186,5 +186,5 @@ def test_train_exports_without_a_score_after_its_scorer_has_failed(
     model = train_export._Model(tmp_path, tmp_path, 1)
     monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: (model, ""))
     final = train_export.FinalExport(file=tmp_path / "run.toml", directory=tmp_path, out=None)
-    asyncio.run(final.write(may_score=False))
+    asyncio.run(final.write(may_evaluate=False))
     assert final.exit_code == 0

@@ -56,7 +56,7 @@ def test_a_hung_learner_is_restarted(
             stage.learner.snapshot(0, 0)
             if words == "evaluating":
                 with pytest.raises(P2PDilocoError, match="the learner died"):
-                    await stage.learner.examine(stage.values, wants_answers=True)
+                    await stage.learner.evaluate_anchors(stage.values, wants_answers=True)
             died = await stage.next(Died)
             assert "hung" in died.reason and words in died.reason
             assert stage.learner.is_failing == (words in ("loading", "warming up"))

@@ -246,15 +246,17 @@ def test_it_scores_another_model_and_keeps_its_own(play: Play) -> None:
 
     async def scene(stage: Stage) -> None:
         await stage.steps(2)
-        while_training = await stage.learner.score(stage.values)
+        while_training = await stage.learner.score_of(stage.values)
         stage.learner.pause()
         before = await own_values(stage)
         ruined = [np.full_like(values, np.nan) for values in stage.values]
-        scores = await asyncio.gather(*map(stage.learner.score, (ruined, stage.values)))
+        scores = await asyncio.gather(*map(stage.learner.score_of, (ruined, stage.values)))
         assert np.isnan(scores[0].loss) and 1 < scores[1].loss == while_training.loss < 7
         after = await own_values(stage)
         assert (after.values == before.values).all() and after.tokens == before.tokens
-        part = await stage.learner.examine(stage.values, wants_answers=False, sample_share=0.25)
+        part = await stage.learner.evaluate_anchors(
+            stage.values, wants_answers=False, sample_share=0.25
+        )
         costs = stage.learner.evaluations.account.costs(now=0.0)
         assert part.loss != scores[1].loss and costs.full_sample_s == 4 * part.seconds
         assert costs.spent_s > part.seconds and stage.learner.evaluations.account.sample_tokens

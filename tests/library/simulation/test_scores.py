@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from p2pdiloco.protocol.events import ModelScored, ScoringChanged
+from p2pdiloco.protocol.events import EvaluatingChanged, ModelEvaluated
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.night import new_night
 from p2pdiloco.simulation.world import World
@@ -21,10 +21,10 @@ def evening(seed: int) -> tuple[World, Machine, Machine]:
 
 
 def stop_for(seconds: float, world: World, machine: Machine, scores: bool) -> None:
-    world.handle(machine, ScoringChanged(scores))
+    world.handle(machine, EvaluatingChanged(scores))
     machine.learner.stalled += 1
     world.run(world.now + seconds)
-    world.handle(machine, ScoringChanged(False))
+    world.handle(machine, EvaluatingChanged(False))
     machine.learner.stalled -= 1
     world.training.go_on(machine)
 
@@ -46,7 +46,7 @@ def test_nobody_merges_alone_during_a_score(seed: int, seconds: float, scores: b
 
 def test_a_learner_that_dies_in_a_score_is_not_waited_for() -> None:
     world, own, _ = evening(1)
-    world.handle(own, ScoringChanged(True))
+    world.handle(own, EvaluatingChanged(True))
     assert own.node.state.learner.excused_until > world.now
     world.training.kill(own)
     assert own.node.state.learner.excused_until < world.now
@@ -58,7 +58,7 @@ def test_the_first_peer_checks_as_often_as_the_budget_allows(
     world, _, friend = evening(1)
     score, scored_at = world.model_checks._score, []
 
-    def in_a_learner(machine: Machine) -> ModelScored:
+    def in_a_learner(machine: Machine) -> ModelEvaluated:
         scored_at.append(world.now)
         return replace(score(machine), interval_s=100.0)
 

@@ -13,7 +13,7 @@ from benchmarks.harness.takeover_trials import (
     run_takeover_trial,
 )
 from p2pdiloco.protocol.credentials import NEVER
-from p2pdiloco.protocol.events import ModelScored
+from p2pdiloco.protocol.events import ModelEvaluated
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import Revocation
 from p2pdiloco.protocol.wire import Heartbeat, Message, RoundOpened, head_of
@@ -217,7 +217,7 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     world.run(until=80.0)
     lone, score, changes = digests(world, alone), world.model_checks._score, [{"loss": 0.1}]
 
-    def in_4_bits_from_the_second(machine: Machine) -> ModelScored:
+    def in_4_bits_from_the_second(machine: Machine) -> ModelEvaluated:
         change = changes.pop() if changes else {"precision": "4bit"}
         return replace(score(machine), **change) if machine is other else score(machine)
 
@@ -269,10 +269,10 @@ def split_pair(
     for machine, step_s in zip(pair, (0.5, 1.0), strict=True):
         machine.learner.step_s, machine.learner.tokens_per_step = step_s, 128
 
-    def score(machine: Machine) -> ModelScored:
+    def score(machine: Machine) -> ModelEvaluated:
         heads = [r.chain.head for r in world.node(machine.name).state.registers]
         lone = [losses[h.synchronizer == light.name] for h in heads if not h.witnesses]
-        return ModelScored(max(lone, default=2.0), tuple(head.digest for head in heads))
+        return ModelEvaluated(max(lone, default=2.0), tuple(head.digest for head in heads))
 
     monkeypatch.setattr(world.model_checks, "_score", score)
     for machine in (heavy, light, *(m for m in world.machines.values() if m.is_observer)):

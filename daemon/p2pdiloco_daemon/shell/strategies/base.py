@@ -76,7 +76,7 @@ class StrategyHandlers(ABC):
                 post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
             case messages.Alive(activity) if self._is_evaluating != (activity == _EVALUATING):
                 self._is_evaluating = activity == _EVALUATING
-                post(events.ScoringChanged(self._is_evaluating))
+                post(events.EvaluatingChanged(self._is_evaluating))
             case messages.BatchesSeen(tag):
                 post(events.BatchesSeen(tag))
             case messages.LoopEnded():

@@ -21,7 +21,7 @@ DROP_RETRY_S = 5.0
 
 
 class Checks:
-    """Carries out the actions `KeepFallback`, `DropFallback` and `ScoreModel`."""
+    """Carries out the actions `KeepFallback`, `DropFallback` and `EvaluateModel`."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
@@ -64,24 +64,24 @@ class Checks:
         await self._storage.disk.run(lambda: None)  # The writes are queued before this.
         return bool(self._storage.disk.error)
 
-    async def score(self) -> None:
-        """Evaluates the current model, and posts `ModelScored` with its loss or with the
+    async def evaluate(self) -> None:
+        """Evaluates the current model, and posts `ModelEvaluated` with its loss or with the
         failure."""
         try:
             model = await self._model()
-            measured = await self._shell.held_out_loss([held.state.anchor for held in model])
+            score = await self._shell.held_out_loss([held.state.anchor for held in model])
         except Expected as error:
-            self._shell.post(events.ModelScored(None, failure=reason_of(error)))
+            self._shell.post(events.ModelEvaluated(None, failure=reason_of(error)))
             return
         digests = tuple(records[-1].digest if records else state.digest for state, records in model)
-        if measured is None:
-            self._shell.post(events.ModelScored(None, digests))
+        if score is None:
+            self._shell.post(events.ModelEvaluated(None, digests))
             return
-        loss = measured.loss if math.isfinite(measured.loss) else math.inf
-        scored = events.ModelScored(
-            loss, digests, precision=measured.precision, interval_s=self._shell.check_interval_s()
+        loss = score.loss if math.isfinite(score.loss) else math.inf
+        evaluated = events.ModelEvaluated(
+            loss, digests, precision=score.precision, interval_s=self._shell.check_interval_s()
         )
-        self._shell.post(scored)
+        self._shell.post(evaluated)
 
     async def _model(self) -> Checkpoint:
         """Waits until all fragments are held, and the core has learnt of their newest merges."""

@@ -79,8 +79,8 @@ class QuorumHandlers(StrategyHandlers):
                 self._shell.start(self._checks.keep_fallback(), "keep a fallback")
             case actions.DropFallback():
                 self._shell.start(self._checks.drop_fallback(), "drop the fallback")
-            case actions.ScoreModel():
-                self._shell.start(self._checks.score(), "evaluate the model")
+            case actions.EvaluateModel():
+                self._shell.start(self._checks.evaluate(), "evaluate the model")
             case actions.DropRound(round_id):
                 self._storage.rounds.drop(round_id)
             case actions.CommitRecord(record):

@@ -9,7 +9,7 @@ from benchmarks.harness.drifting_trainer import SCALED_RUN, drifting_swarm, memb
 from benchmarks.harness.virtual_swarm import Member
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.spec import SecuritySpec
-from p2pdiloco_daemon.learner.messages import Alive, Measured
+from p2pdiloco_daemon.learner.messages import Alive, HeldOutScore
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.system.processes.watchdog import Activity
@@ -25,9 +25,9 @@ def scoring(each: Member, refuses: bool) -> Member:
     """If it `refuses`, the member finds that any lone work of another doubles the loss."""
 
     def tamper(shell: NodeShell) -> None:
-        async def score(anchors: object) -> Measured:
+        async def score(anchors: object) -> HeldOutScore:
             lone = {r.synchronizer for r in records_of(shell) if not r.witnesses}
-            return Measured(2.0 if refuses and lone - {shell.node.state.me} else 1.0)
+            return HeldOutScore(2.0 if refuses and lone - {shell.node.state.me} else 1.0)
 
         shell.held_out_loss = score
 

@@ -21,15 +21,20 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.first_peer import scoring
-from p2pdiloco_daemon.first_peer.scoring import Findings, ScoreOptions, ScoreRequest, examine
-from p2pdiloco_daemon.learner.messages import Measured
+from p2pdiloco_daemon.first_peer import evaluation_child
+from p2pdiloco_daemon.first_peer.evaluation_child import (
+    EvaluationOptions,
+    EvaluationRequest,
+    Findings,
+    evaluate,
+)
+from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
 
-EVERYTHING = ScoreOptions(base=True, samples=True, is_urgent=True)
+EVERYTHING = EvaluationOptions(base=True, samples=True, is_urgent=True)
 LENGTH = 40
 
 
@@ -75,14 +80,14 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Run:
 @pytest.mark.loopback
 @pytest.mark.essential
 def test_one_child_scores_both_models_and_has_each_answer(chat: Run) -> None:
-    found = asyncio.run(examine(chat.spec, chat.directory, chat.trained, EVERYTHING))
+    found = asyncio.run(evaluate(chat.spec, chat.directory, chat.trained, EVERYTHING))
     assert len(found.samples) == 3 and not found.problem
     sample, prompt = found.samples[0], next(chat.task.prompts())
     assert sample.prompt == prompt.text and sample.before != sample.after
     pairs = (chat.base, found.base, sample.before), (chat.trained, found.merged, sample.after)
-    for anchors, measured, answer in pairs:
+    for anchors, score, answer in pairs:
         model = chat.model(anchors)
-        assert measured.loss == pytest.approx(chat.task.score(model).nats_per_token)
+        assert score.loss == pytest.approx(chat.task.score(model).nats_per_token)
         assert (answer.text, answer.is_cut) == chat.task.answer(model, prompt, math.inf)
 
 
@@ -91,17 +96,17 @@ def test_a_failure_after_the_score_does_not_lose_it(tmp_path: Path) -> None:
     run = Run(tmp_path, "text")
     genesis_path(run.directory, 0).unlink()
     diverged = [np.full_like(anchor, np.nan) for anchor in run.base]
-    found = asyncio.run(examine(run.spec, run.directory, diverged, EVERYTHING))
+    found = asyncio.run(evaluate(run.spec, run.directory, diverged, EVERYTHING))
     assert math.isnan(found.merged.loss) and "0.state" in found.problem
     assert found.base is None and not found.samples
 
 
 def test_the_base_is_scored_without_a_merged_model(chat: Run) -> None:
-    request = ScoreRequest(chat.directory, ScoreOptions(base=True, is_urgent=True))
+    request = EvaluationRequest(chat.directory, EvaluationOptions(base=True, is_urgent=True))
     loss = chat.task.score(chat.model(chat.base)).nats_per_token
-    found = scoring._score_here(request, lambda _: None)
+    found = evaluation_child._evaluate_here(request, lambda _: None)
     assert found == Findings(
-        base=Measured(pytest.approx(loss), 0.0, num_examples=len(chat.task.held_out))
+        base=HeldOutScore(pytest.approx(loss), 0.0, num_examples=len(chat.task.held_out))
     )
 
 
@@ -125,8 +130,10 @@ def test_a_part_of_the_sample_is_fixed_and_costs_that_part_of_the_tokens(
 
 
 def test_the_child_evaluates_the_part_that_is_asked_for(chat: Run) -> None:
-    wanted = ScoreOptions(base=True, is_urgent=True, sample_share=0.2)
-    found = scoring._score_here(ScoreRequest(chat.directory, wanted), lambda _: None)
+    wanted = EvaluationOptions(base=True, is_urgent=True, sample_share=0.2)
+    found = evaluation_child._evaluate_here(
+        EvaluationRequest(chat.directory, wanted), lambda _: None
+    )
     expected = chat.task.score_part(chat.model(chat.base), 0.2)
     assert found.base.loss == pytest.approx(expected.nats_per_token) and found.sample_share == 0.2
 
@@ -169,6 +176,6 @@ def test_an_answer_ends_with_its_turn_or_is_cut_by_length_or_time(chat: Run) -> 
 
 
 def test_the_child_evaluates_on_the_device_that_is_asked_for(chat: Run) -> None:
-    request = ScoreRequest(chat.directory, ScoreOptions(is_urgent=True), device="cuda:99")
+    request = EvaluationRequest(chat.directory, EvaluationOptions(is_urgent=True), device="cuda:99")
     with pytest.raises(UserError, match="--device cuda:99 cannot be used"):
-        scoring._score_here(request, lambda _: None)
+        evaluation_child._evaluate_here(request, lambda _: None)

@@ -1,11 +1,11 @@
 """Evaluates a model on held-out data, and generates its answers to prompts, in a child process.
 
-The bootstrap peer loads no model itself. `examine` starts the child, which runs `_score_here`. This
-is the way to evaluate whenever the owner's learner is not available; see `own_learner.py`.
+The bootstrap peer loads no model itself. `evaluate` starts the child, which runs `_evaluate_here`.
+This is the way to evaluate whenever the owner's learner is not available; see `own_learner.py`.
 
-To *score* is to evaluate. A model is passed as its *anchors*, which are the merged weights of each
-fragment, and the *base* is the model before training. The module also tells whether a run can be
-evaluated at all, and whether this machine has the memory for it.
+A model is passed as its *anchors*, which are the merged weights of each fragment, and the *base* is
+the model before training. The module also tells whether a run can be evaluated at all, and whether
+this machine has the memory for it.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ from p2pdiloco.planning.evaluation import FULL_SAMPLE
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.learner.lending import mapped_anchors
-from p2pdiloco_daemon.learner.messages import Answers, Measured
-from p2pdiloco_daemon.limits.estimates import scorer_bytes
+from p2pdiloco_daemon.learner.messages import Answers, HeldOutScore
+from p2pdiloco_daemon.limits.estimates import evaluation_bytes
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage.files import disk_access
@@ -76,11 +76,11 @@ class NotEnoughMemory(UserError):
     """This machine does not have enough free memory for an evaluation now."""
 
 
-class ScorerHangs(UserError):
+class EvaluationHangs(UserError):
     """The child process hung before it had any result."""
 
 
-class ScoreOptions(NamedTuple):
+class EvaluationOptions(NamedTuple):
     """How to evaluate, and what to do besides evaluating the given anchors."""
 
     base: bool = False
@@ -98,9 +98,9 @@ class ScoreOptions(NamedTuple):
 class Findings(NamedTuple):
     """The results of one evaluation. Whatever was not asked for, or not reached, stays empty."""
 
-    merged: Measured | None = None
+    merged: HeldOutScore | None = None
     """The result of the given anchors."""
-    base: Measured | None = None
+    base: HeldOutScore | None = None
     samples: tuple[Sample, ...] = ()
     problem: str | None = None
     """Why the evaluation ended before it had everything that was wanted."""
@@ -108,11 +108,11 @@ class Findings(NamedTuple):
     """The part of the held-out sample on which the results were computed."""
 
 
-class ScoreRequest(NamedTuple):
+class EvaluationRequest(NamedTuple):
     """What the child process is asked to do."""
 
     directory: Path
-    wanted: ScoreOptions
+    wanted: EvaluationOptions
     has_anchors: bool = False
     """Whether the child's stdin is a file with the weights to evaluate."""
     is_dry: bool = False
@@ -121,7 +121,9 @@ class ScoreRequest(NamedTuple):
     device: str = "auto"
 
 
-SCORE = ChildFunction("p2pdiloco_daemon.first_peer.scoring", ScoreRequest, Findings, Findings)
+EVALUATE = ChildFunction(
+    "p2pdiloco_daemon.first_peer.evaluation_child", EvaluationRequest, Findings, Findings
+)
 """The child's entry point. It sends `Findings` both as progress and as its result."""
 
 
@@ -140,20 +142,22 @@ async def why_no_room(spec: RunSpec, directory: Path, device: str) -> str | None
     If the host's memory is too small, a child looks for a GPU, which the daemon itself must not
     touch.
     """
-    if scorer_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
+    if evaluation_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
         return None
     try:
-        request = ScoreRequest(directory, ScoreOptions(is_urgent=True), is_dry=True, device=device)
-        return (await call_in_child(SCORE, request, DRY_TIMEOUTS)).problem
+        request = EvaluationRequest(
+            directory, EvaluationOptions(is_urgent=True), is_dry=True, device=device
+        )
+        return (await call_in_child(EVALUATE, request, DRY_TIMEOUTS)).problem
     except (UserError, ChildFailed) as error:
         return str(error)
 
 
-async def examine(
+async def evaluate(
     spec: RunSpec,
     directory: Path,
     anchors: Sequence[Vector],
-    wanted: ScoreOptions,
+    wanted: EvaluationOptions,
     threads: int = 1,
     patience: int = 1,
     device: str = "auto",
@@ -173,18 +177,18 @@ async def examine(
         found = findings
         watchdog.progress(Activity.PLAYING if rolls_out else Activity.SCORING)
 
-    request = ScoreRequest(
+    request = EvaluationRequest(
         directory, wanted, has_anchors=bool(anchors), threads=threads, device=device
     )
-    opening = weights_file(directory, anchors, scorer_bytes(spec)) if anchors else nullcontext()
+    opening = weights_file(directory, anchors, evaluation_bytes(spec)) if anchors else nullcontext()
     try:
         async with opening as weights:
             findings = await call_in_child(
-                SCORE, request, stdin=weights, on_progress=keep, watchdog=watchdog
+                EVALUATE, request, stdin=weights, on_progress=keep, watchdog=watchdog
             )
     except (UserError, ChildFailed) as error:
         if not (found.merged or found.base):
-            error_type = ScorerHangs if isinstance(error, ChildHung) else UserError
+            error_type = EvaluationHangs if isinstance(error, ChildHung) else UserError
             raise error_type(str(error)) from error
         return found._replace(problem=str(error))
     # A child that returns normally reports only one problem: that the model does not fit.
@@ -234,7 +238,7 @@ def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) 
     return file
 
 
-def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Findings:
+def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None]) -> Findings:
     """Evaluates in the child process, and reports each result at once so that none is lost."""
     if not request.wanted.is_urgent:
         work_in_background()
@@ -245,23 +249,23 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
     from p2pdiloco.tasks import open_task
     from p2pdiloco_daemon.learner.answers import answers_of
     from p2pdiloco_daemon.learner.heartbeat import heartbeats
-    from p2pdiloco_daemon.preflight.room import NoRoom, load_to_score, room_to_score
+    from p2pdiloco_daemon.preflight.room import NoRoom, load_to_evaluate, room_to_evaluate
 
     quiet_libraries()
     torch.set_num_threads(request.threads)
     signed = read_signed_spec(request.directory)
     assert signed, "the bootstrap peer is running"
     try:
-        room = room_to_score(signed.spec, request.device)
+        room = room_to_evaluate(signed.spec, request.device)
     except NoRoom as error:
         return Findings(problem=f"the model {error}")
     if request.is_dry:
         return Findings()
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
     # An RL run is evaluated by its reward, and `_evaluate_reward` loads its own model.
-    model = None if signed.spec.traits.rolls_out else load_to_score(task, room)
+    model = None if signed.spec.traits.rolls_out else load_to_evaluate(task, room)
 
-    def evaluate(anchors: Sequence[Vector]) -> Measured:
+    def score_of(anchors: Sequence[Vector]) -> HeldOutScore:
         if model is None:
             return _evaluate_reward(task, room, anchors)
         set_weights(model, task.spec, anchors)
@@ -274,10 +278,10 @@ def _score_here(request: ScoreRequest, report: Callable[[Findings], None]) -> Fi
         if request.has_anchors:
             sizes = [fragment.size for fragment in fragments_of(signed.spec)]
             anchors = mapped_anchors(sys.stdin.fileno(), sizes)
-            found = found._replace(merged=evaluate(anchors))
+            found = found._replace(merged=score_of(anchors))
             report(found)
         if request.wanted.base:
-            found = found._replace(base=evaluate(base_anchors(request.directory, signed.spec)))
+            found = found._replace(base=score_of(base_anchors(request.directory, signed.spec)))
             report(found)
         if request.wanted.samples and request.has_anchors and model is not None:
             set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
@@ -299,15 +303,15 @@ def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
     return anchors
 
 
-def _evaluate_loss(task: "Task", model: "PreTrainedModel", sample_share: float) -> Measured:
+def _evaluate_loss(task: "Task", model: "PreTrainedModel", sample_share: float) -> HeldOutScore:
     score = task.score_part(model, sample_share)
     if score is None:
         raise UserError("the run's task has no held-out evaluation")
     accuracy = None if math.isnan(score.accuracy) else score.accuracy
-    return Measured(score.nats_per_token, accuracy, num_examples=score.num_examples)
+    return HeldOutScore(score.nats_per_token, accuracy, num_examples=score.num_examples)
 
 
-def _evaluate_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> Measured:
+def _evaluate_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> HeldOutScore:
     """Plays the held-out tasks, and returns the negated mean reward as the loss.
 
     Each call loads a new policy, because a generation engine takes over the model that it is given.
@@ -320,8 +324,8 @@ def _evaluate_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> M
         policy = task.policy(room.precision, room.device)
     set_weights(policy, task.spec, anchors)
     reward = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS).reward
-    return Measured(-reward, precision=room.precision)
+    return HeldOutScore(-reward, precision=room.precision)
 
 
 if __name__ == "__main__":
-    serve(SCORE, _score_here)
+    serve(EVALUATE, _evaluate_here)
