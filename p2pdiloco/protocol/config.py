@@ -93,6 +93,11 @@ class NodeConfig:
     """A tag that all nodes on one machine share. With 0, the node shares its machine with none."""
 
     @property
+    def bootstrap_peer(self) -> PeerId | None:
+        """The bootstrap peer, or None if there are no `genesis_donors`."""
+        return self.genesis_donors[0] if self.genesis_donors else None
+
+    @property
     def divides_batch(self) -> bool:
         """Whether an update may use only a part of the spec's batch."""
         return self.autoscales and self.batch_steps > 1

@@ -256,8 +256,7 @@ class Ending:
         self.explanation = sentence
 
     def _name_of(self, member: Member) -> str:
-        # The first peer that serves the initial weights is the bootstrap peer.
-        if member.peer in self.node.config.genesis_donors[:1]:
+        if member.peer == self.node.config.bootstrap_peer:
             return "the bootstrap peer"
         return name_and_id(member.peer, member.name)
 

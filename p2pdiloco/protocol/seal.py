@@ -28,7 +28,7 @@ def sealer_after(node: CoreState, sender: PeerId, heartbeat: Heartbeat) -> PeerI
         return None if sealer == sender else sealer
     ours = rank_of(node.heads)
     theirs = rank_of(heartbeat.heads)
-    if sender in node.config.genesis_donors[:1]:
+    if sender == node.config.bootstrap_peer:
         is_ours_better = node.is_confirmed and ours > theirs
         return sender if heartbeat.is_sealed and not is_ours_better else None
     is_theirs_better = heartbeat.is_confirmed and theirs > ours and node.cooled_down(sender)

@@ -250,8 +250,9 @@ class CoreState:
     @property
     def is_beside_first_peer(self) -> bool:
         """Whether the bootstrap peer is running on this node's machine."""
-        known = map(self.membership.members.get, self.config.genesis_donors[:1])
-        return any(m and m.alive(self.now) and self.shares_machine(m.heartbeat) for m in known)
+        peer = self.config.bootstrap_peer
+        member = None if peer is None else self.membership.members.get(peer)
+        return bool(member and member.alive(self.now) and self.shares_machine(member.heartbeat))
 
     def is_separate_observer(self, peer: PeerId) -> bool:
         """Returns whether the peer does not train, and has no training member on its machine."""

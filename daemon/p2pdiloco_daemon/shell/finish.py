@@ -139,13 +139,14 @@ async def _drop_old_model(shell: NodeShell) -> None:
 async def _is_undelivered(shell: NodeShell) -> bool:
     """Returns whether the bootstrap peer lacks the final model, and may still want it."""
     state = shell.node.state
-    if state.orders is None or not state.config.genesis_donors:
+    bootstrap_peer = state.config.bootstrap_peer
+    if state.orders is None or bootstrap_peer is None:
         return False  # In a run without orders, the bootstrap peer does not follow the merges.
     if _bootstrap_peer_has_model(shell):
         return False
     try:
         async with asyncio.timeout(ASK_S):
-            await shell.exchange.get(state.config.genesis_donors[0], "/v1/message", 0)
+            await shell.exchange.get(bootstrap_peer, "/v1/message", 0)
     except Expected as error:  # Only a bootstrap peer that follows the merges has that route.
         return not (isinstance(error, Refused) and error.status == HTTPStatus.NOT_FOUND)
     return True
@@ -154,8 +155,9 @@ async def _is_undelivered(shell: NodeShell) -> bool:
 def _bootstrap_peer_has_model(shell: NodeShell) -> bool:
     """Returns whether the bootstrap peer's last heartbeat shows it ending with our model."""
     state = shell.node.state
-    bootstrap_peer = state.membership.members.get(state.config.genesis_donors[0])
-    heartbeat = bootstrap_peer.heartbeat if bootstrap_peer else None
+    assert state.config.bootstrap_peer is not None
+    member = state.membership.members.get(state.config.bootstrap_peer)
+    heartbeat = member.heartbeat if member else None
     has_model = heartbeat is not None and heartbeat.is_drained and heartbeat.heads == state.heads
     return has_model and state.is_agreed  # The core notes the agreement only at its next beat.
 

@@ -101,7 +101,7 @@ class LineageChanges:
         donor = node.membership.members.get(node.end.sealed_by or change.donor or node.me)
         if donor is None or donor.heartbeat is None:
             return False
-        if donor.heartbeat.is_sealed and donor.peer in node.config.genesis_donors[:1]:
+        if donor.heartbeat.is_sealed and donor.peer == node.config.bootstrap_peer:
             return donor.heartbeat.heads != node.heads
         heads = zip(node.registers, donor.heartbeat.heads, strict=True)
         better = {register.index for register, head in heads if register.gains_from_head(head)}
