@@ -192,14 +192,14 @@ def _allowed(key: Mapping[str, Any]) -> str:
 
 def status_fields() -> Iterator[str]:
     """Yields the fields of the JSON and the metrics, from statuses in which all have a value."""
-    first_peer = dataclasses.replace(_sample(Status), counters={})
-    member = dataclasses.replace(first_peer, overview=None)
-    document = member.to_json() | {"overview": first_peer.to_json()["overview"]}
+    bootstrap_peer = dataclasses.replace(_sample(Status), counters={})
+    member = dataclasses.replace(bootstrap_peer, overview=None)
+    document = member.to_json() | {"overview": bootstrap_peer.to_json()["overview"]}
     yield "## JSON"
-    yield from _sections("", first_peer, document)
+    yield from _sections("", bootstrap_peer, document)
     metrics = {
         sample.name.removeprefix("p2pdiloco_"): [", ".join(sample.labels), family.documentation]
-        for status in (member, first_peer)
+        for status in (member, bootstrap_peer)
         for family in text_string_to_metric_families(metrics_text(status))
         for sample in family.samples
     }

@@ -94,14 +94,14 @@ def measure(workload: Workload, num_pairs: int, folder: Path) -> dict[str, Any]:
     plain, attached = Loop(copy.deepcopy(model), workload), Loop(model, workload)
     plain.turn(2)
     num_steps = max(STEPS_MIN, round(TURN_S / plain.turn(3)[0]))
-    first_peer = ["--listen", "127.0.0.1", "--port", "0", "--status-port", "0", "--no-follow"]
+    bootstrap_peer = ["--listen", "127.0.0.1", "--port", "0", "--status-port", "0", "--no-follow"]
     with p2pdiloco.attach(
         model,
         attached.optimizer,
         start=folder / "run.toml",
         directory=folder / "node",
         join_options="--listen 127.0.0.1:0 --port 0",
-        bootstrap_options=[*first_peer, "--dir", str(folder / "first-peer")],
+        bootstrap_options=[*bootstrap_peer, "--dir", str(folder / "first-peer")],
         say=lambda _line: None,
     ) as swarm:
         while not _status(swarm)["merges_total"]:

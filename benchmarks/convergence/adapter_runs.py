@@ -28,7 +28,7 @@ from benchmarks.convergence.adapter_cells import (
 from benchmarks.convergence.compiled_pass import CompiledPass
 from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
 from benchmarks.convergence.workloads import install
-from benchmarks.convergence.worth_runs import FIRST_PEER, SCRATCH, until_the_end, with_settings
+from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER, SCRATCH, until_the_end, with_settings
 from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_network import GOODPUT
@@ -158,10 +158,10 @@ def play(
         nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), spec.seed)
         nodes.save_period_s = SAVE_PERIOD_S if cell.away else run_s
         nodes.network.payload_scale = payload_scale
-        nodes.network.relay = nodes.peer(FIRST_PEER) if cell.is_relayed else None
+        nodes.network.relay = nodes.peer(BOOTSTRAP_PEER) if cell.is_relayed else None
 
         async def scenario() -> tuple[dict[str, Any], list[Vector]]:
-            nodes.start(*members, _first_peer(cell, spec, names))
+            nodes.start(*members, _bootstrap_peer(cell, spec, names))
             async with asyncio.TaskGroup() as absences:
                 for member, share in zip(members, cell.away, strict=False):
                     absences.create_task(_stay_away(nodes, member, share, run_s))
@@ -226,15 +226,15 @@ async def _stay_away(nodes: VirtualSwarm, member: Member, share: float, run_s: f
     nodes.start(member)
 
 
-def _first_peer(cell: AdapterCell, spec: RunSpec, names: list[str]) -> Member:
+def _bootstrap_peer(cell: AdapterCell, spec: RunSpec, names: list[str]) -> Member:
     """As a relay it announces its own part, and has its whole uplink for what it passes on."""
 
     def announce(shell: NodeShell) -> None:
         shell.node.state.uplink_mb_s = (
-            GOODPUT * _announced_mbit_s(cell, spec, names, FIRST_PEER) / 8
+            GOODPUT * _announced_mbit_s(cell, spec, names, BOOTSTRAP_PEER) / 8
         )
 
-    member = Member(FIRST_PEER, None, uplink_mbit_s=cell.uplink_mbit_s)
+    member = Member(BOOTSTRAP_PEER, None, uplink_mbit_s=cell.uplink_mbit_s)
     return replace(member, tamper=announce) if cell.is_relayed else member
 
 
@@ -243,9 +243,9 @@ def _announced_mbit_s(cell: AdapterCell, spec: RunSpec, names: list[str], me: st
     own = dict(zip(names, cell.uplinks_mbit_s, strict=False)).get(me, cell.uplink_mbit_s)
     if not cell.is_relayed:
         return own
-    uplink, others = cell.uplink_mbit_s * 1e6 / 8, {FIRST_PEER, *names} - {me}
+    uplink, others = cell.uplink_mbit_s * 1e6 / 8, {BOOTSTRAP_PEER, *names} - {me}
     load = RelayLoad(uplink=uplink, users=frozenset(names), is_dedicated=False)
-    routes = {peer: [] if FIRST_PEER in (me, peer) else [FIRST_PEER] for peer in others}
-    observers = {FIRST_PEER} - {me} if spec.features.streams_merges else set()
-    share = tightest_share(me, uplink, {FIRST_PEER: load}, routes, observers)
+    routes = {peer: [] if BOOTSTRAP_PEER in (me, peer) else [BOOTSTRAP_PEER] for peer in others}
+    observers = {BOOTSTRAP_PEER} - {me} if spec.features.streams_merges else set()
+    share = tightest_share(me, uplink, {BOOTSTRAP_PEER: load}, routes, observers)
     return min(own, (share.rate if share else uplink) * 8 / 1e6)

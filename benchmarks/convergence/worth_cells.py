@@ -12,7 +12,7 @@ from benchmarks.convergence.workloads import Workload
 TUNING_SEED = 0
 TOKENS_S = 2048
 """The speed of one machine."""
-FIRST_PEER_MBIT_S = 1000.0
+BOOTSTRAP_PEER_MBIT_S = 1000.0
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,14 @@ from typing import Any
 import numpy as np
 
 from benchmarks.convergence.workloads import LEARNERS, install
-from benchmarks.convergence.worth_cells import FIRST_PEER_MBIT_S, JOBS, TOKENS_S, Cell, Job, Rung
+from benchmarks.convergence.worth_cells import (
+    BOOTSTRAP_PEER_MBIT_S,
+    JOBS,
+    TOKENS_S,
+    Cell,
+    Job,
+    Rung,
+)
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.protocol.steering import decay_at
@@ -18,7 +25,7 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco_daemon.doctor.comparisons import weights_of
 
-FIRST_PEER = "first peer"
+BOOTSTRAP_PEER = "first peer"
 POLL_S = 0.25
 TIME_SHARE_MAX = 3.0
 """A swarm that has not ended after this multiple of its time has failed."""
@@ -53,8 +60,8 @@ def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
         Member(name, trainer, step_s / speed, uplink_mbit_s=cell.uplink_mbit_s)
         for name, trainer, speed in zip(names, trainers, cell.speeds, strict=True)
     ]
-    uplink = cell.uplink_mbit_s if cell.first_peer_is_at_home else FIRST_PEER_MBIT_S
-    members.append(Member(FIRST_PEER, None, uplink_mbit_s=uplink))
+    uplink = cell.uplink_mbit_s if cell.first_peer_is_at_home else BOOTSTRAP_PEER_MBIT_S
+    members.append(Member(BOOTSTRAP_PEER, None, uplink_mbit_s=uplink))
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory:
         nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), seed)
 

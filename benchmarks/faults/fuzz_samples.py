@@ -18,7 +18,9 @@ from p2pdiloco_bootstrap.membership import certificate, gate
 from p2pdiloco_bootstrap.membership.identity import Identity, verify, verify_with_key
 from p2pdiloco_daemon.rl.dispatch import turn_wire
 
-OWNER, MEMBER, INVITE_KEY, FIRST_PEER = (Identity.from_secret(bytes([n]) * 32) for n in range(4))
+OWNER, MEMBER, INVITE_KEY, BOOTSTRAP_PEER = (
+    Identity.from_secret(bytes([n]) * 32) for n in range(4)
+)
 PEER = PeerId(MEMBER.peer_id)
 RUN, DIGEST, NOW = "1" * 32, "2" * 64, 1_700_000_000
 ADDRESS = f"/ip4/192.0.2.7/tcp/7441/p2p/{PEER}"
@@ -50,8 +52,8 @@ ORDERS = (
 
 _GRANT = certificate.make_grant(OWNER, RUN, INVITE_KEY.public_key, NOW + 60)
 _NEWCOMER = certificate.make_certificate(RUN, _GRANT, INVITE_KEY, PEER)
-_COUNTERSIGNATURE = _NEWCOMER.countersign(FIRST_PEER, NOW)
-_SPONSOR = certificate.first_peer_certificate(OWNER, RUN, FIRST_PEER.peer_id)
+_COUNTERSIGNATURE = _NEWCOMER.countersign(BOOTSTRAP_PEER, NOW)
+_SPONSOR = certificate.bootstrap_peer_certificate(OWNER, RUN, BOOTSTRAP_PEER.peer_id)
 CERTIFICATES = (_NEWCOMER, _NEWCOMER.extended(_COUNTERSIGNATURE, _SPONSOR))
 HELLOS = tuple(gate.Hello(each.pack(), (1, 2)) for each in CERTIFICATES)
 VERDICTS = (gate.Verdict(None, _COUNTERSIGNATURE, ORDERS), gate.Verdict("a revoked member"))

@@ -50,9 +50,9 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.bootstrap_peer.owner_files import lock_after_commands
 from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.first_peer.owner_files import lock_after_commands
 from p2pdiloco_daemon.preflight import draft_check, signing
 from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -125,14 +125,16 @@ def make_run(work: Path, num_layers: int) -> None:
         swarm.first.leave()
 
 
-def learn(first_peer: Path, arm: str) -> dict[str, Any]:
+def learn(bootstrap_peer: Path, arm: str) -> dict[str, Any]:
     """For a process of its own."""
     quiet_libraries()
     row, free_bytes = LEARNERS[arm]
-    spec = signed_spec(first_peer)
+    spec = signed_spec(bootstrap_peer)
     fit = plan_fit(spec, Device(free_bytes, row.precision, traits=row), Preferences())
     inner = spec.inner.model_copy(update={"batch_size": fit.micro_batch_size})
-    task = open_task(spec.model_copy(update={"inner": inner}), RunFiles.in_directory(first_peer))
+    task = open_task(
+        spec.model_copy(update={"inner": inner}), RunFiles.in_directory(bootstrap_peer)
+    )
     stand_in_device.install(memory_bytes=free_bytes)
     libraries = _skip_arithmetic(quantizes_at_once=arm == "card")
     process, peaks, is_loaded = psutil.Process(), [0], threading.Event()

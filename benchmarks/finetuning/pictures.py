@@ -48,7 +48,7 @@ from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.data.pictures.detection import LABEL_QUESTION
 from p2pdiloco_bootstrap.membership.invite import PREFIX
-from p2pdiloco_daemon.first_peer.members_file import read_members
+from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.command import cli_command

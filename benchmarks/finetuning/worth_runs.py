@@ -11,7 +11,7 @@ from unittest.mock import patch
 from transformers import AutoTokenizer, PreTrainedModel
 
 from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, REAL_VALUES, STEP_S
-from benchmarks.convergence.worth_runs import FIRST_PEER, until_the_end, with_settings
+from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER, until_the_end, with_settings
 from benchmarks.finetuning.update_cost import measured_cost, whole_updates
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.learn.evaluate import total_loss
@@ -84,13 +84,15 @@ class Job:
         )
         nodes.network.payload_scale = scale = payload_scale(spec)
         batch_s = spec.inner.batch_steps * cost.mean_step_s(spec.inner.batch_steps)
-        first_peer = Member(FIRST_PEER, None, uplink_mbit_s=CELL.uplink_mbit_s * STEP_S / batch_s)
-        charged = replace(first_peer, step_s=cost.step_s, overhead_s=cost.overhead_s)
+        bootstrap_peer = Member(
+            BOOTSTRAP_PEER, None, uplink_mbit_s=CELL.uplink_mbit_s * STEP_S / batch_s
+        )
+        charged = replace(bootstrap_peer, step_s=cost.step_s, overhead_s=cost.overhead_s)
         members = [replace(charged, name=name, trainer=each) for name, each in trainers.items()]
         anchors = list[Vector]()
 
         async def scenario() -> dict[str, Any]:
-            nodes.start(*members, first_peer)
+            nodes.start(*members, bootstrap_peer)
             facts = await until_the_end(nodes, MEMBERS[0], self.workload.steps * batch_s)
             anchors.extend(each.copy() for each in nodes.anchors(MEMBERS[0]))
             return facts

@@ -26,7 +26,7 @@ from p2pdiloco_bootstrap.membership import relay_ticket
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_bootstrap.membership.relay_urls import default_relays
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
 from p2pdiloco_daemon.node.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.preflight.signing import read_signed_spec

@@ -6,9 +6,9 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 
 
-def signed_spec(first_peer: Path) -> RunSpec:
+def signed_spec(bootstrap_peer: Path) -> RunSpec:
     """Returns the spec that the bootstrap peer with this directory has signed."""
-    signed = read_signed_spec(first_peer)
+    signed = read_signed_spec(bootstrap_peer)
     if signed is None:
-        raise FileNotFoundError(f"{first_peer} holds no run")
+        raise FileNotFoundError(f"{bootstrap_peer} holds no run")
     return signed.spec

@@ -260,7 +260,7 @@ class VirtualSwarm:
                 storage.store.save_snapshot(state, None)
         identity, now = self.identity(member.name), asyncio.get_running_loop().time()
         self._names[identity.peer_id] = member.name
-        no_first_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
+        no_bootstrap_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
         orders, is_observer = self.order_log(), member.trainer is None
         invite = self.owner if is_observer else self.identity(f"{member.invite or member.name}'s")
         run_id, peer = self._signed.run_id, identity.peer_id
@@ -269,7 +269,7 @@ class VirtualSwarm:
         )
         self._credentials[peer] = make_certificate(run_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
-        node = restore(storage, self._signed, identity, no_first_peer, now, orders, is_observer)
+        node = restore(storage, self._signed, identity, no_bootstrap_peer, now, orders, is_observer)
         if self.network.payload_scale != 1 and node.state.config.adaptive:
             _weigh_payloads(node, self.network)
         if self.network.payload_scale != 1 and node.state.config.gossip:

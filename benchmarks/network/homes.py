@@ -46,7 +46,7 @@ NARROW_MBIT = 0.5
 34 kB through the relay. With the heartbeats that is about 0.7 Mbit/s."""
 
 
-def without_first_peer(homes: Homes, minutes: float) -> Figures:
+def without_bootstrap_peer(homes: Homes, minutes: float) -> Figures:
     found = _meet(homes)
     homes.swarm.first.leave()
     return found | _merged_within(homes, minutes)
@@ -108,7 +108,7 @@ def through_a_narrow_relay(homes: Homes, minutes: float) -> Figures:
 
 
 CASES: dict[str, tuple[Layout, Callable[[Homes, float], Figures], float]] = {
-    "relay": (Layout(), without_first_peer, 10),
+    "relay": (Layout(), without_bootstrap_peer, 10),
     "vpn": (Layout(has_relay=False, has_vpn=True), on_a_vpn, 1),
     "moved": (Layout(), after_a_move, 0),
     "moved-port": (Layout(has_relay=False, dialable=("owner", MEMBERS[0])), after_a_move, 0),

@@ -238,7 +238,7 @@ class Ending:
         node = self.node
         if self.is_finished or (node.orders and node.orders.has_finish):
             return False
-        is_owners = node.config.is_observer or node.is_beside_first_peer
+        is_owners = node.config.is_observer or node.is_beside_bootstrap_peer
         return is_owners and node.now < self._drained_at + MISSING_S
 
     def _await_partners(self) -> None:

@@ -248,7 +248,7 @@ class CoreState:
         return heartbeat.machine == self.config.machine
 
     @property
-    def is_beside_first_peer(self) -> bool:
+    def is_beside_bootstrap_peer(self) -> bool:
         """Whether the bootstrap peer is running on this node's machine."""
         peer = self.config.bootstrap_peer
         member = None if peer is None else self.membership.members.get(peer)

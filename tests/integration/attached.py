@@ -26,11 +26,11 @@ class Run:
     def __init__(self, root: Path, spec: str) -> None:
         self.root = root
         self.is_finishing = False
-        self.first_peer = BootstrapProcess(root, spec=spec)
-        self.daemons: list[Daemon] = [self.first_peer]
+        self.bootstrap_peer = BootstrapProcess(root, spec=spec)
+        self.daemons: list[Daemon] = [self.bootstrap_peer]
 
     def node(self, name: str) -> NodeProcess:
-        node = NodeProcess(self.root / name, self.first_peer.invite, options=["--attach"])
+        node = NodeProcess(self.root / name, self.bootstrap_peer.invite, options=["--attach"])
         self.daemons.append(node)
         assert node.page
         return node

@@ -56,7 +56,7 @@ def test_an_owner_at_home_is_told_the_ways_out_and_gets_a_new_invite(tmp_path: P
             assert len({line for line in first.words().split() if line.startswith(PREFIX)}) == 2
 
 
-def test_a_first_peer_warns_of_its_dependents_until_a_relay_joins(tmp_path: Path) -> None:
+def test_a_bootstrap_peer_warns_of_its_dependents_until_a_relay_joins(tmp_path: Path) -> None:
     with required_lab() as lab:
         rented = lab.public("relay")
         with Swarm(tmp_path, SPEC, machine=lab.public("owner"), port=PORT, launcher=PACED) as swarm:

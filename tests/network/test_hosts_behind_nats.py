@@ -75,7 +75,7 @@ def test_a_relay_that_comes_back_serves_two_hosts_behind_nats_again(
     asyncio.run(main())
 
 
-def test_a_member_that_can_be_dialed_relays_on_when_the_first_peer_dies(
+def test_a_member_that_can_be_dialed_relays_on_when_the_bootstrap_peer_dies(
     lab: Lab, tmp_path: Path
 ) -> None:
     """Though it may be that it dialed those for whom it relays, through the bootstrap peer."""

@@ -133,7 +133,7 @@ def reach(status: JsonObject) -> str:
 
 
 @pytest.mark.essential
-def test_two_nodes_behind_nats_merge_through_the_first_peer(swarm: LabSwarm) -> None:
+def test_two_nodes_behind_nats_merge_through_the_bootstrap_peer(swarm: LabSwarm) -> None:
     a, b = swarm.nodes["home-a"], swarm.nodes["home-b"]
     wait_until("the first to train", a.trains)
     wait_until("the second to train", b.trains)
@@ -196,7 +196,7 @@ def test_a_joiner_on_a_slow_link_reaches_the_head_and_fetches_little_more_than_t
 
 
 @pytest.mark.exhaustive
-def test_a_member_relays_on_when_the_first_peer_dies(swarm: LabSwarm) -> None:
+def test_a_member_relays_on_when_the_bootstrap_peer_dies(swarm: LabSwarm) -> None:
     a, b, town = (swarm.nodes[name] for name in ("home-a", "home-b", "town"))
     relay = peer_of(town)[-8:]
     for node in (a, b):

@@ -8,7 +8,7 @@ from p2pdiloco.protocol.orders import Order, OrderLog, Revocation
 from p2pdiloco_bootstrap.membership.certificate import (
     Certificate,
     Refusal,
-    first_peer_certificate,
+    bootstrap_peer_certificate,
     make_certificate,
     make_grant,
 )
@@ -42,9 +42,9 @@ class Owner:
         certificate = certificate or self.certificate(identity.peer_id)
         return Gate(identity, self.key.public_key, certificate, self.empty_log(), self.clock)
 
-    def first_peer(self, identity: Identity) -> Gate:
+    def bootstrap_peer(self, identity: Identity) -> Gate:
         """Its gate reads the owner's own log."""
-        certificate = first_peer_certificate(self.key, self.run_id, identity.peer_id)
+        certificate = bootstrap_peer_certificate(self.key, self.run_id, identity.peer_id)
         return Gate(identity, self.key.public_key, certificate, self.log, self.clock)
 
     def revoke(self, body: Revocation) -> Order:

@@ -14,8 +14,8 @@ from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, write_members
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE, remember_options
@@ -73,7 +73,7 @@ class SavedRun:
             (directory / "node.json").write_text(json.dumps({"core": core}))
         return directory
 
-    def first_peer(
+    def bootstrap_peer(
         self, num_merges: int = 1, at: Path | None = None, epoch: int = 0, **known: Any
     ) -> Path:
         default = directories.bootstrap_directory(self.signed.run_id)
@@ -82,8 +82,8 @@ class SavedRun:
         write_members(directory, MembersFile(**{"members": members} | known))
         return directory
 
-    def order(self, first_peer: Path, body: Any) -> None:
-        files = OwnerFiles(first_peer, self.signed)
+    def order(self, bootstrap_peer: Path, body: Any) -> None:
+        files = OwnerFiles(bootstrap_peer, self.signed)
         files.issue(files.orders(), self.owner, body)
 
     def _peer(self, directory: Path, num_merges: int, epoch: int) -> Path:

@@ -1,6 +1,6 @@
 """The bootstrap peer's side of the network: its DHT role, its key file and the initial weights.
 
-The peer itself is in `p2pdiloco_daemon.first_peer`.
+The peer itself is in `p2pdiloco_daemon.bootstrap_peer`.
 """
 
 from collections.abc import Mapping

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Literal
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.libp2p.limits import FIRST_PEER, MEMBER
+from p2pdiloco_bootstrap.libp2p.limits import BOOTSTRAP_PEER, MEMBER
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
@@ -91,7 +91,7 @@ def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]
     offers_relay = options.reachability == "public" or (
         options.reachability == "auto" and not is_local
     )
-    limits = FIRST_PEER if options.reachability == "public" else MEMBER
+    limits = BOOTSTRAP_PEER if options.reachability == "public" else MEMBER
     flags: dict[str, object] = {
         "listen": control,
         "id": options.identity_path,

@@ -32,7 +32,7 @@ class HostLimits:
         }
 
 
-FIRST_PEER = HostLimits(reservations=4096, circuits_per_peer=1024, connections=4096)
+BOOTSTRAP_PEER = HostLimits(reservations=4096, circuits_per_peer=1024, connections=4096)
 """The limits of a bootstrap peer or a dedicated relay.
 
 All of 1,000 members can stay connected, reach one another, and restart a few times.

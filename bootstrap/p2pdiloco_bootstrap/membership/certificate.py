@@ -129,7 +129,7 @@ def make_certificate(run_id: str, grant: Grant, invite: Identity, peer: str) -> 
     return Certificate(run_id, (ChainLink(Credential(PeerId(peer), grant, signature)),))
 
 
-def first_peer_certificate(owner: Identity, run_id: str, peer: str) -> Certificate:
+def bootstrap_peer_certificate(owner: Identity, run_id: str, peer: str) -> Certificate:
     """Returns the bootstrap peer's certificate, in which the owner is both invite and sponsor."""
     own = make_certificate(run_id, make_grant(owner, run_id, owner.public_key, NEVER), owner, peer)
     return Certificate(run_id, (ChainLink(own.credential, own.countersign(owner, 0)),))

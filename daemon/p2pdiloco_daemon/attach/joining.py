@@ -34,7 +34,7 @@ from p2pdiloco_daemon.attach.daemons import OwnDaemon
 from p2pdiloco_daemon.attach.group import Group
 from p2pdiloco_daemon.attach.leader import Leader
 from p2pdiloco_daemon.attach.link import Attachment, NodeLink
-from p2pdiloco_daemon.attach.owner import FirstPeer, write_run
+from p2pdiloco_daemon.attach.owner import BootstrapPeer, write_run
 from p2pdiloco_daemon.attach.samples import fingerprints
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, open_directory
 
@@ -89,7 +89,7 @@ class Membership:
         self.leader: Leader | None = None
         self._request = request
         self._group = group
-        self._bootstrap_peer: FirstPeer | None = None
+        self._bootstrap_peer: BootstrapPeer | None = None
         self._attachment: Attachment | None = None
         self._tell_at = time.monotonic() + TELL_S
         self._deadline = time.monotonic() + request.timeout_s
@@ -201,7 +201,7 @@ class Membership:
         """
         request = self._request
         if request.start:
-            self._bootstrap_peer = FirstPeer(request.start, request.bootstrap_options)
+            self._bootstrap_peer = BootstrapPeer(request.start, request.bootstrap_options)
             self.invite = self._wait(
                 self._bootstrap_peer.invite, lambda: "starting the bootstrap peer"
             )

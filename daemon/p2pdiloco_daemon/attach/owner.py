@@ -20,11 +20,15 @@ from p2pdiloco.recipes.drafts import is_sent_whole, script_draft
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.attach.daemons import OwnDaemon, user_of
-from p2pdiloco_daemon.first_peer.members_file import read_members
-from p2pdiloco_daemon.first_peer.owner_files import INVITE_DAYS, OwnerFiles
-from p2pdiloco_daemon.first_peer.run_file import first_peer_directory, owner_key_path, read_owner
+from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
+from p2pdiloco_daemon.bootstrap_peer.owner_files import INVITE_DAYS, OwnerFiles
+from p2pdiloco_daemon.bootstrap_peer.run_file import (
+    bootstrap_peer_directory,
+    owner_key_path,
+    read_owner,
+)
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.storage.directories import remember_first_peer
+from p2pdiloco_daemon.storage.directories import remember_bootstrap_peer
 
 
 def new_run(model: nn.Module, path: str | os.PathLike[str]) -> None:
@@ -73,7 +77,7 @@ def spec_text(path: Path, layout: ModuleLayout) -> str:
     return draft_text(script_draft(name, module, sizes, num_special, is_dense=is_dense))
 
 
-class FirstPeer:
+class BootstrapPeer:
     """The bootstrap peer of the run in a spec file. `invite` starts it if it is not running."""
 
     def __init__(self, path: Path, options: Sequence[str]) -> None:
@@ -82,13 +86,13 @@ class FirstPeer:
         chosen: Path | None = parser.parse_known_args(options)[0].dir
         draft = read_spec_file(path)
         owner = read_owner(path)
-        self._directory = chosen or first_peer_directory(draft.name, owner.public_key)
+        self._directory = chosen or bootstrap_peer_directory(draft.name, owner.public_key)
         self._key = owner_key_path(path)
         self._since = time.time()
         self._arguments = ["bootstrap", str(path), "--outlast", *options]
         self.daemon: OwnDaemon | None = None
         if chosen is None:
-            remember_first_peer(self._directory)
+            remember_bootstrap_peer(self._directory)
 
     def invite(self) -> str | None:
         """Returns the invite, or None until the peer serves. Raises UserError if it has ended."""

@@ -1,7 +1,6 @@
 """`p2pdiloco bootstrap FILE`: checks and signs a run's spec, and runs its bootstrap peer.
 
-`train` does the same through `add_peer_options`, `opened_run` and `serve`. In identifiers, the
-bootstrap peer is `first_peer`.
+`train` does the same through `add_peer_options`, `opened_run` and `serve`.
 
 Two kinds of relay appear here. `--relay` takes the ticket of a *dedicated relay*, a machine that
 runs `p2pdiloco relay` and through which this peer is dialed. `--meet-at` chooses the relays where
@@ -30,6 +29,13 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.bootstrap_peer.relay_choice import RelayChoice, choose_relays, named_relays
+from p2pdiloco_daemon.bootstrap_peer.run_file import (
+    bootstrap_peer_directory,
+    owner_key_path,
+    read_owner,
+)
 from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.options.kept_options import Typed, add_forget_option, recall_options
 from p2pdiloco_daemon.cli.options.numbers import count_of
@@ -43,9 +49,6 @@ from p2pdiloco_daemon.cli.options.ports import (
 from p2pdiloco_daemon.cli.options.tunnel import add_meeting_option
 from p2pdiloco_daemon.cli.runs.peer_place import free_port
 from p2pdiloco_daemon.cli.runs.tries import directory_for, note_given_keys
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
-from p2pdiloco_daemon.first_peer.relay_choice import RelayChoice, choose_relays, named_relays
-from p2pdiloco_daemon.first_peer.run_file import first_peer_directory, owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.launch import ANY_HARDWARE, Hardware
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.preflight.report import Report
@@ -60,11 +63,11 @@ from p2pdiloco_daemon.storage.directories import (
     directory_path,
     node_directory,
     owners_node,
-    remember_first_peer,
+    remember_bootstrap_peer,
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import (
-    KEPT_BY_FIRST_PEER,
+    KEPT_BY_BOOTSTRAP_PEER,
     bootstrap_words,
     remember_options,
 )
@@ -76,8 +79,8 @@ from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import say, styled, warn, warning_line
 
 if TYPE_CHECKING:
-    from p2pdiloco_daemon.first_peer.app import Companion
-    from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
+    from p2pdiloco_daemon.bootstrap_peer.app import Companion
+    from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
 
 PORT = 8600
 """The bootstrap peer's default port. It is fixed, so that there is one number to forward."""
@@ -151,7 +154,7 @@ def _add_run_options(parser: argparse._ActionsContainer) -> None:
         metavar="PORT",
         help=f"port of the status page on 127.0.0.1 (default: {PAGE_PORT}, or else a free one)",
     )
-    add_forget_option(parser, KEPT_BY_FIRST_PEER)
+    add_forget_option(parser, KEPT_BY_BOOTSTRAP_PEER)
 
 
 def _add_network_options(parser: argparse._ActionsContainer) -> None:
@@ -201,7 +204,7 @@ def find_run(arguments: argparse.Namespace) -> tuple[RunSpec, Identity]:
     """
     draft = read_spec_file(arguments.file)
     owner = read_owner(arguments.file)
-    unnumbered = arguments.dir or first_peer_directory(draft.name, owner.public_key)
+    unnumbered = arguments.dir or bootstrap_peer_directory(draft.name, owner.public_key)
     directory, differences = directory_for(draft, owner, unnumbered)
     arguments.dir = unnumbered if differences else directory
     return draft, owner
@@ -215,7 +218,7 @@ def opened_run(
     num_members: int = MEMBERS,
     hardware: Hardware = ANY_HARDWARE,
     get_forkserver: GetForkserver | None = None,
-) -> Iterator["FirstPeerOptions"]:
+) -> Iterator["BootstrapPeerOptions"]:
     """Locks the run's directory, and yields the options with which to run its bootstrap peer.
 
     A run that has not started yet is checked and signed first. The check forecasts the costs for a
@@ -276,7 +279,7 @@ def _settle_options(arguments: argparse.Namespace) -> None:
     # The saved options are a command line of `bootstrap`, so they need its parser, also in `train`.
     commands = argparse.ArgumentParser().add_subparsers()
     add_parser(commands)
-    recall_options(commands.choices["bootstrap"], arguments, KEPT_BY_FIRST_PEER)
+    recall_options(commands.choices["bootstrap"], arguments, KEPT_BY_BOOTSTRAP_PEER)
     if "port" in arguments.typed or arguments.announce:
         require_free(arguments.listen, arguments.port, "--port")
     else:
@@ -367,16 +370,16 @@ def _show_code(spec: RunSpec, base: Path) -> None:
 
 def _prepare_peer(
     arguments: argparse.Namespace, owner: Identity, signed: SignedSpec, directory: Path
-) -> "FirstPeerOptions":
+) -> "BootstrapPeerOptions":
     """Saves the choice of relays in the directory, and returns the bootstrap peer's options."""
     files = served_files(signed.spec, directory)
     own_node = None
     with suppress(UserError):  # The error means that the user has no home directory.
         own_node = owners_node(signed.run_id) or node_directory(signed.run_id)
     # Imported late, because hivemind takes seconds and mistakes should be reported at once.
-    from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
+    from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
 
-    return FirstPeerOptions(
+    return BootstrapPeerOptions(
         directory=directory,
         signed=signed,
         owner=owner,
@@ -397,19 +400,19 @@ def _prepare_peer(
     )
 
 
-def serve(options: "FirstPeerOptions", companion: "Companion | None" = None) -> None:
+def serve(options: "BootstrapPeerOptions", companion: "Companion | None" = None) -> None:
     """Runs the bootstrap peer until it is stopped, or until `companion` returns.
 
     `train` passes a companion that trains on this machine and exports the model.
     """
-    from p2pdiloco_daemon.first_peer.app import run_first_peer
+    from p2pdiloco_daemon.bootstrap_peer.app import run_bootstrap_peer
 
     configure_logging()
     # A peer that another program has started, such as the demo, must not become the default run of
     # the owner's commands.
     if options.supervisor_fd is None:
-        remember_first_peer(options.directory)
+        remember_bootstrap_peer(options.directory)
     # A line for each merge would scroll the invite away. The status page has them.
     logging.getLogger("p2pdiloco_daemon.shell.node_shell").setLevel(logging.WARNING)
     gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.
-    asyncio.run(run_first_peer(options, companion))
+    asyncio.run(run_bootstrap_peer(options, companion))

@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
+from p2pdiloco_daemon.bootstrap_peer.best_model import best_path, on_sample
+from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
 from p2pdiloco_daemon.cli.runs.freshness import newest_peer, saved_progress, why_not_final
 from p2pdiloco_daemon.cli.runs.local_runs import (
     LocalPeer,
@@ -33,8 +35,6 @@ from p2pdiloco_daemon.cli.runs.local_runs import (
 )
 from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
 from p2pdiloco_daemon.export.ollama import create_model, require_ollama
-from p2pdiloco_daemon.first_peer.best_model import best_path, on_sample
-from p2pdiloco_daemon.first_peer.scores import read_scores
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
@@ -377,7 +377,7 @@ def _default_run(arguments: argparse.Namespace) -> LocalRun:
     purpose = Purpose.READ if arguments.push is None else Purpose.CHANGE
     if arguments.best:
         with suppress(NoRunError):  # `_require_model` explains that nodes keep no best model.
-            return choose_run(arguments.wanted_run, Need.FIRST_PEER, purpose)
+            return choose_run(arguments.wanted_run, Need.BOOTSTRAP_PEER, purpose)
     return choose_run(arguments.wanted_run, Need.ANY, purpose)
 
 
@@ -387,7 +387,7 @@ def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
     if arguments.node:
         named = local.peers[0]
     elif arguments.best:
-        named = local.peer(Need.FIRST_PEER)
+        named = local.peer(Need.BOOTSTRAP_PEER)
     candidates = (named,) if named else local.peers
     for peer in candidates:
         _ask_to_save(peer.directory)

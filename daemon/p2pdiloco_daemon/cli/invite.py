@@ -8,9 +8,9 @@ from itertools import groupby, islice
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
+from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile
+from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, SHARED_INVITE
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
-from p2pdiloco_daemon.first_peer.members_file import MembersFile
-from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, SHARED_INVITE
 
 NAME_CHARS_MAX = 64
 """The longest name of an invite."""

@@ -13,11 +13,11 @@ from rich.text import Text
 from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco_daemon.bootstrap_peer.member_label import label_of
+from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile
+from p2pdiloco_daemon.bootstrap_peer.owner_files import ID_CHARS, InviteEntry, is_closed
 from p2pdiloco_daemon.cli.runs.local_runs import Purpose
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
-from p2pdiloco_daemon.first_peer.member_label import label_of
-from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile
-from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, InviteEntry, is_closed
 from p2pdiloco_daemon.status.figures import UNITS, JsonObject, plural
 
 UNCREDITED_SHARE = 0.01

@@ -7,11 +7,11 @@ import argparse
 import shlex
 from pathlib import Path
 
+from p2pdiloco_daemon.bootstrap_peer.run_file import owner_key_path
 from p2pdiloco_daemon.cli.drafting.run_draft import draft_run
 from p2pdiloco_daemon.cli.drafting.spec_file import write_draft
 from p2pdiloco_daemon.cli.options.draft_flags import add_abbreviations, add_draft_options
 from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
-from p2pdiloco_daemon.first_peer.run_file import owner_key_path
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.orders import Amendment, Rollback
+from p2pdiloco_daemon.bootstrap_peer.best_model import Scale
+from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
 from p2pdiloco_daemon.cli.runs.local_runs import Purpose
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
-from p2pdiloco_daemon.first_peer.best_model import Scale
-from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
 from p2pdiloco_daemon.storage.lock_probe import is_in_use

@@ -16,12 +16,12 @@ from pathlib import Path
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.bootstrap_peer.directory import FOLDER
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.runs.local_runs import Need, add_run_choice, take_directory
-from p2pdiloco_daemon.first_peer.directory import FOLDER
 from p2pdiloco_daemon.limits.files import why_ended
 from p2pdiloco_daemon.service.job import (
-    FIRST_PEER,
+    BOOTSTRAP_PEER,
     NODE,
     RELAY,
     ROLES,
@@ -41,7 +41,7 @@ from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 from p2pdiloco_daemon.storage.ownership import RELAY_FILE
 
 _ENDS = {"left": "this node has left its run", "finished": "this node's run is finished"}
-_MARKS = {RELAY: RELAY_FILE, NODE: JOIN_FILE, FIRST_PEER: FOLDER}
+_MARKS = {RELAY: RELAY_FILE, NODE: JOIN_FILE, BOOTSTRAP_PEER: FOLDER}
 """The file or folder that identifies each role's directory.
 
 A relay's directory also has the file of a node, so the relay comes first.
@@ -81,7 +81,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     for action, run in ((installing, run_install), (removing, run_remove), (showing, run_status)):
         action.set_defaults(run=run, role=None)
         roles = action.add_mutually_exclusive_group()
-        for role in (FIRST_PEER, RELAY):
+        for role in (BOOTSTRAP_PEER, RELAY):
             roles.add_argument(
                 f"--{role.name}",
                 dest="role",
@@ -192,7 +192,7 @@ def _chosen_peer(role: Role | None, chosen: Path) -> tuple[Role, Path]:
 
 def _default_directory(role: Role | None, wanted: str | None) -> Path:
     if role != RELAY:
-        return take_directory(wanted, Need.FIRST_PEER if role == FIRST_PEER else Need.NODE)
+        return take_directory(wanted, Need.BOOTSTRAP_PEER if role == BOOTSTRAP_PEER else Need.NODE)
     if wanted is not None:
         raise UserError("--run chooses a node or a bootstrap peer; for a relay, give --dir")
     return relay_directory()
@@ -223,7 +223,7 @@ def _start_once(role: Role, directory: Path) -> str:
     """Returns the message that the peer must be started by hand once before it can be a service."""
     what, command = {
         NODE: ("no node has joined a run", "join INVITE"),
-        FIRST_PEER: ("no bootstrap peer has saved its options", "bootstrap FILE"),
+        BOOTSTRAP_PEER: ("no bootstrap peer has saved its options", "bootstrap FILE"),
         RELAY: ("no relay has run", "relay"),
     }[role]
     where = shlex.quote(str(directory))

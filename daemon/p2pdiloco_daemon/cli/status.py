@@ -2,7 +2,7 @@
 
 It fetches the JSON document behind each peer's status page, which `status.view.Status` describes,
 and prints a summary as rows of a label and a text. If no peer answers, `saved_status` reads their
-directories instead. In names, `first_peer` is the bootstrap peer.
+directories instead.
 
 Only a bootstrap peer's document has the section "overview", its view of the whole run. The function
 `_overview` is unrelated, and returns the main rows of any peer.
@@ -52,8 +52,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     node, local = _chosen(arguments)
     status = read_status(node.port) if node and node.port is not None else None
-    first_peer = _first_peer_status(local) if local else None
-    main = status or first_peer
+    bootstrap_peer = _bootstrap_peer_status(local) if local else None
+    main = status or bootstrap_peer
     if not main:
         assert local
         # Imported late, because asking a running node needs neither pydantic nor the storage.
@@ -61,10 +61,10 @@ def run(arguments: argparse.Namespace) -> int:
 
         return show_saved(local, arguments.json)
     if arguments.json:
-        document = main | {"first_peer": first_peer} if status and first_peer else main
+        document = main | {"first_peer": bootstrap_peer} if status and bootstrap_peer else main
         print(json.dumps(document))
-    elif status and first_peer:
-        print(*summary(status), "", "The bootstrap peer:", *summary(first_peer), sep="\n")
+    elif status and bootstrap_peer:
+        print(*summary(status), "", "The bootstrap peer:", *summary(bootstrap_peer), sep="\n")
     else:
         print(*summary(main), sep="\n")
     if node and not status:
@@ -95,9 +95,9 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
     return node, LocalRun(tuple(peers))
 
 
-def _first_peer_status(local: LocalRun) -> JsonObject | None:
+def _bootstrap_peer_status(local: LocalRun) -> JsonObject | None:
     """Returns the status of the run's bootstrap peer, or None unless it runs here and answers."""
-    peer = local.peer(Need.FIRST_PEER)
+    peer = local.peer(Need.BOOTSTRAP_PEER)
     if not (peer and peer.is_running):
         return None
     with suppress(OSError, ValueError, KeyError, TypeError, RecursionError, UserError):

@@ -5,8 +5,8 @@ children. One forkserver starts all children, so torch and transformers are impo
 `train_spec.py` chooses the spec file, and `train_export.py` exports the model at the end.
 
 A repeated command resumes, because each step finds what an earlier start has left. The command line
-has options for three parties: the spec, the bootstrap peer (`first_peer`), and the owner's own
-node. The last functions here turn the node's options into *words*, the arguments of its `join`.
+has options for three parties: the spec, the bootstrap peer, and the owner's own node. The last
+functions here turn the node's options into *words*, the arguments of its `join`.
 
 `arguments.typed` names options that were given even if they equal their defaults, and
 `arguments.forget` names those whose remembered values are to be dropped.
@@ -26,6 +26,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
+from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
 from p2pdiloco_daemon.cli import bootstrap, join
 from p2pdiloco_daemon.cli.export import GGUF_TYPES, gguf_type
 from p2pdiloco_daemon.cli.invite import invite_name
@@ -35,7 +36,6 @@ from p2pdiloco_daemon.cli.runs.node_place import reserve_for_owner
 from p2pdiloco_daemon.cli.runs.tries import directory_for, owner_of
 from p2pdiloco_daemon.cli.train_export import FinalExport
 from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
-from p2pdiloco_daemon.first_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
 from p2pdiloco_daemon.limits.options import require_servable
 from p2pdiloco_daemon.preflight.launch import Hardware, require_gguf
 from p2pdiloco_daemon.storage.directories import directory_path
@@ -49,7 +49,7 @@ from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option, say, warn
 
 if TYPE_CHECKING:
-    from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
+    from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
 
 INVITES_MAX = 16
 """The most invites that `train` prints, because more would scroll out of a terminal.
@@ -57,7 +57,7 @@ INVITES_MAX = 16
 `p2pdiloco invite` makes any number of further ones.
 """
 
-_PEER_MODULE = "p2pdiloco_daemon.first_peer.app"
+_PEER_MODULE = "p2pdiloco_daemon.bootstrap_peer.app"
 """The module that imports torch and hivemind, which this process and its node both need."""
 
 
@@ -215,7 +215,7 @@ def _serve(
         export.device = _device_of_node(arguments, directory)
         options = replace(options, node_directory=directory, device=export.device)
         # Imported late, because hivemind takes seconds and mistakes should be reported at once.
-        from p2pdiloco_daemon.first_peer.own_part import OwnPart
+        from p2pdiloco_daemon.bootstrap_peer.own_part import OwnPart
 
         asked = _asked_of_node(arguments)
         words = [f"--dir={directory}", *asked, *_node_words(arguments, spec)]
@@ -263,7 +263,7 @@ def _node_generates(arguments: argparse.Namespace, spec: RunSpec, directory: Pat
     return "all" not in arguments.forget and "--rollouts" in (remembered_options(directory) or ())
 
 
-def _reserve_node(options: "FirstPeerOptions") -> Path:
+def _reserve_node(options: "BootstrapPeerOptions") -> Path:
     """Reserves a directory for the owner's node, and returns it.
 
     This must happen before the invites are printed. Otherwise a friend's `join` on this machine
@@ -284,7 +284,7 @@ def _require_own_names(names: list[str]) -> None:
         raise UserError(f"--invite takes {INVITES_MAX} names; `p2pdiloco invite` makes more")
 
 
-def _invitees(names: list[str], options: "FirstPeerOptions") -> tuple[str, ...]:
+def _invitees(names: list[str], options: "BootstrapPeerOptions") -> tuple[str, ...]:
     """Returns the names for which invites are printed.
 
     These are the names given now, or else those of the last start. Names of the form friend-N are

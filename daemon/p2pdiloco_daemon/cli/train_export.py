@@ -22,14 +22,14 @@ from pydantic import BaseModel
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE, read_model, write_model
+from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
+from p2pdiloco_daemon.bootstrap_peer.owner_files import ID_CHARS, OWNER_INVITE
 from p2pdiloco_daemon.cli.export import TERSE_FLAG
 from p2pdiloco_daemon.cli.runs.freshness import SavedProgress, newest_peer, saved_progress
 from p2pdiloco_daemon.cli.runs.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.cli.train_spec import numbered
 from p2pdiloco_daemon.export.launch import PUSH
-from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE, read_model, write_model
-from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
-from p2pdiloco_daemon.first_peer.owner_files import ID_CHARS, OWNER_INVITE
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.files import (
     logging_store_errors,

@@ -27,13 +27,13 @@ from p2pdiloco.recipes.sameness import run_changes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE
+from p2pdiloco_daemon.bootstrap_peer.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.cli.drafting.run_draft import draft_run
 from p2pdiloco_daemon.cli.drafting.spec_file import keys_set_by_options, name_from, write_draft
 from p2pdiloco_daemon.cli.options.draft_options import END_KEYS, DraftOptions
 from p2pdiloco_daemon.cli.options.settings import excluded_columns, shapes_with, with_settings
 from p2pdiloco_daemon.cli.runs.tries import directory_for
-from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
-from p2pdiloco_daemon.first_peer.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import say
@@ -236,17 +236,17 @@ def _spec_in(path: Path) -> RunSpec | None:
         return None
 
 
-def changed_data(file: Path, draft: RunSpec, first_peer: Path) -> Path | None:
+def changed_data(file: Path, draft: RunSpec, bootstrap_peer: Path) -> Path | None:
     """Returns a data file that was modified after the run was signed, or None.
 
-    `first_peer` is the directory of the run's bootstrap peer. Inside a data folder, hidden files
-    and the specs, keys and models that `train` itself writes are ignored.
+    `bootstrap_peer` is that peer's directory. Inside a data folder, hidden files and the specs,
+    keys and models that `train` itself writes are ignored.
     """
     # For NAME.toml this matches hidden files, NAME.toml, NAME.key and NAME-model, also with a
     # number after NAME.
     ours = re.compile(rf"\.|{re.escape(file.stem)}(-\d+)?(\.toml$|\.key$|-model)")
     with suppress(OSError):  # The run is not signed yet, or the data is gone.
-        signed_at = (first_peer / SIGNED_SPEC_FILE).stat().st_mtime
+        signed_at = (bootstrap_peer / SIGNED_SPEC_FILE).stat().st_mtime
         for root in _data_roots(draft, file.parent):
             paths = root.rglob("*") if root.is_dir() else [root]
             for path in paths:

@@ -10,12 +10,12 @@ from pathlib import Path
 import aiohttp
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.evaluation import Request, evaluate
 from p2pdiloco_daemon.demo.outcome import NodeOutcome, result
 from p2pdiloco_daemon.demo.polling import StatusReader
 from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.signals import calling_on_signals

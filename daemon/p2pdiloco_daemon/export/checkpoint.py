@@ -42,16 +42,16 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.export.conversion import export_gguf
-from p2pdiloco_daemon.first_peer.best_model import (
+from p2pdiloco_daemon.bootstrap_peer.best_model import (
     Scale,
     ScoredModel,
     describe_best,
     on_sample,
     read_best,
 )
-from p2pdiloco_daemon.first_peer.members_file import read_members
-from p2pdiloco_daemon.first_peer.scores import read_scores
+from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
+from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
+from p2pdiloco_daemon.export.conversion import export_gguf
 from p2pdiloco_daemon.preflight.room import NoRoom, load_to_evaluate, room_to_evaluate
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest

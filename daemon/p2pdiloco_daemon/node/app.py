@@ -44,7 +44,7 @@ from p2pdiloco_daemon.limits.resources import (
 )
 from p2pdiloco_daemon.node.admission import NEEDS_INVITE
 from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_storage
-from p2pdiloco_daemon.node.context import NodeContext, find_spec, first_peers, node_context
+from p2pdiloco_daemon.node.context import NodeContext, bootstrap_peers, find_spec, node_context
 from p2pdiloco_daemon.node.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.preflight.summary import what_is_trained
@@ -155,7 +155,9 @@ async def _provision(
     network = context.network
     run_id = context.node_dir.run_id
     members = partial(find_members, network, run_id, storage)
-    donors = Donors(context.exchange, first_peers(context.node_dir), members, network.may_send_bulk)
+    donors = Donors(
+        context.exchange, bootstrap_peers(context.node_dir), members, network.may_send_bulk
+    )
     provisioner = Provisioner(
         spec,
         context.options,

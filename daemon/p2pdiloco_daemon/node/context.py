@@ -141,7 +141,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
         return saved
     warned_about: set[str] = set()
     while True:
-        peers = dict.fromkeys(first_peers(node_dir))
+        peers = dict.fromkeys(bootstrap_peers(node_dir))
         host = context.network.host
         if host:
             with suppress(*Expected):
@@ -163,7 +163,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
         await asyncio.sleep(SPEC_RETRY_S)
 
 
-def first_peers(node_dir: NodeDirectory) -> list[str]:
+def bootstrap_peers(node_dir: NodeDirectory) -> list[str]:
     """Returns the ids of the run's bootstrap peers, without duplicates."""
     return list(dict.fromkeys(split_peer(address)[1] for address in node_dir.bootstraps))
 

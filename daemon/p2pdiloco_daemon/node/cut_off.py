@@ -62,11 +62,11 @@ async def pause_while_cut_off(
             if not shell.node.state.pauses_learner:  # If the core pauses it, the core resumes it.
                 learner.resume()
         shell.tell(context.status.summary(), is_essential=True)
-        if phase is not Phase.TRAINING and shell.node.state.is_beside_first_peer:
+        if phase is not Phase.TRAINING and shell.node.state.is_beside_bootstrap_peer:
             _warn_owner(shell.node, isolation)
 
 
-def has_lost_the_swarm(node: Node, isolation: Isolation, has_first_peer: bool) -> bool:
+def has_lost_the_swarm(node: Node, isolation: Isolation, has_bootstrap_peer: bool) -> bool:
     """Returns whether the run may be continuing without this machine.
 
     Other nodes on the same machine do not count as company. If the owner's machine and a single
@@ -78,9 +78,9 @@ def has_lost_the_swarm(node: Node, isolation: Isolation, has_first_peer: bool) -
     if not (is_training and all(map(state.shares_machine, heard))):
         return False
     num_lost = node.ending.partners.count_machines(isolation.partners)
-    if state.is_beside_first_peer:
+    if state.is_beside_bootstrap_peer:
         return num_lost > 1
-    return not has_first_peer and (num_lost > 0 or not heard)
+    return not has_bootstrap_peer and (num_lost > 0 or not heard)
 
 
 def _warn_owner(node: Node, isolation: Isolation) -> None:

@@ -7,8 +7,8 @@ register's `chain` of merge records is None while the node does not hold the fra
 The status gets two things from here. *Sections* are the figures and tables that the page shows.
 *Facts* are the observations from which `status/diagnosis.py` says how the node is doing.
 
-The bootstrap peer has a reporter too. Other modules call it the *first peer*, and to the protocol
-it is an *observer*, a peer that follows the merges without training.
+The bootstrap peer has a reporter too. To the protocol it is an *observer*, a peer that follows the
+merges without training.
 """
 
 import asyncio
@@ -296,8 +296,8 @@ class Reporter:
             activity_alone=self.node.strategy.describe_alone(),
             trains_beside=self._own_node_trains(),
             hears_anybody=bool(heard),
-            hears_first_peer=any(map(self._is_observer, heard)),
-            has_first_peer_left=any(m.left and self._is_observer(m) for m in members),
+            hears_bootstrap_peer=any(map(self._is_observer, heard)),
+            has_bootstrap_peer_left=any(m.left and self._is_observer(m) for m in members),
             silent_names=[name_and_id(m.peer, self._self_given_name(m)) for m in silent],
             num_ready=num_ready,
             num_unready=sum(m.alive(state.now) and not m.ready for m in trainers),

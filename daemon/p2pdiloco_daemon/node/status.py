@@ -215,7 +215,7 @@ class StatusBuilder:
             is_receiving=provision.is_receiving,
             network_problem=network.problem if network else None,
             has_twin=bool(network and network.has_twin),
-            is_first_peer=self.is_observer,
+            is_bootstrap_peer=self.is_observer,
             refusal=network.refusal() if network else None,
             isolation_reason=network.isolation_reason() if network else None,
             has_network=self.has_network,

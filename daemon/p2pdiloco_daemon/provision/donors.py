@@ -30,19 +30,19 @@ restart of the peer repairs its copy."""
 class Donors:
     """Keeps a sample of the peers, and finds those among them that can serve a file.
 
-    `first_peers` are the bootstrap peers. `find_members` returns the other members that are known
-    now, alive or not. `may_send_bulk` returns whether a peer is reached without a free relay.
+    `find_members` returns the other members that are known now, alive or not. `may_send_bulk`
+    returns whether a peer is reached without a free relay.
     """
 
     def __init__(
         self,
         exchange: Exchange,
-        first_peers: Sequence[str],
+        bootstrap_peers: Sequence[str],
         find_members: Callable[[], Awaitable[Sequence[str]]],
         may_send_bulk: Callable[[str], bool] = lambda _peer: True,
     ) -> None:
         self._may_send_bulk = may_send_bulk
-        self.first_peers = first_peers
+        self.bootstrap_peers = bootstrap_peers
         self._exchange = exchange
         self._find_members = find_members
         self._sample: list[str] = []
@@ -69,7 +69,7 @@ class Donors:
     async def known(self) -> list[str]:
         """Returns the bootstrap peers, then a sample of the members."""
         await self._renew_sample()
-        return sorted(self._sample, key=lambda peer: peer not in self.first_peers)
+        return sorted(self._sample, key=lambda peer: peer not in self.bootstrap_peers)
 
     def may_send(self, peer: str, file: RunFile) -> bool:
         """Returns whether the file may be fetched from this peer.
@@ -95,9 +95,9 @@ class Donors:
     async def _renew_sample(self) -> None:
         if self._now() < self._sampled_at + SAMPLE_KEPT_S:
             return
-        members = sorted(set(await self._find_members()) - set(self.first_peers))
+        members = sorted(set(await self._find_members()) - set(self.bootstrap_peers))
         random.shuffle(members)
-        self._sample = [*members[:MEMBERS_ASKED_MAX], *self.first_peers]
+        self._sample = [*members[:MEMBERS_ASKED_MAX], *self.bootstrap_peers]
         now = self._now()
         self._sampled_at = now
         self._banned_until = {key: end for key, end in self._banned_until.items() if end > now}

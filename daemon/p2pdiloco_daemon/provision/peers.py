@@ -106,7 +106,7 @@ class PeerFetcher:
         if not donors:
             raise Unavailable(file, ONLY_BY_FREE_RELAY)
         if is_suspect:
-            return [max(donors, key=lambda d: (d in sources, d in self.donors.first_peers))]
+            return [max(donors, key=lambda d: (d in sources, d in self.donors.bootstrap_peers))]
         return donors
 
     async def _fetch_segment(

@@ -57,7 +57,7 @@ class Role:
         return "" if self == NODE else f" --{self.name}"
 
 
-NODE, FIRST_PEER, RELAY = ROLES = (
+NODE, BOOTSTRAP_PEER, RELAY = ROLES = (
     Role("node", "join", "node"),
     Role("first-peer", "bootstrap", "bootstrap peer"),
     Role("relay", "relay", "relay"),

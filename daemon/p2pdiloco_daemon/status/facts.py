@@ -74,7 +74,7 @@ class Facts:
     network_problem: str | None = None
     has_twin: bool = False
     """Whether another machine has recently signed with this node's key."""
-    is_first_peer: bool = False
+    is_bootstrap_peer: bool = False
     refusal: str | None = None
     isolation_reason: str | None = None
     """Why no bootstrap peer is connected."""
@@ -91,9 +91,9 @@ class Facts:
     stops_in_s: float | None = None
     """The seconds until a member that has lost all others stops training, and 0 once it has."""
     hears_anybody: bool = False
-    hears_first_peer: bool = False
+    hears_bootstrap_peer: bool = False
     """This and `hears_anybody` go by heartbeats, because a connection can outlast its peer."""
-    has_first_peer_left: bool = False
+    has_bootstrap_peer_left: bool = False
     num_ready: int = 0
     num_unready: int = 0
     num_silent: int = 0

@@ -1,7 +1,6 @@
 """The default directories and port, and the notes by which commands find this machine's runs.
 
-The notes say which node was joined last, and where bootstrap peers were started. In the names here,
-`first_peer` means the bootstrap peer.
+The notes say which node was joined last, and where bootstrap peers were started.
 """
 
 import json
@@ -25,8 +24,8 @@ OWNERS_MARKER = ".p2pdiloco-train"
 """An empty file that marks the directory of the owner's own node, which `train` runs."""
 
 _LAST_NODE_FILE = "last-node.json"
-_LAST_FIRST_PEER_FILE = "last-first-peer"
-_FIRST_PEERS_FILE = "first-peers"
+_LAST_BOOTSTRAP_PEER_FILE = "last-first-peer"
+_BOOTSTRAP_PEERS_FILE = "first-peers"
 """The file that lists the directories of earlier bootstrap peers, each ended by a zero byte."""
 
 logger = logging.getLogger(__name__)
@@ -128,23 +127,23 @@ def last_node() -> Path:
     return directory
 
 
-def remember_first_peer(directory: Path) -> None:
+def remember_bootstrap_peer(directory: Path) -> None:
     """Notes a bootstrap peer's directory, so that commands find it. Earlier ones stay known."""
     try:
         data_directory().mkdir(parents=True, exist_ok=True)
-        before = last_first_peer()
-        if before and before not in _earlier_first_peers():
-            with (data_directory() / _FIRST_PEERS_FILE).open("ab") as file:
+        before = last_bootstrap_peer()
+        if before and before not in _earlier_bootstrap_peers():
+            with (data_directory() / _BOOTSTRAP_PEERS_FILE).open("ab") as file:
                 file.write(bytes(before) + b"\0")
-        (data_directory() / _LAST_FIRST_PEER_FILE).write_bytes(bytes(directory.resolve()))
+        (data_directory() / _LAST_BOOTSTRAP_PEER_FILE).write_bytes(bytes(directory.resolve()))
     except (OSError, UserError) as error:
         logger.warning("`export` will need --from, and the owner's commands --dir: %s", error)
 
 
-def last_first_peer() -> Path | None:
+def last_bootstrap_peer() -> Path | None:
     """Returns the directory of the bootstrap peer that was started last, if it still exists."""
     try:
-        directory = Path(os.fsdecode((data_directory() / _LAST_FIRST_PEER_FILE).read_bytes()))
+        directory = Path(os.fsdecode((data_directory() / _LAST_BOOTSTRAP_PEER_FILE).read_bytes()))
     except OSError:
         return None
     return directory if directory.is_absolute() and os.path.isdir(directory) else None
@@ -161,11 +160,11 @@ def known_directories() -> dict[Path, float]:
         node = last_node()
         if os.path.exists(node / JOIN_FILE):
             noted[node] = _modified_at(data / _LAST_NODE_FILE)
-    last_bootstrap_peer = last_first_peer()
-    if last_bootstrap_peer:
-        noted[last_bootstrap_peer] = _modified_at(data / _LAST_FIRST_PEER_FILE)
+    last_started = last_bootstrap_peer()
+    if last_started:
+        noted[last_started] = _modified_at(data / _LAST_BOOTSTRAP_PEER_FILE)
     nodes = [path for path in data.glob("nodes/*") if os.path.exists(path / JOIN_FILE)]
-    bootstrap_peers = (*data.glob("bootstrap/*"), *_earlier_first_peers())
+    bootstrap_peers = (*data.glob("bootstrap/*"), *_earlier_bootstrap_peers())
     others = [*nodes, *(path for path in bootstrap_peers if os.path.exists(path / SPEC_FILE))]
     return {
         path: max(noted.get(path, 0.0), _started_at(path))
@@ -173,9 +172,9 @@ def known_directories() -> dict[Path, float]:
     }
 
 
-def _earlier_first_peers() -> list[Path]:
+def _earlier_bootstrap_peers() -> list[Path]:
     with suppress(OSError):
-        names = (data_directory() / _FIRST_PEERS_FILE).read_bytes().split(b"\0")[:-1]
+        names = (data_directory() / _BOOTSTRAP_PEERS_FILE).read_bytes().split(b"\0")[:-1]
         return [Path(os.fsdecode(name)) for name in names]
     return []
 

@@ -21,7 +21,7 @@ KEPT = (
 )
 """The options that are saved, by their names in the parsed arguments of `join`."""
 
-KEPT_BY_FIRST_PEER = (
+KEPT_BY_BOOTSTRAP_PEER = (
     *("listen", "port", "announce", "relay", "status_port", "no_evaluate", "no_follow", "no_upnp"),
     *("patience", "meet_at"),
 )
@@ -54,7 +54,7 @@ def option_words(arguments: argparse.Namespace, names: Iterable[str] = KEPT) -> 
 
 def bootstrap_words(arguments: argparse.Namespace) -> tuple[str, ...]:
     """Returns the command-line words of `bootstrap`: the run's file, and then the options."""
-    return str(arguments.file.absolute()), *option_words(arguments, KEPT_BY_FIRST_PEER)
+    return str(arguments.file.absolute()), *option_words(arguments, KEPT_BY_BOOTSTRAP_PEER)
 
 
 def remember_options(directory: Path, words: Sequence[str]) -> None:

@@ -120,7 +120,7 @@ def test_every_dedicated_relay_is_used_also_one_that_comes_later(
     assert host.relays() == {"one", "two", "three", "boot"}
 
 
-def test_a_first_peer_asks_members_for_a_slot_only_once_a_dial_back_has_failed(
+def test_a_bootstrap_peer_asks_members_for_a_slot_only_once_a_dial_back_has_failed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     host = Watched(monkeypatch)

@@ -26,7 +26,7 @@ class Run(Owner):
     def __init__(self) -> None:
         self.now = 1.8e9
         super().__init__(clock=lambda: self.now)
-        self.first = self.first_peer(Identity.generate())
+        self.first = self.bootstrap_peer(Identity.generate())
 
     def newcomer(self, invite: Identity | None = None, lifetime_s: int = DAY_S) -> Gate:
         identity = Identity.generate()
@@ -105,7 +105,7 @@ def test_a_countersignature_from_after_the_expiry_is_refused(run: Run) -> None:
     assert run.judge(signed) is Refusal.FORGED
 
 
-def test_the_longest_chain_fits_and_the_first_peer_shortens_it(run: Run) -> None:
+def test_the_longest_chain_fits_and_the_bootstrap_peer_shortens_it(run: Run) -> None:
     last = run.member()
     while len(last.certificate.links) < LINKS_MAX:
         last = run.member(last)

@@ -29,7 +29,7 @@ def answer(gate: Gate, peer: str, header: str, path: str = "/v1/spec") -> str:
 def test_a_visitor_is_served_for_a_while_and_is_no_member() -> None:
     now = [1000.0]
     owner = Owner(clock=lambda: now[0])
-    gate, header = owner.first_peer(Identity.generate()), owner.certificate(GUEST).pack().hex()
+    gate, header = owner.bootstrap_peer(Identity.generate()), owner.certificate(GUEST).pack().hex()
     assert answer(gate, GUEST, header) == answer(gate, GUEST, header, "/v1/probe") == "served: True"
     assert answer(gate, GUEST, header, "/v1/records/0").endswith("the spec and the probe only")
     assert GUEST in gate.visits
@@ -41,7 +41,7 @@ def test_a_visitor_is_served_for_a_while_and_is_no_member() -> None:
 @pytest.mark.parametrize("why", ["no certificate", "malformed", "another peer", "expired", "run"])
 def test_a_visitor_needs_what_a_member_needs(why: str) -> None:
     owner = Owner()
-    gate = owner.first_peer(Identity.generate())
+    gate = owner.bootstrap_peer(Identity.generate())
     header = {
         "no certificate": "",
         "malformed": "xy",
@@ -56,7 +56,7 @@ def test_a_visitor_needs_what_a_member_needs(why: str) -> None:
 
 def test_visitors_are_bounded() -> None:
     owner = Owner()
-    gate = owner.first_peer(Identity.generate())
+    gate = owner.bootstrap_peer(Identity.generate())
     peers = [Identity.from_secret(bytes([n]) * 32).peer_id for n in range(VISITORS_MAX + 1)]
     for peer in peers:
         answer(gate, peer, owner.certificate(peer).pack().hex())

@@ -7,14 +7,14 @@ import pytest
 from saved_runs import SavedRun
 
 from p2pdiloco.protocol.orders import Amendment, Finish
+from p2pdiloco_daemon.bootstrap_peer.best_model import ScoredModel, best_path
+from p2pdiloco_daemon.bootstrap_peer.directory import SCORES_FILE, write_model
+from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry
+from p2pdiloco_daemon.bootstrap_peer.scores import Scores
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.runs.freshness import newest_peer, why_not_final
 from p2pdiloco_daemon.cli.runs.local_runs import run_of
 from p2pdiloco_daemon.export import checkpoint
-from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path
-from p2pdiloco_daemon.first_peer.directory import SCORES_FILE, write_model
-from p2pdiloco_daemon.first_peer.members_file import MemberEntry
-from p2pdiloco_daemon.first_peer.scores import Scores
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.replay import saved_heads
 
@@ -30,30 +30,32 @@ def doubt(directory: Path) -> str | None:
     return why_not_final(run.peers[0], run)
 
 
-def test_the_peer_with_more_merges_wins_and_among_equals_the_first_peer() -> None:
+def test_the_peer_with_more_merges_wins_and_among_equals_the_bootstrap_peer() -> None:
     run = SavedRun.named("a")
-    SavedRun.named("another").first_peer(9)
-    node, first_peer = run.node(3), run.first_peer(4)
-    assert newest(node) == first_peer and f"a newer one with --from {first_peer}" in doubt(node)
-    assert newest(run.node(4)) == first_peer
-    assert newest(run.node(5)) == node and f"--from {node}" in doubt(first_peer)
+    SavedRun.named("another").bootstrap_peer(9)
+    node, bootstrap_peer = run.node(3), run.bootstrap_peer(4)
+    assert newest(node) == bootstrap_peer and f"a newer one with --from {bootstrap_peer}" in doubt(
+        node
+    )
+    assert newest(run.node(4)) == bootstrap_peer
+    assert newest(run.node(5)) == node and f"--from {node}" in doubt(bootstrap_peer)
 
 
 def test_the_end_and_a_rollback_outrank_more_merges() -> None:
     ended, undone = SavedRun.named("a"), SavedRun.named("b")
-    node, first_peer = ended.node(12), ended.first_peer(10, is_confirmed=True)
-    assert newest(node) == first_peer and "export the final one with" in doubt(node)
-    assert doubt(first_peer) is None
-    node, first_peer = undone.node(10, "finished"), undone.first_peer(2, epoch=1)
-    assert newest(node) == first_peer and "a newer one" in doubt(node)
+    node, bootstrap_peer = ended.node(12), ended.bootstrap_peer(10, is_confirmed=True)
+    assert newest(node) == bootstrap_peer and "export the final one with" in doubt(node)
+    assert doubt(bootstrap_peer) is None
+    node, bootstrap_peer = undone.node(10, "finished"), undone.bootstrap_peer(2, epoch=1)
+    assert newest(node) == bootstrap_peer and "a newer one" in doubt(node)
 
 
 def test_what_the_owners_node_has_finished_alone_is_not_the_final_model() -> None:
     run = SavedRun.named("a")
-    node, first_peer = run.node(12, "finished"), run.first_peer(10, is_confirmed=True)
-    assert newest(node) == first_peer
+    node, bootstrap_peer = run.node(12, "finished"), run.bootstrap_peer(10, is_confirmed=True)
+    assert newest(node) == bootstrap_peer
     (node / "node.json").write_text(json.dumps({"core": {"partners": [["a", "anna", 2]]}}))
-    run.first_peer(12, is_finished=True, is_confirmed=False)
+    run.bootstrap_peer(12, is_finished=True, is_confirmed=False)
     assert "no member has confirmed" in doubt(newest(node))
 
 
@@ -96,36 +98,40 @@ def test_a_model_is_not_final_if_the_nodes_last_agreement_is_about_another() -> 
 
 def test_a_damaged_directory_does_not_hide_a_sound_one() -> None:
     run = SavedRun.named("a")
-    node, first_peer = run.node(5), run.first_peer(4)
+    node, bootstrap_peer = run.node(5), run.bootstrap_peer(4)
     (node / "run.spec").write_text("damaged")
-    assert newest(first_peer) == first_peer and "(40 %" in doubt(first_peer)
+    assert newest(bootstrap_peer) == bootstrap_peer and "(40 %" in doubt(bootstrap_peer)
 
 
 def test_an_unfinished_model_is_told_with_its_share_and_what_to_do() -> None:
-    first_peer = SavedRun.named("a").first_peer(4, members=(MemberEntry(peer="a", is_alive=True),))
-    assert "not the final model of the run (40 %, 400 of 1,000 tokens merged)" in doubt(first_peer)
-    assert "restart the bootstrap peer" in doubt(first_peer)
-    with lock_directory(first_peer):
-        assert "the run continues" in doubt(first_peer)
-    with lock_directory(first_peer := SavedRun.named("b").first_peer(4)):
-        assert "have one of them run `p2pdiloco join`" in doubt(first_peer)
+    bootstrap_peer = SavedRun.named("a").bootstrap_peer(
+        4, members=(MemberEntry(peer="a", is_alive=True),)
+    )
+    assert "not the final model of the run (40 %, 400 of 1,000 tokens merged)" in doubt(
+        bootstrap_peer
+    )
+    assert "restart the bootstrap peer" in doubt(bootstrap_peer)
+    with lock_directory(bootstrap_peer):
+        assert "the run continues" in doubt(bootstrap_peer)
+    with lock_directory(bootstrap_peer := SavedRun.named("b").bootstrap_peer(4)):
+        assert "have one of them run `p2pdiloco join`" in doubt(bootstrap_peer)
     assert "(30 %" in doubt(SavedRun.named("c").node(3, "left"))
     assert "no end set" in doubt(SavedRun.named("d", end={}).node(3))
 
 
-def test_a_first_peer_that_has_finished_alone_may_have_missed_the_end() -> None:
+def test_a_bootstrap_peer_that_has_finished_alone_may_have_missed_the_end() -> None:
     run = SavedRun.named("a")
-    run.order(run.first_peer(4), Finish())
+    run.order(run.bootstrap_peer(4), Finish())
     assert "no member has confirmed" in doubt(
-        run.first_peer(4, is_finished=True, is_confirmed=False)
+        run.bootstrap_peer(4, is_finished=True, is_confirmed=False)
     )
-    assert doubt(run.first_peer(4, is_finished=True)) is None, "as 0.3.0 wrote it"
+    assert doubt(run.bootstrap_peer(4, is_finished=True)) is None, "as 0.3.0 wrote it"
 
 
 def test_a_finished_model_is_not_final_once_the_end_is_moved() -> None:
     run = SavedRun.named("a")
     assert doubt(node := run.node(10, "finished")) is None
-    run.order(run.first_peer(10), Amendment(end_tokens=2000))
+    run.order(run.bootstrap_peer(10), Amendment(end_tokens=2000))
     assert "(50 %" in doubt(node)
 
 
@@ -141,14 +147,16 @@ def test_export_names_its_run_and_warns(
     best: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monday, tuesday = SavedRun.named("monday"), SavedRun.named("tuesday")
-    monday.first_peer(10, is_confirmed=True), monday.node(10, "finished")
-    best_path(first_peer := tuesday.first_peer(4)).touch()
+    monday.bootstrap_peer(10, is_confirmed=True), monday.node(10, "finished")
+    best_path(bootstrap_peer := tuesday.bootstrap_peer(4)).touch()
     scored = ScoredModel(versions=(3,), digests=(), tokens=300, loss=1.0) if best else None
     exported = checkpoint.Exported((4,), scored, is_state_dict=True)
     monkeypatch.setattr(checkpoint, "export_checkpoint", lambda *_, **__: exported)
     assert main(["export", str(tmp_path / "out"), *["--best"] * best]) == 0
     out, err = capsys.readouterr()
-    assert f"written from {first_peer}" in out and err.startswith(f"run {tuesday}, the one started")
+    assert f"written from {bootstrap_peer}" in out and err.startswith(
+        f"run {tuesday}, the one started"
+    )
     assert "warning: this is not the final model of the run (40 %" in err
     assert main(["export", str(tmp_path / "out"), "--run", "monday"]) == 0
     assert capsys.readouterr().err == f"run {monday}\n"
@@ -171,8 +179,8 @@ def test_export_takes_the_best_model_only_for_a_final_one_that_it_has_beaten(
         assert best == is_best
         return checkpoint.Exported((4,), is_state_dict=True)
 
-    best_path(first_peer := SavedRun.named("a").first_peer(merges)).touch()
-    write_model(first_peer / SCORES_FILE, Scores(beaten=(0, beaten)))
+    best_path(bootstrap_peer := SavedRun.named("a").bootstrap_peer(merges)).touch()
+    write_model(bootstrap_peer / SCORES_FILE, Scores(beaten=(0, beaten)))
     monkeypatch.setattr(checkpoint, "export_checkpoint", export)
     assert main(["export", str(tmp_path / "out"), *flags]) == 0
     assert ("an earlier model" in capsys.readouterr().out) == is_best

@@ -38,15 +38,15 @@ class Terminal(io.StringIO):
 @pytest.fixture
 def both_running(data: Path) -> Iterator[list[Path]]:
     """The nodes of two runs, of which all four peers run."""
-    peers = [MONDAY.first_peer(), MONDAY.node(), TUESDAY.first_peer(), TUESDAY.node()]
+    peers = [MONDAY.bootstrap_peer(), MONDAY.node(), TUESDAY.bootstrap_peer(), TUESDAY.node()]
     with ExitStack() as stack:
         for directory in peers:
             stack.enter_context(lock_directory(directory))
         yield peers[1::2]
 
 
-def test_a_node_and_a_first_peer_are_one_run(capsys: Output) -> None:
-    with lock_directory(MONDAY.first_peer()), lock_directory(node := MONDAY.node()):
+def test_a_node_and_a_bootstrap_peer_are_one_run(capsys: Output) -> None:
+    with lock_directory(MONDAY.bootstrap_peer()), lock_directory(node := MONDAY.node()):
         assert take_directory(None, Need.ANY) == node
     assert capsys.readouterr() == ("", f"run {MONDAY}\n")
 
@@ -64,9 +64,9 @@ def test_the_only_running_one_goes_before_the_one_started_last(capsys: Output) -
 
 def test_only_the_needed_peer_counts() -> None:
     node = MONDAY.node()
-    with lock_directory(first_peer := TUESDAY.first_peer()):
+    with lock_directory(bootstrap_peer := TUESDAY.bootstrap_peer()):
         assert main(["pause"]) == 0 and load_record(node).standing.is_paused
-        assert take_directory(None, Need.FIRST_PEER) == first_peer
+        assert take_directory(None, Need.BOOTSTRAP_PEER) == bootstrap_peer
 
 
 @pytest.mark.parametrize(
@@ -112,16 +112,19 @@ def test_a_run_is_chosen_by_name_or_by_the_beginning_of_its_id(both_running: lis
         take_directory("", Need.NODE)
 
 
-def test_first_peers_in_other_places_are_found_also_that_of_a_release(
+def test_bootstrap_peers_in_other_places_are_found_also_that_of_a_release(
     tmp_path: Path, data: Path
 ) -> None:
-    released, later = MONDAY.first_peer(at=tmp_path / "a"), TUESDAY.first_peer(at=tmp_path / "b")
+    released, later = (
+        MONDAY.bootstrap_peer(at=tmp_path / "a"),
+        TUESDAY.bootstrap_peer(at=tmp_path / "b"),
+    )
     unnoted = SavedRun.named("sunday").node()
     (unnoted / OPTIONS_FILE).unlink()
     os.utime(unnoted / "lock", (0, 0.5))
     (data / "last-first-peer").write_bytes(bytes(released))
     for directory in (later, later, later):
-        directories.remember_first_peer(directory)
+        directories.remember_bootstrap_peer(directory)
     assert [peer.directory for peer in local_peers()] == [later, released, unnoted]
 
 
@@ -145,17 +148,17 @@ def test_status_shows_a_finished_run(capsys: Output) -> None:
 
 
 def test_status_shows_how_far_a_stopped_run_is_and_exits_as_before(capsys: Output) -> None:
-    first_peer = MONDAY.first_peer(4)
-    for words in ([], ["--dir", str(first_peer)]):
+    bootstrap_peer = MONDAY.bootstrap_peer(4)
+    for words in ([], ["--dir", str(bootstrap_peer)]):
         assert main(["status", *words]) == 2
         out, err = capsys.readouterr()
-        assert "40 %, 400 of 1,000 tokens" in out and f"{first_peer} is not running" in err
-    with lock_directory(first_peer):
+        assert "40 %, 400 of 1,000 tokens" in out and f"{bootstrap_peer} is not running" in err
+    with lock_directory(bootstrap_peer):
         assert main(["status"]) == 0
     assert "runs without a page" in capsys.readouterr().out
 
 
-def test_status_shows_a_first_peer_alone_and_beside_its_node(
+def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
     capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     of_run = {"run": {"id": MONDAY.signed.run_id, "name": "monday"}}
@@ -167,18 +170,18 @@ def test_status_shows_a_first_peer_alone_and_beside_its_node(
     }
     monkeypatch.setattr(status, "read_status", pages.__getitem__)
     monkeypatch.setattr("p2pdiloco_daemon.cli.runs.node_client.is_listening", lambda port: True)
-    first_peer, node = MONDAY.first_peer(page_url="http://127.0.0.1:1/"), MONDAY.node()
+    bootstrap_peer, node = MONDAY.bootstrap_peer(page_url="http://127.0.0.1:1/"), MONDAY.node()
 
     def shown(*words: str) -> str:
         assert main(["status", *words]) == 0
         return capsys.readouterr().out
 
-    with lock_directory(first_peer):
+    with lock_directory(bootstrap_peer):
         assert shown().startswith("Following.")
         with lock_directory(node):
             note_page(node, 2)
             assert shown().startswith("Training.") and "The bootstrap peer:\nFollowing." in shown()
-            assert shown("--dir", str(first_peer)).startswith("Following.")
+            assert shown("--dir", str(bootstrap_peer)).startswith("Following.")
             both = json.loads(shown("--json", "--dir", str(node)))
             assert (both["sentence"], both["first_peer"]["sentence"]) == ("Training.", "Following.")
             pages[1]["run"] = {"id": "of the peer that has this port now"}

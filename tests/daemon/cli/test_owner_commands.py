@@ -21,20 +21,20 @@ from p2pdiloco.spec import (
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite, read_invite
-from p2pdiloco_daemon.cli.invite import addresses_to_invite_to, lifetime_s
-from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.first_peer import order_delivery
-from p2pdiloco_daemon.first_peer.members_file import (
+from p2pdiloco_daemon.bootstrap_peer import order_delivery
+from p2pdiloco_daemon.bootstrap_peer.members_file import (
     MemberEntry,
     MembersFile,
     read_members,
     write_members,
 )
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.cli.invite import addresses_to_invite_to, lifetime_s
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.storage.files import lock_directory
 
-FIRST_PEER = Identity.generate().peer_id
-ADDRESS = f"/ip4/127.0.0.1/tcp/1/p2p/{FIRST_PEER}"
+BOOTSTRAP_PEER = Identity.generate().peer_id
+ADDRESS = f"/ip4/127.0.0.1/tcp/1/p2p/{BOOTSTRAP_PEER}"
 
 
 @dataclass
@@ -82,7 +82,7 @@ def started(
     (directory := root / "first").mkdir()
     (directory / "run.spec").write_bytes(signed.pack())
     (files := OwnerFiles(directory, signed)).remember_key(root / "run.key")
-    known = MembersFile(peer=FIRST_PEER, addresses=(ADDRESS,), versions=(7,), tokens_merged=500)
+    known = MembersFile(peer=BOOTSTRAP_PEER, addresses=(ADDRESS,), versions=(7,), tokens_merged=500)
     write_members(directory, known)
     return Run(files, owner, capsys)
 
@@ -148,7 +148,7 @@ def test_an_unclear_lifetime_is_refused(run: Run, text: str) -> None:
     assert "expected a time such as" in run.say("invite", "--expires", text, code=2)
 
 
-def test_an_invite_names_the_first_peer_first_and_a_few_members_that_need_no_relay() -> None:
+def test_an_invite_names_the_bootstrap_peer_first_and_a_few_members_that_need_no_relay() -> None:
     others = [f"/ip4/127.0.0.{n}/tcp/1/p2p/{peer}" for peer in "abcde" for n in (1, 2, 3)]
     relayed = f"{ADDRESS}/p2p-circuit/p2p/z"
     known = MembersFile(addresses=(ADDRESS,), member_addresses=(relayed, *others))
@@ -192,7 +192,7 @@ def test_an_invite_can_be_closed_first_and_its_members_shut_out_later(run: Run) 
 
 
 @pytest.mark.parametrize(
-    "target", ["", "nobody", "12D3KooW", FIRST_PEER[-8:], "p2pdiloco:x"], ids=len
+    "target", ["", "nobody", "12D3KooW", BOOTSTRAP_PEER[-8:], "p2pdiloco:x"], ids=len
 )
 def test_nothing_is_revoked_on_a_guess(run: Run, target: str) -> None:
     run.admit(run.say("invite"))
@@ -327,7 +327,7 @@ def test_orders_that_only_the_members_hold_are_restored_and_named(
     assert run.files.orders().amendment == Amendment(0.2, outer_learning_rate=0.3)
 
 
-def test_a_first_peer_waits_for_a_command_that_stands_in_for_it(run: Run) -> None:
+def test_a_bootstrap_peer_waits_for_a_command_that_stands_in_for_it(run: Run) -> None:
     with ThreadPoolExecutor(1) as thread:
         with run.files.locked(), lock_directory(run.files.directory):
             starting = thread.submit(lock_after_commands, run.files.directory)

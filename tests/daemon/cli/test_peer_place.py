@@ -11,11 +11,11 @@ from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.attach.owner import new_run
+from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
+from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, write_members
 from p2pdiloco_daemon.cli import bootstrap
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.cli.runs.tries import directory_for, owner_of
-from p2pdiloco_daemon.first_peer.context import FirstPeerOptions
-from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
 from p2pdiloco_daemon.storage.files import lock_directory
 
 LOCAL = "127.0.0.1"
@@ -32,7 +32,7 @@ def two_runs_of_one_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         path.write_text(re.sub('name = ".*"', 'name = "run"', path.read_text()))
 
 
-def start(folder: str, line: str = f"--listen {LOCAL}") -> FirstPeerOptions:
+def start(folder: str, line: str = f"--listen {LOCAL}") -> BootstrapPeerOptions:
     """Does all that `bootstrap` does before it serves."""
     words = ["bootstrap", f"{folder}/run.toml", *line.split()]
     arguments = build_parser(["bootstrap"]).parse_args(words)
@@ -86,7 +86,7 @@ def test_a_port_that_members_know_is_not_given_up() -> None:
         start("a")
 
 
-def test_a_second_start_of_a_running_first_peer_is_told_so() -> None:
+def test_a_second_start_of_a_running_bootstrap_peer_is_told_so() -> None:
     running, listening = lock_directory(start("a").directory), (LOCAL, bootstrap.PORT)
     with running, socket.create_server(listening), pytest.raises(DirectoryInUseError):
         start("a")
@@ -99,7 +99,7 @@ def test_the_wait_is_signed_and_a_restart_keeps_it(capsys: pytest.CaptureFixture
     assert capsys.readouterr().err.count("is ignored, because the run was signed to wait") == 1
 
 
-def tried(file: Path, named: Path | None = None) -> FirstPeerOptions:
+def tried(file: Path, named: Path | None = None) -> BootstrapPeerOptions:
     """Signs or finds the run that `train FILE` means."""
     draft = read_spec_file(file)
     directory, _ = directory_for(draft, owner_of(file, draft, named), named)

@@ -15,14 +15,14 @@ from p2pdiloco_daemon.cli.catalog import COMMANDS
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.service import systemd
-from p2pdiloco_daemon.service.job import FIRST_PEER, NODE, RELAY, ROLES, Job, Role
+from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE, RELAY, ROLES, Job, Role
 from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.service.log_files import leave_note
 from p2pdiloco_daemon.service.service_file import installed_job
 from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.directories import (
     data_directory,
-    remember_first_peer,
+    remember_bootstrap_peer,
     remember_last_node,
 )
 from p2pdiloco_daemon.storage.files import lock_directory
@@ -111,12 +111,12 @@ def test_on_a_mac_an_agent_is_loaded_and_unloaded(
     assert [call.split()[0] for call in changes(tmp_path)] == ["enable", "bootstrap", "bootout"]
 
 
-def test_a_node_a_first_peer_and_a_relay_each_have_a_service(
+def test_a_node_a_bootstrap_peer_and_a_relay_each_have_a_service(
     command: Command, node: Path, tmp_path: Path
 ) -> None:
     first, relay = tmp_path / "first", data_directory() / "relay"
     (first / "first-peer").mkdir(parents=True)
-    remember_first_peer(first)
+    remember_bootstrap_peer(first)
     relay.mkdir()
     (relay / "relay.json").write_text("{}")
     assert "p2pdiloco bootstrap FILE --dir" in command("install", "--first-peer")[1]
@@ -133,8 +133,8 @@ def test_a_node_a_first_peer_and_a_relay_each_have_a_service(
         "p2pdiloco-relay.service": False,
     }
     assert job().directory == node and len({job(role).notes for role in ROLES}) == 3
-    first_peer = ["bootstrap", f"--dir={first}", "/runs/run.toml", "--port=8601"]
-    assert job(FIRST_PEER).peer_arguments == first_peer
+    bootstrap_peer = ["bootstrap", f"--dir={first}", "/runs/run.toml", "--port=8601"]
+    assert job(BOOTSTRAP_PEER).peer_arguments == bootstrap_peer
     assert job(RELAY).peer_arguments == ["relay", f"--dir={relay}"]
 
     stand_in(tmp_path, "systemctl", f"*relay*ActiveState*) echo failed;; {SYSTEMCTL}")
@@ -149,7 +149,7 @@ def test_a_node_a_first_peer_and_a_relay_each_have_a_service(
 
 @pytest.mark.parametrize("role", [role for role in ROLES if role.command in COMMANDS], ids=str)
 def test_the_command_of_each_role_can_be_supervised(role: Role) -> None:
-    file = ["run.toml"] if role == FIRST_PEER else []
+    file = ["run.toml"] if role == BOOTSTRAP_PEER else []
     words = [role.command, "--dir=/peer", *file, "--supervisor-fd=0", "--events"]
     assert build_parser([role.command]).parse_args(words).supervisor_fd == 0
 
@@ -269,7 +269,7 @@ def test_kept_options_mean_the_same_when_parsed_again() -> None:
     assert f"--base={Path.cwd() / 'auto'}" in option_words(joining("--base", "auto"))
 
 
-def test_the_options_of_a_first_peer_mean_the_same_when_parsed_again() -> None:
+def test_the_options_of_a_bootstrap_peer_mean_the_same_when_parsed_again() -> None:
     line = "run.toml --listen :: --port 0 --status-port 0 --no-follow"
     places = ("192.0.2.7:1", "[2001:db8::7]:2", "run.example.org:3")
     parse = build_parser(["bootstrap"]).parse_args

@@ -10,10 +10,10 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE
 from p2pdiloco_daemon.cli import bootstrap, train
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.cli.train_spec import spec_file_for
-from p2pdiloco_daemon.first_peer.directory import EXPORTED_FILE
 from p2pdiloco_daemon.preflight.launch import Hardware
 from p2pdiloco_daemon.storage.join_options import remember_options
 

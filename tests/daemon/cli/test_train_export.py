@@ -6,8 +6,8 @@ import signal
 import subprocess
 import sys
 
+from p2pdiloco_daemon.bootstrap_peer.directory import write_model
 from p2pdiloco_daemon.cli import train_export
-from p2pdiloco_daemon.first_peer.directory import write_model
 from p2pdiloco_daemon.system.processes import forked_command, watchdog
 
 

@@ -15,14 +15,14 @@ from p2pdiloco_bootstrap.libp2p.host_options import HostOptions, p2pd_arguments
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import listen_address
 from p2pdiloco_daemon.attach.owner import new_run
+from p2pdiloco_daemon.bootstrap_peer import order_delivery
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFile
 from p2pdiloco_daemon.cli import bootstrap, join, node_process, relay, service, train
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.first_peer import order_delivery
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFile
 from p2pdiloco_daemon.node.context import _host_options
 from p2pdiloco_daemon.peers.audience import wait_for_audience
 from p2pdiloco_daemon.relay.directory import remembered_settings
-from p2pdiloco_daemon.service.job import FIRST_PEER, NODE
+from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE
 
 ON, OFF = "-natPortMap=1", "-natPortMap=0"
 
@@ -63,7 +63,7 @@ def test_it_stays_off_until_that_is_taken_back(command: str, started: list[list[
         if command == "relay":
             assert remembered_settings(Path("peer")).port == 0
         elif not line:
-            assert "--no-upnp" in service._options(FIRST_PEER, Path("peer"), [])
+            assert "--no-upnp" in service._options(BOOTSTRAP_PEER, Path("peer"), [])
 
 
 def of_node(*words: str) -> list[str]:
@@ -97,7 +97,7 @@ def test_train_and_the_service_pass_it_to_their_node() -> None:
 def test_an_owners_command_never_asks(
     started: list[list[str]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(order_delivery, "first_peer_gate", lambda *_: None)
+    monkeypatch.setattr(order_delivery, "bootstrap_peer_gate", lambda *_: None)
     files = SimpleNamespace(directory=tmp_path, read=OwnerFile)
     with pytest.raises(OSError, match="not started"):
         asyncio.run(order_delivery.deliver_once(files, None, None, ()))

@@ -178,7 +178,7 @@ def test_disk(facts: dict[str, object], needed: int | None, level: Level, words:
         ("/onion/x", Stage.ADDRESS, "not the TCP address", "a new invite"),
     ],
 )
-def test_a_silent_first_peer_stops_a_newcomer_but_no_member(
+def test_a_silent_bootstrap_peer_stops_a_newcomer_but_no_member(
     host: str, stage: Stage, failure: str, words: str
 ) -> None:
     attempt = Attempt(f"{host}/tcp/1/p2p/First", stage, failure, is_refused=failure == "refused")

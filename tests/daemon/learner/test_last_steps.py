@@ -47,17 +47,17 @@ def end(world: World, *scripts: Machine) -> list[bool]:
     return [verdicts[machine.name] for machine in scripts]
 
 
-def tokens_at_first_peer(world: World) -> list[int]:
-    (first_peer,) = (machine for machine in world.up if machine.is_observer)
-    return [register.chain.tokens_total for register in first_peer.node.state.registers]
+def tokens_at_bootstrap_peer(world: World) -> list[int]:
+    (bootstrap_peer,) = (machine for machine in world.up if machine.is_observer)
+    return [register.chain.tokens_total for register in bootstrap_peer.node.state.registers]
 
 
 @pytest.mark.parametrize("kind", MERGING)
-def test_the_first_peer_gets_every_token_of_a_script_too_short_for_a_period(kind: str) -> None:
+def test_the_bootstrap_peer_gets_every_token_of_a_script_too_short_for_a_period(kind: str) -> None:
     world = started(kind, 10.0, seconds=8, inner_steps=50)
     (script,) = world.learners
-    assert not any(tokens_at_first_peer(world)) and end(world, script) == [True]
-    assert set(tokens_at_first_peer(world)) == {script.learner.tokens_trained}
+    assert not any(tokens_at_bootstrap_peer(world)) and end(world, script) == [True]
+    assert set(tokens_at_bootstrap_peer(world)) == {script.learner.tokens_trained}
 
 
 @pytest.mark.parametrize("kind", MERGING)

@@ -52,7 +52,7 @@ def test_scores_keep_to_their_share_wherever_the_run_ends(seed: int) -> None:
     assert member.trained_share < 0.98
 
 
-def test_scores_for_the_first_peer_and_its_own_share_one_budget() -> None:
+def test_scores_for_the_bootstrap_peer_and_its_own_share_one_budget() -> None:
     member = Member(step_s=6, score_s=12, every_steps=1000)
     for _ in range(10):
         member.train(65)
@@ -61,7 +61,7 @@ def test_scores_for_the_first_peer_and_its_own_share_one_budget() -> None:
 
 
 @pytest.mark.parametrize(("is_lent", "step"), [(False, 73), (True, 98)])
-def test_checks_are_paid_for_by_later_scores_and_the_first_peer_keeps_a_turn(
+def test_checks_are_paid_for_by_later_scores_and_the_bootstrap_peer_keeps_a_turn(
     is_lent: bool, step: int
 ) -> None:
     """Three scores are 4 % of 742.5 s, and four are 4 % of 990 s."""

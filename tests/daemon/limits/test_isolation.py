@@ -40,7 +40,7 @@ def test_any_peer_ends_the_wait_and_the_next_outage_counts_from_zero(member: Iso
     assert after(member, 1) is Phase.WAITING
 
 
-def test_the_only_learner_trains_on_without_its_first_peer() -> None:
+def test_the_only_learner_trains_on_without_its_bootstrap_peer() -> None:
     isolation = Isolation()
     after(isolation, 60, is_in_reach=True)
     assert after(isolation, NIGHT_S) is Phase.TRAINING and isolation.stops_in_s is None
@@ -51,7 +51,9 @@ def test_it_trains_on_only_if_all_partners_have_said_goodbye(member: Isolation) 
     assert after(member, NIGHT_S, departed=[B, C]) is Phase.TRAINING
 
 
-def test_partners_that_vanish_while_the_first_peer_answers_are_given_up(member: Isolation) -> None:
+def test_partners_that_vanish_while_the_bootstrap_peer_answers_are_given_up(
+    member: Isolation,
+) -> None:
     assert after(member, 600, is_in_reach=True) is Phase.TRAINING
     assert after(member, NIGHT_S) is Phase.TRAINING
 

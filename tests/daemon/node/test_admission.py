@@ -36,7 +36,7 @@ def start(directory: Path, text: str | None) -> Gate:
 def admitted(directory: Path, text: str) -> Gate:
     async def main() -> None:
         async with keeping_membership(gate, directory, lambda: None):
-            meet(OWNER.first_peer(Identity.generate()), gate)
+            meet(OWNER.bootstrap_peer(Identity.generate()), gate)
             while path.read_bytes() == before:  # noqa: ASYNC110 (a thread writes it)
                 await asyncio.sleep(0.01)
 

@@ -15,8 +15,8 @@ import pytest
 from released_code import COMMITS
 
 from p2pdiloco_bootstrap.membership.certificate import check_certificate, unpack_certificate
+from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.limits.estimates import plan_write_cache
 from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.node.assembly import open_storage

@@ -85,7 +85,7 @@ class Reported(Script):
         return samples(metrics_text(self.reporter.status()))
 
 
-def first_peer(name: str = "someone") -> Reported:
+def bootstrap_peer(name: str = "someone") -> Reported:
     """Every text that others choose is `name`."""
     run = Reported(is_observer=True, end_tokens=4000)
     run.beat(B, C, name=name)
@@ -245,8 +245,8 @@ def test_an_observer_is_not_counted() -> None:
     assert "with 1 other node;" in run.text() and C not in run.text().split("member ", 1)[1]
 
 
-def test_the_first_peer_shows_the_whole_run_and_no_learner() -> None:
-    run = first_peer()
+def test_the_bootstrap_peer_shows_the_whole_run_and_no_learner() -> None:
+    run = bootstrap_peer()
     text, metrics = run.text(), run.metrics()
     assert text.startswith("Following the run, with 2 members") and "learner" not in text
     assert "invite someone, 500 tokens merged" in text and "at 600 tokens" in text
@@ -255,7 +255,7 @@ def test_the_first_peer_shows_the_whole_run_and_no_learner() -> None:
 
 
 def test_no_text_controls_the_terminal() -> None:
-    text = first_peer("\x1b[2J\nFAULTY\u202e\ud800").text()
+    text = bootstrap_peer("\x1b[2J\nFAULTY\u202e\ud800").text()
     assert "\nFAULTY" not in text and text.replace("\n", "").isprintable()
 
 

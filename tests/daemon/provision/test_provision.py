@@ -146,7 +146,7 @@ def test_the_first_step_needs_one_training_shard(swarm: Swarm) -> None:
     assert swarm.report.files.base_source == "from peers, because HF_HUB_OFFLINE is set"
 
 
-def test_enough_members_spare_the_first_peer(swarm: Swarm) -> None:
+def test_enough_members_spare_the_bootstrap_peer(swarm: Swarm) -> None:
     for donor in ("first", *"abcd"):
         swarm.offer(donor)
     asyncio.run(swarm.join())

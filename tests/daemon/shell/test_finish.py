@@ -54,25 +54,27 @@ def test_a_step_that_is_too_late_for_a_fragment_is_lost_and_not_pending(
     play_swarm(tmp_path, scenario, new_run(end={"tokens": 30 * TOKENS_PER_STEP}))
 
 
-@pytest.mark.parametrize("first_peer", ["online", "offline", "keeps no model"])
-def test_a_node_owes_the_final_model_until_the_first_peer_has_it(
-    tmp_path: Path, first_peer: str
+@pytest.mark.parametrize("bootstrap_peer", ["online", "offline", "keeps no model"])
+def test_a_node_owes_the_final_model_until_the_bootstrap_peer_has_it(
+    tmp_path: Path, bootstrap_peer: str
 ) -> None:
     async def answer(peer: str, *_: object) -> None:
-        raise Refused(peer, 404, "") if first_peer == "keeps no model" else Unreachable()
+        raise Refused(peer, 404, "") if bootstrap_peer == "keeps no model" else Unreachable()
 
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A)
         owner, said = Member("first", None), list[str]()
-        if first_peer == "online":
+        if bootstrap_peer == "online":
             VirtualSwarm.start(swarm, owner)
         await swarm.train(1)
         shell, state = swarm.nodes[A].shell, swarm.nodes[A].node.state
         state.config = replace(state.config, genesis_donors=(swarm.peer("first"),))
         shell.exchange.get = answer
         await leave_when_finished(shell, said.append, lambda: None)
-        assert is_undelivered(tmp_path / A) == ("may lack" in said[0]) == (first_peer == "offline")
-        if first_peer == "offline":
+        assert (
+            is_undelivered(tmp_path / A) == ("may lack" in said[0]) == (bootstrap_peer == "offline")
+        )
+        if bootstrap_peer == "offline":
             delivering = asyncio.create_task(deliver(shell))
             await swarm.train(600)
             assert not delivering.done()

@@ -229,7 +229,7 @@ def test_a_full_disk_says_where_and_what_to_do() -> None:
     assert first.advice.startswith("Free some space on the disk of /node.")
 
 
-def test_the_connection_is_blamed_only_if_the_first_peer_is_out_of_reach() -> None:
+def test_the_connection_is_blamed_only_if_the_bootstrap_peer_is_out_of_reach() -> None:
     for case, is_blamed in (("offline", True), ("silent", False), ("dead", False)):
         [finding] = diagnose(facts_of("alone", case)).findings
         assert ("check this machine's internet" in finding.advice) is is_blamed
@@ -265,7 +265,7 @@ def test_a_member_that_stays_relayed_trains_on_and_is_told_what_helps() -> None:
 
 @pytest.mark.parametrize("is_heard", [False, True])
 def test_only_a_heartbeat_shows_that_a_peer_answers(is_heard: bool) -> None:
-    facts = replace(facts_of("alone"), hears_anybody=is_heard, hears_first_peer=is_heard)
+    facts = replace(facts_of("alone"), hears_anybody=is_heard, hears_bootstrap_peer=is_heard)
     [alone] = diagnose(facts).findings
     assert ("Nothing is wrong" in alone.advice) is is_heard
     [isolated] = diagnose(replace(facts, num_silent=1, silent_names=["anna"])).findings
@@ -283,6 +283,8 @@ def test_the_words_of_an_error_decide_nothing() -> None:
 
 
 def test_an_owner_that_has_said_goodbye_is_no_fault_of_the_connection() -> None:
-    [finding] = diagnose(replace(facts_of("alone", "offline"), has_first_peer_left=True)).findings
+    [finding] = diagnose(
+        replace(facts_of("alone", "offline"), has_bootstrap_peer_left=True)
+    ).findings
     assert finding.detail == "The bootstrap peer has said goodbye."
     assert "internet" not in finding.advice

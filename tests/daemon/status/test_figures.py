@@ -71,10 +71,12 @@ def test_a_vision_run_counts_images() -> None:
 def test_figures_that_may_never_get_a_value_are_left_out() -> None:
     own = replace(status(), learner=view.Learner(), learning=None)
     attached = replace(own, learner=view.Learner(is_script=True))
-    first_peer = replace(own, run=replace(own.run, is_script=True), overview=whole_run.Overview())
+    bootstrap_peer = replace(
+        own, run=replace(own.run, is_script=True), overview=whole_run.Overview()
+    )
     assert "Held-out accuracy" not in rows(own)
     assert rows(own).keys() - rows(attached).keys() == {"Held-out loss", "Training loss"}
-    assert not rows(first_peer).keys() & {"Held-out loss", "Best model"}
+    assert not rows(bootstrap_peer).keys() & {"Held-out loss", "Best model"}
 
 
 def test_every_note_names_fields_that_exist() -> None:

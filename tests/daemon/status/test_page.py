@@ -28,7 +28,7 @@ from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.system.processes.death import Death
-from tests.daemon.node.test_run_status import Reported, first_peer
+from tests.daemon.node.test_run_status import Reported, bootstrap_peer
 from tests.daemon.rl.openai.test_routes import Worker, node_page, part
 from tests.daemon.status.test_diagnosis import facts_of
 from tests.daemon.status.test_figures import EXTENDED, MARKUP, rows
@@ -197,7 +197,7 @@ def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served
     expect(page.locator("#problems")).to_contain_text(MARKUP)
     assert page.evaluate("document.documentElement.scrollWidth") == PHONE["viewport"]["width"]
 
-    run = first_peer(MARKUP)
+    run = bootstrap_peer(MARKUP)
     run.order(Revocation((C,)))
     run.node.state.faulty[B] = Accusation(MARKUP, proof="ab" * 32)
     html = shows(page, node, replace(run.reporter.status(), control=None))
@@ -349,7 +349,7 @@ def test_a_limit_that_a_full_disk_refuses_is_not_called_saved(
 
 def test_the_owner_of_an_rl_run_sees_each_reward_under_its_name(page: Page, node: Served) -> None:
     curves = {f"rewards/{MARKUP}": [(0, 0.25), (1, 0.5)], "completions/cut": [(0, 1.0), (1, 0.75)]}
-    owner = first_peer().reporter.status()
+    owner = bootstrap_peer().reporter.status()
     node.shown = replace(owner, learning=view.Learning(reward=0.5, curves=curves))
     names = page.locator("#rewards .legend span")
     expect(names).to_have_text(
@@ -359,7 +359,7 @@ def test_the_owner_of_an_rl_run_sees_each_reward_under_its_name(page: Page, node
 
 
 def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Served) -> None:
-    running = replace(first_peer().reporter.status(), control=None)
+    running = replace(bootstrap_peer().reporter.status(), control=None)
     shows(page, node, running)
     expect(page.locator("#result-card")).to_be_hidden()
     answers = whole_run.Answer(f"{MARKUP}\x1b\u202e", is_cut=True), whole_run.Answer("4", False)
@@ -399,7 +399,7 @@ def test_the_owner_sees_a_member_under_its_invites_name(
 def test_the_page_of_train_shows_the_training_while_its_node_trains(
     page: Page, node: Served
 ) -> None:
-    reporter = first_peer().reporter
+    reporter = bootstrap_peer().reporter
     own = reporter.owner_view.own
     for tokens, loss in [(0, 5), (0, 4), (500, 2), (500, float("nan")), (1000, 1.5)]:
         own.take(NodeNews("", True, loss), tokens)
@@ -417,7 +417,7 @@ def test_the_page_of_train_shows_the_training_while_its_node_trains(
 def test_a_page_without_an_evaluation_says_what_it_waits_for(page: Page, node: Served) -> None:
     words, why = "fits into its share of the training time", "#chart-why"
     member = replace(status(), learning=None, loss_curve=[(1, 5.0)], held_out_per_token_curve=())
-    first = first_peer().reporter.status()
+    first = bootstrap_peer().reporter.status()
 
     def owner(**evaluation: object) -> view.Status:
         overview = replace(first.overview, evaluation=whole_run.Evaluation(**evaluation))
@@ -460,7 +460,7 @@ def test_the_chat_box_keeps_answers_as_text_with_their_versions(page: Page, node
 
 
 def test_the_page_of_train_chats_while_its_node_serves(page: Page, node: Served) -> None:
-    reporter = first_peer().reporter
+    reporter = bootstrap_peer().reporter
 
     def tell(news: NodeNews) -> None:
         reporter.owner_view.own.take(news, 0)

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.status.progress_line import (
     show_progress,
 )
 from p2pdiloco_daemon.system.terminal import REPORTED_CAUSE
-from tests.daemon.node.test_run_status import first_peer
+from tests.daemon.node.test_run_status import bootstrap_peer
 from tests.daemon.status.test_view import status
 
 QUARTER = whole_run.Completion(
@@ -78,14 +78,14 @@ def test_a_rate_says_so_if_it_counts_only_the_targets() -> None:
     assert ", 50 target tokens/s, " in line_of(member(members=members))
 
 
-def test_the_first_peer_shows_the_held_out_loss_and_the_speed() -> None:
-    line = line_of(first_peer().reporter.status())
+def test_the_bootstrap_peer_shows_the_held_out_loss_and_the_speed() -> None:
+    line = line_of(bootstrap_peer().reporter.status())
     assert line.startswith("Following: 25 %, ")
     assert " left, 200 target tokens/s, held-out loss 2.500, 2 members: " in line
 
 
-def test_the_first_peer_of_train_shows_the_loss_of_its_own_node_too() -> None:
-    reporter = first_peer().reporter
+def test_the_bootstrap_peer_of_train_shows_the_loss_of_its_own_node_too() -> None:
+    reporter = bootstrap_peer().reporter
     reporter.owner_view.own.take(NodeNews(is_training=True), 0)
     line = line_of(reporter.status(), "training loss 1.500 at step 3")
     assert line.startswith("Training: 25 %, ")

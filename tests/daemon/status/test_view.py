@@ -377,8 +377,8 @@ def samples(text: str) -> dict[str, float]:
 
 def test_the_names_in_the_document_are_the_documented_ones() -> None:
     assert sorted(key_paths(status().to_json())) == sorted(DOCUMENTED_KEYS.split())
-    first_peer = dataclasses.replace(status(), overview=OVERVIEW).to_json()
-    assert key_paths(first_peer["overview"]) == set(OVERVIEW_KEYS.split())
+    bootstrap_peer = dataclasses.replace(status(), overview=OVERVIEW).to_json()
+    assert key_paths(bootstrap_peer["overview"]) == set(OVERVIEW_KEYS.split())
 
 
 def test_the_document_is_plain_json() -> None:

@@ -18,7 +18,7 @@ keep_no_kernels()
 import p2pdiloco_daemon.cli.export
 import p2pdiloco_daemon.doctor.device_process
 import p2pdiloco_daemon.export.generate
-import p2pdiloco_daemon.first_peer.evaluation_child
+import p2pdiloco_daemon.bootstrap_peer.evaluation_child
 import p2pdiloco_daemon.learner.process
 import p2pdiloco_daemon.preflight.draft_check
 import p2pdiloco_daemon.provision.first_states_process

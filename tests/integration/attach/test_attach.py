@@ -145,7 +145,7 @@ def test_the_run_gets_a_short_scripts_steps_and_not_what_it_loads_after_them(
             optimizer.step()
 
     with running(tmp_path) as run:
-        options = {"invite": run.first_peer.invite, "directory": tmp_path / "node"}
+        options = {"invite": run.bootstrap_peer.invite, "directory": tmp_path / "node"}
         for end in (None, StopIteration(), SystemExit(0)):
             with (
                 suppress(StopIteration, SystemExit),

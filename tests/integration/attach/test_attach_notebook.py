@@ -78,9 +78,9 @@ def test_the_owner_gets_what_a_member_learns_after_it(
         member.train_for_merges(member.update_and_count)
 
         owner.swarm.close()
-        first_peer = psutil.Process(int(re.search(r"`kill (\d+)`", owner.said[-1])[1]))
+        bootstrap_peer = psutil.Process(int(re.search(r"`kill (\d+)`", owner.said[-1])[1]))
         member.target = 3.0
         member.train_for_merges(member.update_and_count, 20)
-    wait_until("the bootstrap peer to leave", lambda: not first_peer.is_running())
+    wait_until("the bootstrap peer to leave", lambda: not bootstrap_peer.is_running())
     assert main(["export", "model"]) == 0
     assert load_file("model/model.safetensors")["bias"].item() == pytest.approx(3, abs=0.2)

@@ -79,7 +79,7 @@ def test_a_killed_rank_of_the_sharded_example_stops_nobody_else(tmp_path: Path) 
     model = example["Model"]()
     p2pdiloco.new_run(model, tmp_path / "run.toml")
     with running(tmp_path) as run:
-        plain_node, invite = run.node("plain"), run.first_peer.invite
+        plain_node, invite = run.node("plain"), run.bootstrap_peer.invite
         default = f"home/.local/share/p2pdiloco/nodes/{plain_node.get()['run']['id'][:16]}"
         (tmp_path / default).parent.mkdir(parents=True)
         group_node = run.node(default)  # where the example looks for a node

@@ -58,7 +58,7 @@ def test_trainers_attach_to_a_run_with_an_adapter(
         with pytest.raises(p2pdiloco.UserError, match=r"model\.norm\.weight: it is frozen, and"):
             attach(other, torch.optim.SGD(other.parameters()), directory=node.directory)
 
-        arguments = str(chats), run.first_peer.invite, "--model", str(base), "--steps", "20"
+        arguments = str(chats), run.bootstrap_peer.invite, "--model", str(base), "--steps", "20"
         run_example("trainer.py", *arguments, directory=node.directory)
         assert wait_until("its steps", lambda: node.get()["tokens"]["processed"]) % (2 * 64) == 0
         before = tokens_merged(node)

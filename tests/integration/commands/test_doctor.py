@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
+from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.command import cli_command
 
@@ -51,7 +51,7 @@ def levels(found: dict[str, JsonObject], *checks: str) -> set[str]:
     return {found[check]["level"] for check in checks}
 
 
-def test_an_invite_is_tested_without_joining_and_a_first_peer_that_is_down_is_named(
+def test_an_invite_is_tested_without_joining_and_a_bootstrap_peer_that_is_down_is_named(
     tmp_path: Path, daemons: list[Daemon], doctor: Doctor
 ) -> None:
     daemons.append(boot := BootstrapProcess(tmp_path))

@@ -87,7 +87,7 @@ def test_nodes_train_in_odd_paths_an_ascii_locale_and_behind_a_proxy(tmp_path: P
         | {"NO_PROXY": "", "TMPDIR": str(tmp_path / "missing"), "HOME": str(tmp_path)}
     )
     with running(tmp_path, SPEC) as run:
-        invite = run.first_peer.invite
+        invite = run.bootstrap_peer.invite
         pasted = ["p2pdiloco", "join", f"\u201c{invite[:80]}\u200b", f"{invite[80:]}\u201d."]
         command = [*variables, *COMMAND, "join", *pasted]
         run.daemons.append(node := ExecutedNode(tmp_path / "log", directory, command))
@@ -115,7 +115,7 @@ def test_a_node_trains_and_leaves_as_process_1_of_a_bare_container(tmp_path: Pat
         *(str(tmp_path), "unshare", "--map-user=12345", "env", "-i", "TMPDIR=/tmp", *COMMAND),
     ]
     with running(tmp_path, SPEC) as run:
-        command = [*container, "join", run.first_peer.invite]
+        command = [*container, "join", run.bootstrap_peer.invite]
         run.daemons.append(node := ExecutedNode(tmp_path / "log", tmp_path / ("n" * 80), command))
         wait_for_merges(node)
         [first_process] = psutil.Process(node.process.pid).children()
@@ -138,7 +138,7 @@ def test_a_script_and_its_node_train_and_export_on_exfat(tmp_path: Path) -> None
     with exfat(tmp_path) as drive, running(tmp_path) as run:
         lacks = disk_check.examine_disk(drive).lacks
         assert {disk_check.SOCKETS, disk_check.MODES, disk_check.HARD_LINKS} < set(lacks)
-        directory, invite = drive / "node", f"<{run.first_peer.invite}>."
+        directory, invite = drive / "node", f"<{run.bootstrap_peer.invite}>."
         swarm = attach(model, optimizer, invite, directory=directory)
         try:
             train_until("a merge on disk", lambda: any(directory.glob("fragments/*/*.merge")), step)

@@ -22,7 +22,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.runs.node_client import read_status
-from p2pdiloco_daemon.service.job import FIRST_PEER, Job
+from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, Job
 from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import page_port
@@ -80,7 +80,7 @@ def test_the_service_takes_over_survives_a_crash_and_respects_leave(tmp_path: Pa
         assert "killed by signal 9" in (notes / LOG_FILE).read_text()
 
 
-def test_a_first_peer_comes_back_at_its_address_and_logs_no_invite(tmp_path: Path) -> None:
+def test_a_bootstrap_peer_comes_back_at_its_address_and_logs_no_invite(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     with ExitStack() as stack:
         first = BootstrapProcess(tmp_path, port=(port := free_port()))
@@ -88,7 +88,7 @@ def test_a_first_peer_comes_back_at_its_address_and_logs_no_invite(tmp_path: Pat
         first.leave()
         options = remembered_options(first.directory)
         assert options
-        job = Job(Path(sys.executable), notes, first.directory, options, FIRST_PEER)
+        job = Job(Path(sys.executable), notes, first.directory, options, BOOTSTRAP_PEER)
         environment = {**os.environ, "HOME": str(tmp_path)}
         service = stack.enter_context(subprocess.Popen(job.command, env=environment, cwd="/"))
         stack.callback(service.kill)

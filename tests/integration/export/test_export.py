@@ -25,15 +25,15 @@ from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
+from p2pdiloco_daemon.bootstrap_peer.best_model import ScoredModel, best_path, write_best
+from p2pdiloco_daemon.bootstrap_peer.directory import write_model
+from p2pdiloco_daemon.bootstrap_peer.scores import Scores
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export.checkpoint import (
     export_checkpoint,
     newest_states,
 )
 from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.first_peer.best_model import ScoredModel, best_path, write_best
-from p2pdiloco_daemon.first_peer.directory import write_model
-from p2pdiloco_daemon.first_peer.scores import Scores
 from p2pdiloco_daemon.preflight.draft_check import try_draft
 from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -184,7 +184,7 @@ def test_the_newest_anchors_have_the_merges_after_the_snapshots(node: Node) -> N
 
 
 @pytest.mark.parametrize("offset", [0, 1])
-def test_the_first_peer_s_score_is_taken_only_for_the_same_weights(
+def test_the_bootstrap_peer_s_score_is_taken_only_for_the_same_weights(
     node: Node, tmp_path: Path, offset: int
 ) -> None:
     first = shutil.copytree(node.directory, tmp_path / "first")
@@ -196,7 +196,7 @@ def test_the_first_peer_s_score_is_taken_only_for_the_same_weights(
 
 
 @pytest.mark.parametrize("other", [{}, {"is_average": True}, {"digests": ("0" * 64,)}], ids=str)
-def test_the_first_peer_s_last_score_is_taken_only_for_the_same_state(
+def test_the_bootstrap_peer_s_last_score_is_taken_only_for_the_same_state(
     node: Node, tmp_path: Path, other: dict[str, object]
 ) -> None:
     first = shutil.copytree(node.directory, tmp_path / "first")

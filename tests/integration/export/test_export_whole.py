@@ -24,9 +24,9 @@ from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
+from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, write_members
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.export.checkpoint import export_checkpoint
-from p2pdiloco_daemon.first_peer.members_file import MemberEntry, MembersFile, write_members
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
 BASE = Path("base")

@@ -65,7 +65,7 @@ def supervisor(start: str, root: Path) -> Iterator[psutil.Popen]:
         process.communicate()
 
 
-def test_a_second_first_peer_on_one_directory_is_refused(
+def test_a_second_bootstrap_peer_on_one_directory_is_refused(
     root: Path, supervisor: psutil.Popen
 ) -> None:
     where = ["--dir", str(root / "first"), "--listen", "127.0.0.1", "--port", "0"]

@@ -19,11 +19,11 @@ from benchmarks.harness.daemons import (
 )
 from benchmarks.harness.launchers import FORKED, Executed, Launcher
 from benchmarks.harness.small_run import SPEC
+from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.first_peer.members_file import read_members
 from p2pdiloco_daemon.node.delivery_lease import revoke_lease
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
-from tests.integration.swarm.test_first_peer_run import exported, finished, tokens_merged
+from tests.integration.swarm.test_bootstrap_peer_run import exported, finished, tokens_merged
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
 
@@ -36,7 +36,7 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def finish_without_first_peer(
+def finish_without_bootstrap_peer(
     root: Path, port: int, stack: ExitStack, launcher: Launcher = FORKED
 ) -> NodeProcess:
     stack.callback((first := BootstrapProcess(root, port=port, spec=ENDING)).end)
@@ -65,7 +65,7 @@ def start_as_service(node: NodeProcess, stack: ExitStack) -> Daemon:
 def test_the_final_model_reaches_the_owner(
     comes_first: str, tmp_path: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    node = finish_without_first_peer(tmp_path, port := free_port(), stack)
+    node = finish_without_bootstrap_peer(tmp_path, port := free_port(), stack)
     early = exported(tmp_path / "boot", tmp_path / "early")
     assert "warning: this is not the final model" in capsys.readouterr().err
     if comes_first == "member":
@@ -92,7 +92,7 @@ def test_the_final_model_reaches_the_owner(
 def test_join_exits_and_a_process_without_a_learner_serves_on(
     cause: str, tmp_path: Path, stack: ExitStack
 ) -> None:
-    node = finish_without_first_peer(
+    node = finish_without_bootstrap_peer(
         tmp_path, port := free_port(), stack, Executed(is_supervised=False)
     )
     stack.callback(revoke_lease, node.directory)
@@ -112,7 +112,7 @@ def test_join_exits_and_a_process_without_a_learner_serves_on(
 
 
 def test_a_serving_node_trains_again_if_the_end_is_moved(tmp_path: Path, stack: ExitStack) -> None:
-    node = finish_without_first_peer(
+    node = finish_without_bootstrap_peer(
         tmp_path, port := free_port(), stack, Executed(is_supervised=False)
     )
     again = start_as_service(node, stack)
@@ -124,7 +124,7 @@ def test_a_serving_node_trains_again_if_the_end_is_moved(tmp_path: Path, stack: 
     assert not is_undelivered(node.directory)
 
 
-def test_nothing_is_owed_to_a_first_peer_that_keeps_no_model(
+def test_nothing_is_owed_to_a_bootstrap_peer_that_keeps_no_model(
     tmp_path: Path, stack: ExitStack
 ) -> None:
     spec = f"{SPEC}[end]\ntokens = 5000\n"

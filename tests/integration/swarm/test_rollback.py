@@ -8,8 +8,8 @@ import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess, wait_until
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.first_peer.directory import kept_folder
 from p2pdiloco_daemon.storage.kept_states import KeptStates, best_of
 from p2pdiloco_daemon.storage.scratch import Scratch
 
@@ -30,7 +30,7 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
     port = probe_port("127.0.0.1", 0)
     with ExitStack() as stack:
 
-        def start_first_peer() -> BootstrapProcess:
+        def start_bootstrap_peer() -> BootstrapProcess:
             first = BootstrapProcess(tmp_path, port=port, evaluates=True)
             stack.callback(first.end)
             return first
@@ -45,19 +45,19 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
             stack.callback(node.end)
             return node
 
-        first = start_first_peer()
+        first = start_bootstrap_peer()
         steady, away = (join(name, owner("invite").strip()) for name in ("steady", "away"))
         first.until("a score", lambda s: s["overview"]["evaluation"]["loss"], SCORED_S)
         owner("amend", "--inner-lr", "1", "--muon-lr", "1", "--outer-lr", "10")
         first.end()  # its next score would wait for twenty times as long as the first took
-        first = start_first_peer()
+        first = start_bootstrap_peer()
         first.until("the offer of a rollback", has_jumped, SCORED_S)
         assert "the loss has jumped" in first.words()
         away.end()
         first.end()
         assert "bootstrap peer is not running" in owner("rollback", "--best", code=2)
 
-        first = start_first_peer()
+        first = start_bootstrap_peer()
         first.until("the offer after a restart", has_jumped)
         owner("amend", "--inner-lr", "1e-3", "--muon-lr", "1e-2", "--outer-lr", "1")
         kept = KeptStates(kept_folder(first.directory), Scratch(None))
@@ -67,7 +67,7 @@ def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
         assert re.search(rf"^ *{best.version} .* best$", owner("rollback"), re.MULTILINE)
         assert f"goes back to version {best.version} " in owner("rollback", "--best")
         first.end()
-        first, away = start_first_peer(), join("away")
+        first, away = start_bootstrap_peer(), join("away")
         for node in (steady, away):
             wait_until("the rollback", lambda node=node: "has gone back" in node.words())
         status = first.until("a sound score", lambda s: _loss(s) < 1.1 * best.loss, SCORED_S)

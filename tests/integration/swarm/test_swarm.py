@@ -175,7 +175,7 @@ def test_a_joiner_ends_at_the_head_and_leaves_without_a_trace(swarm: Swarm) -> N
     swarm.wait_for_merges(1)
 
 
-def kill_first_peer(swarm: Swarm) -> None:
+def kill_bootstrap_peer(swarm: Swarm) -> None:
     """Nodes that restart afterwards must find the others without it."""
     swarm.first.kill()
     wait_until("its network process to end", swarm.first.left_nothing)
@@ -186,7 +186,7 @@ def kill_first_peer(swarm: Swarm) -> None:
 def test_the_synchronizer_is_killed_once_a_term(swarm: Swarm) -> None:
     swarm.join("fourth")
     swarm.wait_until_together()
-    kill_first_peer(swarm)
+    kill_bootstrap_peer(swarm)
     watch, terms = Watch(), set[int]()
 
     def next_victim() -> tuple[int, str] | None:
@@ -235,7 +235,7 @@ def test_so_does_a_swarm_with_the_settings_of_an_earlier_release(tmp_path: Path,
 
 def kill_all_and_go_on(swarm: Swarm) -> None:
     """Two nodes go on from their disks without the bootstrap peer, and the third follows later."""
-    kill_first_peer(swarm)
+    kill_bootstrap_peer(swarm)
     killed = swarm.living()
     for node in killed:
         node.kill()

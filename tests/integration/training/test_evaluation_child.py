@@ -21,8 +21,8 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.first_peer import evaluation_child
-from p2pdiloco_daemon.first_peer.evaluation_child import (
+from p2pdiloco_daemon.bootstrap_peer import evaluation_child
+from p2pdiloco_daemon.bootstrap_peer.evaluation_child import (
     EvaluationOptions,
     EvaluationRequest,
     Findings,

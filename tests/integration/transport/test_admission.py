@@ -60,7 +60,7 @@ class Hosts:
         return await self._stack.enter_async_context(self.running(name, gate))
 
     async def first(self) -> Host:
-        return await self.start("first", self.owner.first_peer(self.key("first")))
+        return await self.start("first", self.owner.bootstrap_peer(self.key("first")))
 
     async def member(self, name: str) -> Host:
         return await self.start(name, self.owner.gate(self.key(name)))
@@ -173,11 +173,13 @@ def test_a_peer_that_has_restarted_asks_its_callers_again(tmp_path: Path) -> Non
     async def main() -> None:
         async with AsyncExitStack() as stack:
             hosts = Hosts(tmp_path, stack)
-            async with hosts.running("first", hosts.owner.first_peer(hosts.key("first"))) as first:
+            async with hosts.running(
+                "first", hosts.owner.bootstrap_peer(hosts.key("first"))
+            ) as first:
                 member = await hosts.member("member")
                 assert await get(member, first) == 200
             gate, port = (
-                hosts.owner.first_peer(hosts.key("first")),
+                hosts.owner.bootstrap_peer(hosts.key("first")),
                 hosts.addresses[0].split("/")[4],
             )
             async with hosts.running("first", gate, int(port)) as first:

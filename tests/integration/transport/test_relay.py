@@ -16,7 +16,7 @@ from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.membership.addresses import relays_in
-from p2pdiloco_bootstrap.membership.certificate import first_peer_certificate
+from p2pdiloco_bootstrap.membership.certificate import bootstrap_peer_certificate
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
@@ -52,7 +52,7 @@ def invite_to(run: str, ticket: RelayTicket) -> str:
 async def member(key: Path, ticket: RelayTicket, run: str = RUN) -> AsyncIterator[Host]:
     """Yields a host of the run that knows the relay and nobody else."""
     identity = Identity.load_or_create(key)
-    certificate = first_peer_certificate(OWNER, run, identity.peer_id)
+    certificate = bootstrap_peer_certificate(OWNER, run, identity.peer_id)
     gate = Gate(identity, OWNER.public_key, certificate, empty_log(run, OWNER.public_key))
     options = HostOptions(
         identity_path=key, listen=("127.0.0.1", 0), relays=ticket.addresses, gate=gate

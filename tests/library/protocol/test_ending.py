@@ -75,7 +75,7 @@ def test_a_node_alone_says_that_nobody_confirmed_its_model() -> None:
     assert script.node.ending.explanation.startswith("no other node could confirm")
 
 
-def test_only_the_first_peer_can_seal() -> None:
+def test_only_the_bootstrap_peer_can_seal() -> None:
     script = ending(B)
     script.now += 0.1
     script.beat(B, is_sealed=True, **DONE)
@@ -96,7 +96,7 @@ HERE, THERE = 1, 2
 END = Amendment(end_tokens=200)
 
 
-def first_peer(friends_machine: int = THERE) -> Script:
+def bootstrap_peer(friends_machine: int = THERE) -> Script:
     """It has heard the friend C. The owner's own node is B."""
     script = protocol_4(version=1)
     state = script.node.state
@@ -126,7 +126,7 @@ def restart(script: Script) -> None:
 @pytest.mark.parametrize("is_at_end", [False, True])
 @pytest.mark.parametrize("absence", ["silence", "clock jump", "restart"])
 def test_an_owner_who_was_away_waits_until_a_friend_confirms(absence: str, is_at_end: bool) -> None:
-    script = first_peer()
+    script = bootstrap_peer()
     if is_at_end:
         ends_within(script, 60)
     if absence == "restart":
@@ -141,7 +141,7 @@ def test_an_owner_who_was_away_waits_until_a_friend_confirms(absence: str, is_at
 
 @pytest.mark.parametrize("is_ordered", [False, True])
 def test_an_owner_who_goes_on_without_a_friend_is_told_and_seals_nothing(is_ordered: bool) -> None:
-    script = first_peer()
+    script = bootstrap_peer()
     script.do(events.InvitesListed({C: "my sister"}))
     assert not ends_within(script, 60)
     if is_ordered:
@@ -153,7 +153,7 @@ def test_an_owner_who_goes_on_without_a_friend_is_told_and_seals_nothing(is_orde
 
 @pytest.mark.parametrize("friend", ["has left", "is revoked", "was on this machine"])
 def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(friend: str) -> None:
-    script = first_peer(HERE if friend == "was on this machine" else THERE)
+    script = bootstrap_peer(HERE if friend == "was on this machine" else THERE)
     if friend == "has left":
         script.hear(C, Left())
     script.wait(60)
@@ -166,7 +166,7 @@ def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(frie
 
 
 def test_a_friend_who_leaves_with_another_final_model_is_missed() -> None:
-    script = first_peer()
+    script = bootstrap_peer()
     script.beat(C, machine=THERE, **DONE)
     script.hear(C, Left())
     assert not ends_within(script, 200) and script.node.ending.awaited == [C]
@@ -174,7 +174,7 @@ def test_a_friend_who_leaves_with_another_final_model_is_missed() -> None:
 
 @pytest.mark.parametrize("beside", [B, BOOT])
 def test_of_the_members_only_the_owners_node_waits(beside: PeerId) -> None:
-    script = first_peer()
+    script = bootstrap_peer()
     state = script.node.state
     state.config = replace(state.config, is_observer=False)
     assert ends_within(script, ALONE_S + 10, beside) == (beside == B)

@@ -79,7 +79,7 @@ def test_everybody_is_told_who_is_awaited() -> None:
     )
 
 
-def test_members_start_without_the_first_peer() -> None:
+def test_members_start_without_the_bootstrap_peer() -> None:
     world, members = waiting()
     world.crash(observer(world))
     world.start(members[2])

@@ -113,7 +113,7 @@ def test_a_member_that_trained_on_alone_takes_the_sealed_model(strategy: str) ->
 
 
 @with_and_without_lineage
-def test_a_first_peer_that_missed_the_end_gives_up_its_older_model(strategy: str) -> None:
+def test_a_bootstrap_peer_that_missed_the_end_gives_up_its_older_model(strategy: str) -> None:
     world = started(strategy, end=20_000)
     inflict(world, [(10.0, Crash(name, 120.0)) for name in (FIRST, GENESIS_DONOR)])
     world.run(until=125.0)

@@ -52,7 +52,7 @@ def test_a_learner_that_dies_in_a_score_is_not_waited_for() -> None:
     assert own.node.state.learner.excused_until < world.now
 
 
-def test_the_first_peer_checks_as_often_as_the_budget_allows(
+def test_the_bootstrap_peer_checks_as_often_as_the_budget_allows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world, _, friend = evening(1)

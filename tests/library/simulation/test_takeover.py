@@ -28,7 +28,7 @@ from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 
 EXHAUSTIVE = pytest.mark.exhaustive
 MORE_SEEDS = [pytest.param(seed, marks=EXHAUSTIVE) for seed in range(2, 10)]
-WITH_FIRST_PEER, WITHOUT = 3, 1
+WITH_BOOTSTRAP_PEER, WITHOUT = 3, 1
 SECOND_INVITE = "b" * 64
 
 
@@ -70,7 +70,7 @@ def digests(world: World, machine: Machine) -> set[str]:
     return {r.digest for chain in chains if chain for r in world.checkers.chain_of(chain.head)}
 
 
-@pytest.mark.parametrize("seed", [WITH_FIRST_PEER, WITHOUT])
+@pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, WITHOUT])
 def test_what_a_member_trains_alone_is_kept(seed: int) -> None:
     world, alone, others = left_alone(seed)
     before = digests(world, alone)
@@ -83,7 +83,7 @@ def test_what_a_member_trains_alone_is_kept(seed: int) -> None:
     assert all(world.records[head.digest].witnesses for head in world.node(alone.name).state.heads)
 
 
-@pytest.mark.parametrize("seed", [WITH_FIRST_PEER, WITHOUT])
+@pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, WITHOUT])
 def test_a_far_faster_lone_member_of_an_endless_run_loses_count_but_no_work(seed: int) -> None:
     world, alone, others = left_alone(seed)
     alone.learner.step_s /= 5
@@ -100,7 +100,7 @@ def test_a_far_faster_lone_member_of_an_endless_run_loses_count_but_no_work(seed
 def test_who_returns_to_a_sealed_run_leaves_with_its_model_however_slowly_it_scores(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world, alone, (other, *_) = left_alone(WITH_FIRST_PEER, end_tokens=40_000)
+    world, alone, (other, *_) = left_alone(WITH_BOOTSTRAP_PEER, end_tokens=40_000)
     world.run(until=300.0)
     monkeypatch.setattr(model_checks, "SCORE_S", 10.0)
     world.start(other)
@@ -125,23 +125,23 @@ def test_a_check_without_a_learner_ends_once_others_have_witnessed_the_work(
 
 
 def test_a_refusal_is_shown_until_two_members_merge() -> None:
-    world, alone, others = left_alone(WITH_FIRST_PEER, end_tokens=10**9)
-    (first_peer,) = (world.node(m.name).state for m in world.up if m.is_observer)
+    world, alone, others = left_alone(WITH_BOOTSTRAP_PEER, end_tokens=10**9)
+    (bootstrap_peer,) = (world.node(m.name).state for m in world.up if m.is_observer)
     Forger(world, alone, ATTACKS[1]).begin()
     world.run(until=90.0)
-    assert "the held-out loss went from" in first_peer.trial.refusal
+    assert "the held-out loss went from" in bootstrap_peer.trial.refusal
     world.crash(alone)
     for machine in others:
         world.start(machine)
     world.run(until=130.0)
-    assert not first_peer.trial.refusal
+    assert not bootstrap_peer.trial.refusal
 
 
-def test_the_first_peer_scores_a_lone_member_for_a_tenth_of_the_time(
+def test_the_bootstrap_peer_scores_a_lone_member_for_a_tenth_of_the_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(model_checks, "SCORE_S", 10.0)
-    world, *_ = left_alone(WITH_FIRST_PEER)
+    world, *_ = left_alone(WITH_BOOTSTRAP_PEER)
     world.run(until=300.0)
     assert 2 <= world.model_checks.num_trials <= 3
 
@@ -228,8 +228,8 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     assert bool(world.node(other.name).state.trial.refusal) == is_ruinous
 
 
-def test_a_newcomer_takes_no_lone_work_that_the_first_peer_has_refused() -> None:
-    world, alone, (newcomer, *_) = left_alone(WITH_FIRST_PEER)
+def test_a_newcomer_takes_no_lone_work_that_the_bootstrap_peer_has_refused() -> None:
+    world, alone, (newcomer, *_) = left_alone(WITH_BOOTSTRAP_PEER)
     world.swarm = replace(world.swarm, end_tokens=10**9)
     newcomer.disk = newcomer.disk.empty(world.swarm.num_fragments, newcomer.disk.incarnation)
     Forger(world, alone, ATTACKS[1]).begin()
@@ -286,7 +286,7 @@ def split_pair(
     return world, pair
 
 
-@pytest.mark.parametrize("seed", [WITH_FIRST_PEER, pytest.param(WITHOUT, marks=EXHAUSTIVE)])
+@pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, pytest.param(WITHOUT, marks=EXHAUSTIVE)])
 def test_two_members_that_refuse_each_other_go_on_from_the_better_model(seed, monkeypatch) -> None:
     world, (heavy, light) = split_pair(seed, (1.9, 1.0), monkeypatch)
     better, worse = (heads_of(world, machine) for machine in (light, heavy))
@@ -353,7 +353,7 @@ class ForgerWithWitness(Forger):
     ],
 )
 def test_a_revoked_or_expired_invite_witnesses_nothing(attack: str, invite: str) -> None:
-    world = new_members(WITH_FIRST_PEER)
+    world = new_members(WITH_BOOTSTRAP_PEER)
     world.swarm = replace(world.swarm, end_tokens=10**6)
     faulty, *honest = world.machines.values()
     world.start_all()
@@ -374,7 +374,7 @@ def test_a_revoked_or_expired_invite_witnesses_nothing(attack: str, invite: str)
 def test_members_whose_invites_have_expired_go_on_witnessing(monkeypatch) -> None:
     expiring = partial(credential_for, expiry=int(EPOCH_S + 5))
     monkeypatch.setattr("p2pdiloco.simulation.machine.credential_for", expiring)
-    world = new_members(WITH_FIRST_PEER)
+    world = new_members(WITH_BOOTSTRAP_PEER)
     world.start_all()
     world.run(until=12.0)
     num_trials = world.model_checks.num_trials
@@ -384,7 +384,7 @@ def test_members_whose_invites_have_expired_go_on_witnessing(monkeypatch) -> Non
 
 
 def test_what_a_revoked_member_has_witnessed_in_time_is_kept() -> None:
-    world = new_members(WITH_FIRST_PEER)
+    world = new_members(WITH_BOOTSTRAP_PEER)
     stays, revoked, *away, _ = world.machines.values()
     world.start_all()
     world.run(until=12.0)

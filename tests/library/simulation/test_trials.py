@@ -122,7 +122,7 @@ def test_a_revert_goes_on_after_a_restart_and_a_failed_trial_ends() -> None:
     assert any(machine.is_faulty for machine in run_default_trial(20395).learners)
 
 
-def test_the_last_honest_member_rejoins_a_first_peer_that_has_kept_a_suspect_merge() -> None:
+def test_the_last_honest_member_rejoins_a_bootstrap_peer_that_has_kept_a_suspect_merge() -> None:
     assert any(machine.is_faulty for machine in run_default_trial(30153).learners)
 
 
@@ -131,7 +131,7 @@ def test_a_convicted_member_follows_the_last_honest_one_and_its_ledger_too(seed:
     assert any(machine.is_faulty for machine in run_default_trial(seed).learners)
 
 
-def test_a_first_peer_that_lags_follows_what_the_honest_member_could_not_undo() -> None:
+def test_a_bootstrap_peer_that_lags_follows_what_the_honest_member_could_not_undo() -> None:
     assert any(machine.is_faulty for machine in run_default_trial(700013).learners)
 
 

@@ -13,7 +13,7 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.first_peer.run_file import owner_key_path
+from p2pdiloco_daemon.bootstrap_peer.run_file import owner_key_path
 
 _SET_BY_OPTIONS = "# Set by options: "
 """The start of the comment line that lists the keys that were set by options.

@@ -5,8 +5,8 @@ from typing import get_args
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE, TunnelUse
+from p2pdiloco_daemon.bootstrap_peer.relay_choice import meeting_place
 from p2pdiloco_daemon.cli.options.kept_options import Typed
-from p2pdiloco_daemon.first_peer.relay_choice import meeting_place
 
 
 def add_meeting_option(parser: argparse._ActionsContainer) -> None:

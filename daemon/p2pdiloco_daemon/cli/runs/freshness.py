@@ -16,9 +16,9 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.finality import is_saved_model_final
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.cli.runs.local_runs import DAMAGE, LocalPeer, LocalRun, Need
-from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
@@ -121,13 +121,13 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
     if _rank(best) > _rank(own):
         which = "the final one" if best.is_final else "a newer one"
         advice = f"export {which} with --from {shlex.quote(str(best.peer.directory))}"
-    elif own.has_finished and not run.peer(Need.FIRST_PEER):
+    elif own.has_finished and not run.peer(Need.BOOTSTRAP_PEER):
         return (
             f"this may not be the final model of the run ({own.words}), because no other machine "
             f"has confirmed it. {how_to_confirm(source.directory, source.is_running)}"
         )
     else:
-        bootstrap_peer = None if source.is_running else run.peer(Need.FIRST_PEER)
+        bootstrap_peer = None if source.is_running else run.peer(Need.BOOTSTRAP_PEER)
         advice = _advice(bootstrap_peer or source, own.is_at_end)
     return f"this is not the final model of the run ({own.words}); {advice}"
 
@@ -193,10 +193,10 @@ def _has_finished(peer: LocalPeer) -> bool:
 
 def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
     """Returns the owner's orders: the bootstrap peer's log, or else the longest log of any peer."""
-    first_peer = run.peer(Need.FIRST_PEER)
-    if first_peer:
+    bootstrap_peer = run.peer(Need.BOOTSTRAP_PEER)
+    if bootstrap_peer:
         with suppress(UserError):  # The owner's commands report a damaged log.
-            log = OwnerFiles(first_peer.directory, signed).orders()
+            log = OwnerFiles(bootstrap_peer.directory, signed).orders()
             if log.orders:
                 return log
     logs = (load_orders(peer.directory, signed.run_id, signed.owner) for peer in run.peers)

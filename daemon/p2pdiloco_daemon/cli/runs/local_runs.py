@@ -1,7 +1,7 @@
 """Finds the runs on this machine, and chooses the one that a command refers to.
 
-A *peer* here is the directory of a node or of a bootstrap peer (`FIRST_PEER`), running or not. The
-candidates are the runs that have the kind of peer that the command needs, and that match `--run`.
+A *peer* here is the directory of a node or of a bootstrap peer, running or not. The candidates are
+the runs that have the kind of peer that the command needs, and that match `--run`.
 
 A command takes the only candidate, or else the only running one, or the one started last if none is
 running. If several are running, the command's `Purpose` decides.
@@ -44,7 +44,7 @@ class Need(Enum):
     """The peer that a command needs on this machine."""
 
     NODE = "node"
-    FIRST_PEER = "bootstrap peer"
+    BOOTSTRAP_PEER = "bootstrap peer"
     ANY = "node or bootstrap peer"
 
 
@@ -255,7 +255,7 @@ def _run_key(peer: LocalPeer) -> str | Path:
 
 def _why_none(need: Need) -> str:
     """Returns the message for a machine on which no run has the needed peer."""
-    if need is Need.FIRST_PEER:
+    if need is Need.BOOTSTRAP_PEER:
         return (
             "no run was started on this machine; start one with `p2pdiloco bootstrap FILE`, "
             "or name the directory of its bootstrap peer with --dir"

@@ -13,9 +13,9 @@ from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.protocol.orders import Order, OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.bootstrap_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, add_run_choice, take_directory
-from p2pdiloco_daemon.first_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.directories import directory_path
@@ -54,7 +54,9 @@ class OwnedRun:
     @classmethod
     def open(cls, arguments: argparse.Namespace, purpose: Purpose = Purpose.CHANGE) -> "OwnedRun":
         """Opens the run that `--dir` or `--run` chooses. Raises UserError if there is none."""
-        directory = arguments.dir or take_directory(arguments.wanted_run, Need.FIRST_PEER, purpose)
+        directory = arguments.dir or take_directory(
+            arguments.wanted_run, Need.BOOTSTRAP_PEER, purpose
+        )
         is_node = (directory / JOIN_FILE).exists()
         signed = read_signed_spec(directory) if directory.is_dir() and not is_node else None
         if signed is None:
@@ -145,7 +147,7 @@ class OwnedRun:
         if addresses:
             print("the bootstrap peer is not running; calling members ...", flush=True)
             # imported late: hivemind takes seconds
-            from p2pdiloco_daemon.first_peer.order_delivery import deliver_once
+            from p2pdiloco_daemon.bootstrap_peer.order_delivery import deliver_once
 
             logging.getLogger("p2pdiloco_bootstrap").setLevel(logging.ERROR)
             reached = asyncio.run(deliver_once(self.files, self.owner, log, addresses))

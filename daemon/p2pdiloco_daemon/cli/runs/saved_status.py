@@ -4,9 +4,9 @@ import json
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.cli.runs.freshness import SavedProgress, newest_peer, saved_progress
 from p2pdiloco_daemon.cli.runs.local_runs import LocalRun, Need
-from p2pdiloco_daemon.first_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
@@ -24,10 +24,10 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
     print(json.dumps(status) if as_json else "\n".join(map(printable, _lines(status))))
     if saved.is_final or serves or _has_ended_alone(run, saved):
         return 0
-    first_peer = run.peer(Need.FIRST_PEER)
-    if first_peer:
+    bootstrap_peer = run.peer(Need.BOOTSTRAP_PEER)
+    if bootstrap_peer:
         raise UserError(
-            f"the bootstrap peer in {first_peer.directory} is not running; start it as before, "
+            f"the bootstrap peer in {bootstrap_peer.directory} is not running; start it as before, "
             "with `p2pdiloco train` or `bootstrap`"
         )
     directory = saved.peer.directory
@@ -43,7 +43,7 @@ def _has_ended_alone(run: LocalRun, saved: SavedProgress) -> bool:
     This is never so on the owner's machine. There the run counts as stopped, because it is the
     owner who has to start it again.
     """
-    return saved.has_finished and not saved.is_final and not run.peer(Need.FIRST_PEER)
+    return saved.has_finished and not saved.is_final and not run.peer(Need.BOOTSTRAP_PEER)
 
 
 def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:

@@ -15,8 +15,12 @@ from p2pdiloco.recipes.resolve import given_in
 from p2pdiloco.recipes.sameness import run_changes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.first_peer.owner_files import OwnerFiles
-from p2pdiloco_daemon.first_peer.run_file import first_peer_directory, owner_key_path, read_owner
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
+from p2pdiloco_daemon.bootstrap_peer.run_file import (
+    bootstrap_peer_directory,
+    owner_key_path,
+    read_owner,
+)
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE, read_signed_spec
 from p2pdiloco_daemon.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.directories import bootstrap_directory
@@ -37,7 +41,7 @@ def directory_for(draft: RunSpec, owner: Identity, named: Path | None) -> tuple[
     first directory is unused. Otherwise the directory is a new numbered one, and the list says how
     the draft differs from the last run that it was compared with.
     """
-    first = named or first_peer_directory(draft.name, owner.public_key)
+    first = named or bootstrap_peer_directory(draft.name, owner.public_key)
     changes: list[str] = []
     stem = os.path.abspath(first)
     for directory in filter(_is_signed, [first, *_matching(stem, ".[0-9]*")]):

@@ -135,12 +135,12 @@ def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
     if reason is None:
         names = facts.silent_names
         silence = f"Nothing arrives from {name_list(names)}." if names else ""
-        if facts.hears_first_peer:
+        if facts.hears_bootstrap_peer:
             return silence, "The bootstrap peer answers, so ask whether the others are online."
         return silence, "The others may be offline, or this machine's network may have failed."
     if not facts.has_network:
         return "This machine has no network.", "Check its cable, Wi-Fi or VPN."
-    if facts.has_first_peer_left and not facts.num_silent:
+    if facts.has_bootstrap_peer_left and not facts.num_silent:
         return "The bootstrap peer has said goodbye.", "Ask the owner when it will be back."
     return (
         f"The peers through which it was connected do not answer. {as_sentence(reason)}",

@@ -15,7 +15,7 @@ def key_in_use(facts: Facts) -> Finding | None:
         Cause.KEY_IN_USE,
         "Another machine has used this node's key in the last minutes.",
         "That happens when a node's directory is copied.",
-        advice_on_twin(is_member=not facts.is_first_peer),
+        advice_on_twin(is_member=not facts.is_bootstrap_peer),
     )
 
 

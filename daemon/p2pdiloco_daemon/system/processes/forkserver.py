@@ -47,7 +47,7 @@ COMMANDS = (
     "p2pdiloco_daemon.node.app",
     "p2pdiloco_daemon.rl.worker.process",
     "p2pdiloco_daemon.cli.forked",
-    "p2pdiloco_daemon.first_peer.app",
+    "p2pdiloco_daemon.bootstrap_peer.app",
 )
 """The modules to preload for forking whole nodes and bootstrap peers."""
 

@@ -103,7 +103,7 @@ def test_who_is_further_behind_asks_at_once() -> None:
 
 
 @pytest.mark.parametrize("num_members", range(2, ALL_TO_ALL_MAX + 1))
-def test_on_slow_links_the_holders_double_and_the_first_peer_is_served_last(
+def test_on_slow_links_the_holders_double_and_the_bootstrap_peer_is_served_last(
     num_members: int,
 ) -> None:
     members, mb_s = CROWD[:num_members], 0.002

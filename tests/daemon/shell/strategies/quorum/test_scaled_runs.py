@@ -27,7 +27,7 @@ from p2pdiloco.spec import EndSpec, OuterSpec, SecuritySpec
 from p2pdiloco.strategies.quorum import auditor
 
 NAMES = ("anna", "bert", "cleo", "dora")
-FIRST_PEER = Member("first", None, uplink_mbit_s=1000)
+BOOTSTRAP_PEER = Member("first", None, uplink_mbit_s=1000)
 
 
 def scaled(directory: Path, end_steps: int | None, **tables: Any) -> VirtualSwarm:
@@ -95,7 +95,7 @@ def test_after_a_few_sparse_rounds_the_final_model_is_the_mean_of_the_learners(
     learners = members(swarm, [0.1] * 4, 0.05)
 
     async def scenario() -> tuple[np.ndarray, ...]:
-        swarm.start(*learners, FIRST_PEER)
+        swarm.start(*learners, BOOTSTRAP_PEER)
         await swarm.train(1)
         while len(records(swarm)) < 10:
             await swarm.train(0.1)
@@ -139,7 +139,7 @@ def test_a_member_50_times_as_fast_takes_larger_batches_and_is_counted_in_full(
     learners = members(swarm, [0.01, 0.5, 0.5, 0.5 / 3], 0.1)
 
     async def scenario() -> None:
-        swarm.start(*learners, FIRST_PEER)
+        swarm.start(*learners, BOOTSTRAP_PEER)
         await swarm.train(25)
         peer, later = (
             swarm.shells["anna"].node.state.me,
@@ -162,7 +162,7 @@ def test_a_card_beside_a_member_500_times_as_slow_is_counted_in_full(
     most = STEPS_RATIO_MAX * swarm.spec.sync.inner_steps
 
     async def scenario() -> None:
-        swarm.start(*members(swarm, [0.002, 1.0], 0.1), FIRST_PEER)
+        swarm.start(*members(swarm, [0.002, 1.0], 0.1), BOOTSTRAP_PEER)
         await swarm.train(15)
         assert max(part.steps for r in records(swarm) for part in r.contributors) > 2 * most
         assert not any(record.discounted for record in records(swarm))
@@ -170,15 +170,15 @@ def test_a_card_beside_a_member_500_times_as_slow_is_counted_in_full(
     swarm.play(scenario)
 
 
-@pytest.mark.parametrize("first_peer_mbit_s", [0.12, 1000])
+@pytest.mark.parametrize("bootstrap_peer_mbit_s", [0.12, 1000])
 def test_rounds_use_much_of_a_slow_link_and_leave_nobody_out(
-    tmp_path: Path, first_peer_mbit_s: float
+    tmp_path: Path, bootstrap_peer_mbit_s: float
 ) -> None:
     swarm = scaled(tmp_path, None)
 
     async def scenario() -> None:
-        first_peer = replace(FIRST_PEER, uplink_mbit_s=first_peer_mbit_s)
-        swarm.start(*members(swarm, [0.1] * 4, 0.12), first_peer)
+        bootstrap_peer = replace(BOOTSTRAP_PEER, uplink_mbit_s=bootstrap_peer_mbit_s)
+        swarm.start(*members(swarm, [0.1] * 4, 0.12), bootstrap_peer)
         await swarm.train(30)
         links = [swarm.links[swarm.identity(name).peer_id] for name in NAMES]
         assert 0.4 < np.mean([link.sent_bytes / link.rate / 30 for link in links]) < 0.9

@@ -1,0 +1,298 @@
+"""Runs the bootstrap peer's evaluations one at a time, in the order that the schedule decides.
+
+The schedule is `p2pdiloco.planning.evaluation`. This module gathers the facts for it, and hands its
+jobs to the `Evaluator`.
+
+The usual job adds a *point* to the curve of the merged model's held-out loss. The others evaluate
+the *base* (the model before training) or the final model, prepare the base's part of the final
+result, or answer a *check*. The core asks for a check before it keeps unwitnessed work, which is
+merges that fewer than two invites have signed.
+"""
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from statistics import fmean
+from typing import NamedTuple, Protocol
+
+from p2pdiloco.node import Node
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import FULL_SAMPLE, Costs, Decision, Facts, Job, next_evaluation
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.bootstrap_peer.evaluation_child import (
+    EvaluationHangs,
+    EvaluationOptions,
+    Findings,
+    NotEnoughMemory,
+)
+from p2pdiloco_daemon.bootstrap_peer.evaluator import Evaluator
+from p2pdiloco_daemon.learner.messages import HeldOutScore
+from p2pdiloco_daemon.shell.interface import Expected
+
+POLL_S = 1.0
+"""How often the schedule is consulted, unless something wakes the loop earlier."""
+SPEED_POLLS = 30
+"""The swarm's speed is averaged over this many polls, since a heartbeat reports only one step."""
+
+logger = logging.getLogger(__name__)
+
+
+class Executors(Protocol):
+    """The two places where evaluations run: the owner's learner, or else a child process."""
+
+    @property
+    def uses_child(self) -> bool:
+        """Whether evaluations currently run in a child process."""
+
+    async def learner_costs(self) -> Costs | None:
+        """Returns the learner's costs, or None if it is not ready."""
+
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        """Evaluates the anchors, if any, and whatever else `wanted` asks for."""
+
+
+class _Check(NamedTuple):
+    """A model that the core has on trial, and the future that receives its result."""
+
+    anchors: Sequence[Vector]
+    answer: asyncio.Future[HeldOutScore | None]
+
+
+class _Interrupted(Exception):
+    """A child process was ended, because an urgent evaluation needs its memory."""
+
+
+class EvaluationLoop:
+    """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses."""
+
+    def __init__(self, node: Node, evaluator: Evaluator, executors: Executors) -> None:
+        self.reason: str | None = None
+        """The reason for the schedule's last decision."""
+        self._node = node
+        self._evaluator = evaluator
+        self._executors = executors
+        self._checks: deque[_Check] = deque()
+        self._tried_preparations: set[EvaluationOptions] = set()
+        self._wake_up = asyncio.Event()
+        self._speeds: deque[float] = deque(maxlen=SPEED_POLLS)
+        self._num_base_tries = 0
+        self._has_base_failed = False
+        self._last_point_at = 0.0
+        self._last_point_tokens = 0
+        self._last_point_epoch = 0
+        self._child_elapsed_s = 0.0
+        """The time in which a child was the executor. Its evaluations may take a share of that."""
+        self._child_spent_s = 0.0
+        self._was_interrupted = False
+
+    async def check(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
+        """Evaluates unwitnessed work ahead of all other jobs. Returns None if this machine
+        cannot."""
+        check = _Check(anchors, asyncio.get_running_loop().create_future())
+        self._checks.append(check)
+        self._wake_up.set()
+        return await check.answer
+
+    def wake_up(self) -> None:
+        """Makes the loop consult the schedule now, instead of at the next poll."""
+        self._wake_up.set()
+
+    async def run(self) -> None:
+        """Consults the schedule and carries out its decisions, until cancelled."""
+        self._last_point_at = _now()
+        self._last_point_tokens = self._node.strategy.tokens_merged
+        self._last_point_epoch = self._node.state.epoch
+        polled_at = _now()
+        while True:
+            await self._pause()
+            self._evaluator.tend_best_model()
+            self._note_speed()
+            self._count_time_of_child(_now() - polled_at)
+            polled_at = _now()
+            decision = next_evaluation(self._facts(await self._costs()), _now())
+            self.reason = decision.reason
+            try:
+                await self._carry_out(decision)
+            except _Interrupted:
+                logger.info("the evaluation is put off for a more urgent one")
+                self._was_interrupted = True
+
+    async def _pause(self) -> None:
+        """Waits for the next poll or a wake-up. It does not wait while a check is queued."""
+        if not self._checks:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S):
+                    await self._wake_up.wait()
+        self._wake_up.clear()
+
+    def _count_time_of_child(self, seconds: float) -> None:
+        """Adds to the time that earns the child its budget, once the run has begun."""
+        has_begun = self._is_training() or self._node.strategy.tokens_merged > 0
+        if self._executors.uses_child and has_begun:
+            self._child_elapsed_s += seconds
+
+    async def _costs(self) -> Costs | None:
+        """Returns the executor's use of its time budget, or None if the learner is not ready."""
+        if self._executors.uses_child:
+            # A child stops no training, so its time is charged afterwards and not predicted.
+            return Costs(self._child_elapsed_s, self._child_spent_s, full_sample_s=0.0)
+        return await self._executors.learner_costs()
+
+    def _facts(self, costs: Costs | None) -> Facts:
+        node = self._node
+        evaluator = self._evaluator
+        new_tokens = node.strategy.tokens_merged - self._last_point_tokens
+        return Facts(
+            costs=costs,
+            is_check_waiting=bool(self._checks),
+            lacks_result=node.condition is Condition.FINISHED and not evaluator.is_up_to_date,
+            may_prepare=bool(self._preparations()),
+            is_training=self._is_training(),
+            has_new_model=evaluator.has_new_model,
+            is_rolled_back=node.state.epoch != self._last_point_epoch,
+            left_s=self._left_s(),
+            sample_share=evaluator.scores.sample_share,
+            has_base=evaluator.scores.base is not None,
+            num_base_tries=self._num_base_tries,
+            has_base_failed=self._has_base_failed,
+            has_curve=bool(evaluator.scores.curve),
+            last_point_at=self._last_point_at,
+            progress=new_tokens / (node.state.end_tokens or math.inf),
+        )
+
+    def _preparations(self) -> list[EvaluationOptions]:
+        """Returns the work on the base that an idle learner can do ahead of the final result.
+
+        `OwnLearner` caches what is found. Before the run starts, only the answers are generated:
+        the start may have to wait for this work, and the answers have a time limit.
+        """
+        state = self._node.state
+        scores = self._evaluator.scores
+        if self._executors.uses_child or scores.samples is not None:
+            return []
+        wanted = []
+        if state.awaits_start or state.end.is_drained:
+            wanted.append(EvaluationOptions(samples=True))
+        # A drained run has merged its last work, so its learner has nothing left to train.
+        if state.end.is_drained and scores.on_sample(FULL_SAMPLE).base is None:
+            wanted.append(EvaluationOptions(base=True))
+        return [each for each in wanted if each not in self._tried_preparations]
+
+    def _is_training(self) -> bool:
+        """Whether the run is under way, and any member's learner has loaded the model.
+
+        A learner on this machine has measured its memory by then.
+        """
+        state = self._node.state
+        beats = [beat for _, beat in state.membership.ready(state.now)]
+        has_loaded = any(beat.step_s or beat.is_loaded for beat in beats)
+        # The bootstrap peer is FOLLOWING while it holds the model and the run is not ending.
+        return has_loaded and self._node.condition is Condition.FOLLOWING
+
+    def _note_speed(self) -> None:
+        state = self._node.state
+        tokens_per_s = sum(beat.tokens_per_s for _, beat in state.membership.ready(state.now))
+        if tokens_per_s:
+            self._speeds.append(tokens_per_s)
+
+    def _left_s(self) -> float | None:
+        """Estimates the run's remaining time, or returns None while no speed is known.
+
+        It uses the speeds that members report, because those are known before the first merge. A
+        run without an end has infinite time left.
+        """
+        end_tokens = self._node.state.end_tokens
+        if not end_tokens:
+            return math.inf
+        if not self._speeds:
+            return None
+        return max(0, end_tokens - self._node.strategy.tokens_merged) / fmean(self._speeds)
+
+    async def _carry_out(self, decision: Decision) -> None:
+        match decision.job:
+            case Job.CHECK:
+                await self._answer(self._checks.popleft())
+            case Job.FINAL:
+                await self._evaluator.evaluate_final(
+                    self._evaluate_interruptibly, decision.sample_share
+                )
+            case Job.BASE:
+                await self._add_base(decision.sample_share)
+            case Job.CURVE:
+                await self._add_point(decision.sample_share)
+            case Job.PREPARATION:
+                await self._prepare()
+
+    async def _prepare(self) -> None:
+        """Tries the next preparation once. If it fails, the final evaluation repeats and reports
+        it."""
+        wanted = self._preparations()[0]
+        self._tried_preparations.add(wanted)
+        with suppress(*Expected):
+            await self._executors.evaluate((), wanted)
+        self.wake_up()
+
+    async def _answer(self, check: _Check) -> None:
+        """Evaluates a model on trial, and passes the result or the error to the waiting caller."""
+        score = None
+        try:
+            with suppress(NotEnoughMemory, EvaluationHangs):
+                wanted = EvaluationOptions(is_urgent=True)
+                score = (await self._executors.evaluate(check.anchors, wanted)).merged
+        except Expected as error:
+            if not check.answer.cancelled():
+                check.answer.set_exception(error)
+        if not check.answer.done():
+            check.answer.set_result(score)
+
+    async def _add_base(self, sample_share: float) -> None:
+        await self._evaluator.evaluate_base(self._evaluate_interruptibly, sample_share)
+        self._num_base_tries += 1
+        self._has_base_failed = self._evaluator.scores.on_sample(sample_share).base is None
+
+    async def _add_point(self, sample_share: float) -> None:
+        """Adds a point to the curve, and notes when that was done and what it cost."""
+        began_at = _now()
+        tokens = self._node.strategy.tokens_merged
+        epoch = self._node.state.epoch
+        uses_child = self._executors.uses_child
+        await self._evaluator.evaluate_model(self._evaluate_interruptibly, sample_share)
+        if uses_child:  # a learner keeps its own account
+            self._child_spent_s += _now() - began_at
+        self._last_point_at = _now()
+        self._last_point_tokens = tokens
+        self._last_point_epoch = epoch
+
+    async def _evaluate_interruptibly(
+        self, anchors: Sequence[Vector], wanted: EvaluationOptions
+    ) -> Findings:
+        """Evaluates the anchors, and raises `_Interrupted` if an urgent job comes up meanwhile.
+
+        Only a child of low priority is interrupted, since it can take minutes. The evaluation after
+        an interrupted one counts as urgent, so that checks cannot starve the curve.
+        """
+        if self._was_interrupted:
+            self._was_interrupted = False
+            wanted = wanted._replace(is_urgent=True)
+        if wanted.is_urgent or not self._executors.uses_child:
+            return await self._executors.evaluate(anchors, wanted)
+        work = asyncio.create_task(self._executors.evaluate(anchors, wanted))
+        work.add_done_callback(lambda _: self._wake_up.set())
+        try:
+            while not work.done():
+                # Only urgent jobs matter here, and the schedule chooses those without costs.
+                job = next_evaluation(self._facts(costs=None), _now()).job
+                if job and job.is_urgent:
+                    raise _Interrupted
+                await self._pause()
+            return work.result()
+        finally:
+            if work.cancel():
+                await asyncio.wait((work,))
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,500 @@
+"""Evaluates the merged model, and records each result in the curves and the best model.
+
+`evaluation_loop.py` decides when to evaluate, and supplies the function that computes the loss.
+The *best model* is the one with the lowest held-out loss so far. If it is clearly better than the
+final model, the scores file tells `export` to use it instead. Evaluated models are also offered to
+`retention.py` as *kept states*, to which the owner can roll the run back.
+
+Results are compared only if they have the same precision and the same part of the held-out sample,
+so a change of either has the best model evaluated again.
+
+In this package a *score* is the result of an evaluation, the *base* is the model before training,
+and `samples` are the answers to held-out prompts before and after training. The *comparison* is the
+base's score together with those answers. An *epoch* is the number of the owner's rollback that a
+model follows, and not a pass over the data.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.learn.early_stopping import is_clearly_better, scores_since, swing_of_one_example
+from p2pdiloco.node import Node
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import FULL_SAMPLE
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.bootstrap_peer.best_keeper import BestKeeper, is_void
+from p2pdiloco_daemon.bootstrap_peer.best_model import Scale, ScoredModel, on_sample
+from p2pdiloco_daemon.bootstrap_peer.curves import CurveWriter
+from p2pdiloco_daemon.bootstrap_peer.directory import SCORES_FILE, write_model
+from p2pdiloco_daemon.bootstrap_peer.evaluation_child import (
+    EvaluationOptions,
+    Findings,
+    GaveWay,
+    NotEnoughMemory,
+)
+from p2pdiloco_daemon.bootstrap_peer.retention import KEPT_SHARE, CheckpointRetention
+from p2pdiloco_daemon.bootstrap_peer.scores import Result, Scores, read_scores
+from p2pdiloco_daemon.learner.messages import HeldOutScore
+from p2pdiloco_daemon.shell.interface import Expected, reason_of
+from p2pdiloco_daemon.shell.running_average import RunningAverage
+from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
+
+SAVE_RETRY_S = 60.0
+"""The wait before a failed write of the scores file is tried again."""
+JUMP_SHARE = 0.1
+"""A loss has jumped if it exceeds that of the best kept state by this share and by `JUMP_MIN`."""
+JUMP_MIN = 0.05
+"""The smallest rise that counts as a jump, in nats."""
+
+EvaluationFunction = Callable[[Sequence[Vector], EvaluationOptions], Awaitable[Findings]]
+"""Evaluates a model, given as its fragments' anchors. See `evaluation_child.evaluate`."""
+
+logger = logging.getLogger(__name__)
+
+
+class Evaluator:
+    """Evaluates the model that the observer holds, and keeps the results and the best model.
+
+    If the run has a running `average` of recent models, that is evaluated instead. The constructor
+    reads the directory, and blocks.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        node: Node,
+        storage: NodeStorage,
+        curves: CurveWriter,
+        scale: Scale,
+        average: RunningAverage | None = None,
+        retention: CheckpointRetention | None = None,
+    ) -> None:
+        self.problem: str | None = None
+        """Why the last evaluation failed, or why nothing is evaluated."""
+        self._average = average
+        self._retention = retention
+        self._scale = scale
+        self._node = node
+        self._storage = storage
+        self._curves = curves
+        self._path = directory / SCORES_FILE
+        self._scores = read_scores(directory)
+        # The best model and the kept states divide one share of the disk's write budget.
+        share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
+        self._keeper = BestKeeper(directory, storage, share)
+        self._failed_digests: tuple[str, ...] = ()
+        """The digests of the last model whose evaluation failed."""
+        self._diverged_epoch: int | None = None
+        """The epoch of the model evaluated last, if its loss was not finite."""
+        self._compared_digests: tuple[str, ...] = ()
+        """The digests of the final model whose answers this process has already tried to
+        generate."""
+        self._comparison_problem: str | None = None
+
+    @property
+    def best(self) -> ScoredModel | None:
+        return self._keeper.scored
+
+    @property
+    def scores(self) -> Scores:
+        return self._scores
+
+    @property
+    def has_new_model(self) -> bool:
+        """Whether the held model has yet to be evaluated, and the core knows all of its merges."""
+        states = self._unevaluated_states()
+        # During a `change` of lineage, the held fragments may belong to two different models.
+        if not states or self._node.state.change or self._node.condition is Condition.FINISHING:
+            return False
+        if self._average and not self._average.can_add(states):
+            return False
+        return self._retention is None or self._retention.candidate() is not None
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the held model has been evaluated, or its evaluation has failed."""
+        states = self._unevaluated_states()
+        return not states or _digests(states) == self._failed_digests
+
+    @property
+    def num_scores_since_best(self) -> int:
+        """The number of evaluations since the best model that count towards early stopping."""
+        if not self.best:
+            return 0
+        evaluated_at = (tokens for tokens, _ in self._scores.curve)
+        return scores_since(self.best.tokens, evaluated_at, self._node.state.end_tokens)
+
+    def status(self) -> Evaluation:
+        """Returns the results so far, for the status page and the final message."""
+        is_final = self._is_finished and self._is_evaluated(self._held_states())
+        return replace(
+            self._scores.status(self.best, self._scale, is_final),
+            problem=self.problem,
+            jump=self._jump(),
+            earlier_model=self._earlier_model(),
+            comparison_problem=self._comparison_problem,
+        )
+
+    async def save_choice(self) -> None:
+        """Waits until the scores file says that an earlier model is to be exported, if one is.
+
+        A failed write is retried here, because no later evaluation would write the file again.
+        """
+        while self._earlier_model():
+            try:
+                await self._storage.disk.run(write_model, self._path, self._scores)
+                return
+            except StoreError as error:
+                logger.warning("the export waits for the evaluation: %s", error)
+                await asyncio.sleep(SAVE_RETRY_S)
+
+    def _earlier_model(self) -> str | None:
+        """Returns the sentence that says that an earlier model beats the final one, if one does."""
+        best = self.best
+        scale = self._scale
+        if not (best and self._is_finished):
+            return None
+        # `beaten` names the model that lost to the best one, which may not be the final model.
+        if self._scores.beaten != self._position_of(self._held_states()):
+            return None
+        best = self._scores.fullest_score(best)
+        score = scale.words(best.loss) + scale.and_accuracy(best.accuracy)
+        score += on_sample(best.sample_share)
+        share = best.tokens / max(1, self._node.strategy.tokens_merged)
+        return f"the model at {share:.0%} of the run was clearly better ({score}), and is exported"
+
+    def _position_of(self, states: Sequence[FragmentState]) -> tuple[int, int]:
+        """Returns the model's position in the run: its epoch, and its number of merges."""
+        return self._node.state.epoch, sum(state.version for state in states)
+
+    def _compare_with_best(
+        self, states: Sequence[FragmentState], best: ScoredModel | None, last: HeldOutScore
+    ) -> None:
+        """Records for `export` if the best model is clearly better than the model in `states`.
+
+        Rewards are too noisy for this comparison. A best model from before a rollback is ignored,
+        since it may be what the owner has undone.
+        """
+        state = self._node.state
+        if not (best and best.epoch == state.epoch and state.config.features.exports_best):
+            return
+        if not self._scale.is_reward and is_clearly_better(
+            best.loss, best.accuracy, last.loss, last.accuracy, last.num_examples
+        ):
+            self._scores = self._scores.model_copy(update={"beaten": self._position_of(states)})
+            self._storage.disk.save("scores", write_model, self._path, self._scores)
+
+    def _jump(self) -> LossJump | None:
+        """Describes the rise of the loss above the best kept state's, if it counts as a jump."""
+        kept = self._retention.best if self._retention else None
+        newest = self._scores.newest
+        if kept is None or kept.loss is None or self._scale.is_reward:
+            return None
+        epoch = self._node.state.epoch
+        noise_factor = 1 / math.sqrt(self._scores.sample_share)  # a smaller sample is noisier
+        margin = noise_factor * max(JUMP_MIN, JUMP_SHARE * kept.loss)
+        jump = partial(LossJump, kept_version=kept.version, kept_loss=kept.loss)
+        if self._diverged_epoch == epoch:
+            return jump(loss=None)
+        if not newest or newest.epoch != epoch:
+            return None
+        loss_max = kept.loss + max(margin, swing_of_one_example(newest.num_examples))
+        return jump(loss=newest.loss) if newest.loss > loss_max else None
+
+    def tend_best_model(self) -> None:
+        """Drops a best model that has become void, and flushes deferred writes at the run's end.
+
+        A model is *void* if it may contain a merge that was proved false.
+        """
+        self._keeper.drop_if_void(self._node.state)
+        if self._is_finished:
+            self._storage.disk.save_deferred(ignores_budget=True)
+
+    async def evaluate_base(self, evaluate: EvaluationFunction, sample_share: float) -> None:
+        """Evaluates the model before training, whose loss begins the curve."""
+        wanted = self._options(sample_share)._replace(base=True)
+        try:
+            await self._findings_of((), evaluate, wanted)
+        except Expected as error:
+            if self._is_put_off(error):
+                logger.info("the evaluation is put off: %s", error)
+            else:
+                self._report_comparison_failure(reason_of(error))
+
+    async def evaluate_model(self, evaluate: EvaluationFunction, sample_share: float) -> None:
+        """Evaluates the held model, and adds the result to the curve."""
+        await self._evaluate(evaluate, self._options(sample_share))
+
+    async def evaluate_final(self, evaluate: EvaluationFunction, sample_share: float) -> None:
+        """Adds the final model to the curve, and computes the run's result on the full sample.
+
+        `sample_share` is the curve's part of the sample. If it is the full sample, one evaluation
+        serves both purposes.
+        """
+        is_full = sample_share == FULL_SAMPLE
+        await self._evaluate(evaluate, self._options(sample_share)._replace(samples=is_full))
+        states = self._held_states()
+        if is_full or not self._is_evaluated(states):
+            return
+        try:
+            await self._evaluate_result(states, evaluate)
+        except Expected as error:
+            self._record_failure(states, error)
+
+    @property
+    def _is_finished(self) -> bool:
+        return self._node.condition is Condition.FINISHED
+
+    def _options(self, sample_share: float) -> EvaluationOptions:
+        """Returns the options of an evaluation now, which is urgent once the run has finished."""
+        is_final = self._is_finished
+        return EvaluationOptions(is_urgent=is_final, is_final=is_final, sample_share=sample_share)
+
+    def _held_states(self) -> list[FragmentState]:
+        """Returns the held states if they form a whole merged model, and otherwise an empty list.
+
+        Only a final model may have fragments of version 0. Before that, such a model may be
+        incomplete, because an observer of gossip copies the fragments one by one.
+        """
+        replica = self._storage.replica
+        states = [state for p in replica.fragments if (state := replica.state(p.index))]
+        if len(states) != len(replica.fragments):
+            return []
+        versions = [state.version for state in states]
+        is_merged = any(versions) if self._is_finished else all(versions)
+        return states if is_merged else []
+
+    def _unevaluated_states(self) -> list[FragmentState]:
+        """Returns the held states if the model needs an evaluation, and otherwise an empty list.
+
+        A final model also needs one while its answers to the held-out prompts are missing.
+        """
+        states = self._held_states()
+        is_compared = self._scores.samples is not None or self._compared_digests == _digests(states)
+        lacks_answers = self._is_finished and not is_compared
+        return states if lacks_answers or not self._is_evaluated(states) else []
+
+    def _is_evaluated(self, states: Sequence[FragmentState]) -> bool:
+        """Whether the newest result is that of these states, and there is a best model."""
+        newest = self._scores.newest
+        return bool(self.best and newest and newest.digests == _digests(states))
+
+    def _take_base(self, base: HeldOutScore) -> None:
+        """Records and logs the base's result, or reports a loss that is not finite."""
+        if not math.isfinite(base.loss):
+            self._report_comparison_failure(f"its loss is {base.loss}")
+            return
+        self._record(self._scores.model_copy(update={"base": base}), 0, base)
+        sample = on_sample(self._scores.sample_share)
+        logger.info("%s before training%s", self._scale.words(base.loss), sample)
+
+    def _report_comparison_failure(self, reason: str) -> None:
+        self._comparison_problem = f"the comparison with the base model failed: {reason}"
+        logger.warning("%s", self._comparison_problem)
+
+    def _record(self, scores: Scores, tokens: int, score: HeldOutScore) -> None:
+        """Adopts `scores` and saves them, and adds the new result to the TensorBoard curves."""
+        self._scores = scores.with_precision(score, self._scores)
+        disk = self._storage.disk
+        disk.save("scores", write_model, self._path, self._scores)
+        disk.save("curves", self._curves.add, tokens, self._scores.scalars(score, self._scale))
+
+    async def _evaluate(self, evaluate: EvaluationFunction, wanted: EvaluationOptions) -> None:
+        """Evaluates the held model, and updates the curve, the best model and the kept states.
+
+        The result is discarded if a rollback or a false merge has voided the model in the meantime.
+        """
+        states = self._held_states()
+        tokens = self._node.strategy.tokens_merged
+        epoch = self._node.state.epoch
+        candidate = self._retention.candidate() if self._retention else None
+        lacks_base = self._scores.on_sample(wanted.sample_share).base is None
+        try:
+            anchors, is_average = await self._anchors_of(states)
+            findings = await self._findings_of(anchors, evaluate, wanted._replace(base=lacks_base))
+            score = findings.merged
+            assert score
+            await self._make_comparable(score.precision, evaluate)
+            if not math.isfinite(score.loss):
+                # A diverged model gets no point on the curve, but the best one may replace it.
+                self._diverged_epoch = epoch
+                self._compare_with_best(states, self.best, score)
+                raise UserError(f"its loss is {score.loss}")
+            scored = ScoredModel(
+                versions=tuple(state.version for state in states),
+                digests=_digests(states),
+                tokens=tokens,
+                **score._asdict(),
+                is_average=is_average,
+                epoch=epoch,
+                sample_share=findings.sample_share,
+            )
+            if is_void(scored, self._node.state) or epoch != self._node.state.epoch:
+                return
+            if self._retention and candidate:
+                self._retention.offer(candidate, scored.loss)
+            if self.best is None or scored.loss < self.best.loss:
+                await self._keeper.keep(scored, anchors, at_once=self._is_finished)
+        except Expected as error:
+            self._record_failure(states, error)
+            return
+        scores = self._scores.followed_by(scored)
+        if wanted.samples and not findings.problem:
+            scores = scores.model_copy(update={"samples": findings.samples})
+        self._diverged_epoch = None
+        self.problem = None
+        self._compared_digests = scored.digests if wanted.samples else ()
+        self._record(scores, tokens, score)
+        # A part of the sample is too little evidence for exporting another model.
+        if scored.sample_share == FULL_SAMPLE:
+            self._compare_with_best(states, self.best, score)
+        self._log(scored)
+
+    async def _anchors_of(self, states: Sequence[FragmentState]) -> tuple[list[Vector], bool]:
+        """Returns the weights to evaluate, and whether they are an average of several models."""
+        averaged = await self._average.up_to(states) if self._average else None
+        if not averaged:
+            return [state.anchor for state in states], False
+        is_average = any(each.average.num_samples > 1 for each in averaged)
+        return [each.values for each in averaged], is_average
+
+    def _log(self, scored: ScoredModel) -> None:
+        assert self.best
+        words = self._scale.words(scored.loss) + self._scale.and_accuracy(scored.accuracy)
+        best = self._scale.of(self.best.loss)
+        sample = on_sample(scored.sample_share)
+        logger.info("%s at %d tokens; best %.4f%s", words, scored.tokens, best, sample)
+        if self._jump():
+            logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
+
+    async def _evaluate_result(
+        self, states: Sequence[FragmentState], evaluate: EvaluationFunction
+    ) -> None:
+        """Evaluates the base, the final model and the curve's best model on the full sample.
+
+        It stores the results and the final model's answers as the run's result. The final model
+        becomes the best one unless the earlier best also beats it on the full sample.
+        """
+        newest = self._scores.newest
+        assert newest
+        anchors, _ = await self._anchors_of(states)
+        wanted = self._options(FULL_SAMPLE)._replace(base=True, samples=True)
+        findings = await evaluate(anchors, wanted)
+        score = findings.merged
+        assert score
+        if not math.isfinite(score.loss):
+            self._compare_with_best(states, self.best, score)
+            raise UserError(f"the final model's loss on the full sample is {score.loss}")
+        final = newest.with_score(score, FULL_SAMPLE)
+        best = final
+        if self.best and not self.best.has_weights_of(final):
+            earlier, _ = await self._reevaluate_best(evaluate, score.precision, FULL_SAMPLE)
+            if earlier and earlier.loss < final.loss:
+                best = earlier
+            else:  # The curve's smaller sample was misleading: the final model is the best.
+                await self._keeper.keep(newest, anchors, at_once=True)
+        base = findings.base
+        if base and not math.isfinite(base.loss):
+            self._report_comparison_failure(f"its loss is {base.loss}")
+            base = None
+        if findings.problem:
+            self._report_comparison_failure(findings.problem)
+        result = Result(base=base, final=final, best=best)
+        samples = None if findings.problem else findings.samples
+        self._scores = self._scores.model_copy(update={"result": result, "samples": samples})
+        self._compared_digests = final.digests
+        self._storage.disk.save("scores", write_model, self._path, self._scores)
+        self._compare_with_best(states, best, score)
+
+    async def _reevaluate_best(
+        self, evaluate: EvaluationFunction, precision: str, sample_share: float
+    ) -> tuple[ScoredModel | None, Sequence[Vector]]:
+        """Evaluates the best model again, and returns it with the new result, and its weights.
+
+        The returned model is None if its file is damaged, or if its loss is not finite.
+        """
+        best, anchors = await self._keeper.read()
+        if best is None:
+            return None, ()
+        findings = await evaluate(anchors, self._options(sample_share))
+        score = findings.merged
+        if not score or score.precision != precision or findings.sample_share != sample_share:
+            raise UserError("the precision or the sample of the evaluation has changed again")
+        if not math.isfinite(score.loss):
+            return None, ()
+        return best.with_score(score, sample_share), anchors
+
+    async def _make_comparable(self, precision: str, evaluate: EvaluationFunction) -> None:
+        """Evaluates the best model and the base again, where their results are not comparable.
+
+        A result is comparable if it has this precision, and the curve's part of the sample.
+        """
+        sample_share = self._scores.sample_share
+        earlier = [each for each in (self.best, self._scores.newest) if each]
+        is_comparable = all(
+            each.precision == precision and each.sample_share == sample_share for each in earlier
+        )
+        if not is_comparable:
+            basis = precision + on_sample(sample_share)
+            logger.warning("results are in %s now, so the best model is evaluated again", basis)
+            best, anchors = await self._reevaluate_best(evaluate, precision, sample_share)
+            self._scores = self._scores.model_copy(update={"newest": None})
+            if self._retention:
+                await self._retention.reset_scores(best)
+            if best:
+                await self._keeper.keep(best, anchors, at_once=self._is_finished)
+            else:
+                self._keeper.scored = None
+        if self._scores.base and self._scores.base.precision != precision:
+            self._scores = self._scores.model_copy(update={"base": None})
+            await self.evaluate_base(evaluate, sample_share)
+
+    def _is_put_off(self, error: Exception) -> bool:
+        """Whether the evaluation only gave way to this machine's node, and will be made later."""
+        return isinstance(error, GaveWay) and not self._is_finished
+
+    def _record_failure(self, states: Sequence[FragmentState], error: Exception) -> None:
+        """Records and logs why the evaluation of `states` has not succeeded."""
+        reason = reason_of(error)
+        if self._is_put_off(error):
+            logger.info("the evaluation is put off: %s", reason)
+        elif self._is_evaluated(states):  # The loss is known, and only the comparison has failed.
+            self._compared_digests = _digests(states)
+            self._report_comparison_failure(reason)
+        else:
+            # A lack of memory is not logged while an earlier problem is still shown.
+            is_news = not (self.problem and isinstance(error, NotEnoughMemory))
+            self._failed_digests = _digests(states)
+            self.problem = f"the evaluation failed: {reason}"
+            if is_news:
+                logger.warning("%s; it is tried again later", self.problem)
+
+    async def _findings_of(
+        self, anchors: Sequence[Vector], evaluate: EvaluationFunction, wanted: EvaluationOptions
+    ) -> Findings:
+        """Evaluates the anchors, and records any result or problem that concerns the base.
+
+        A result on another part of the sample begins a new curve.
+        """
+        findings = await evaluate(anchors, wanted)
+        self._comparison_problem = None
+        if findings.merged or findings.base:
+            self._scores = self._scores.on_sample(findings.sample_share)
+        if findings.base:
+            self._take_base(findings.base)
+        if findings.problem:
+            self._report_comparison_failure(findings.problem)
+        return findings
+
+
+def _digests(states: Sequence[FragmentState]) -> tuple[str, ...]:
+    return tuple(state.digest for state in states)

@@ -1,0 +1,79 @@
+"""Keeps the members file current, for the owner's commands."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+from p2pdiloco.protocol.events import InvitesListed
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
+from p2pdiloco_daemon.bootstrap_peer.directory import Outage
+from p2pdiloco_daemon.bootstrap_peer.members_file import WRITE_PERIOD_S, MembersFile, write_members
+from p2pdiloco_daemon.bootstrap_peer.observer import Observer
+from p2pdiloco_daemon.bootstrap_peer.owner_files import (
+    DEFAULT_INVITE,
+    OWNER_INVITE,
+    RELAY_INVITE,
+    InviteEntry,
+    is_closed,
+)
+
+
+class MembersWriter:
+    """Refreshes the member registry, and writes it to the members file."""
+
+    def __init__(self, peer: BootstrapPeer, observer: Observer | None) -> None:
+        self._peer = peer
+        self._observer = observer
+        self._outage = Outage("cannot write the members file")
+        self._saving = threading.Lock()
+
+    async def run(self, take_orders: Callable[[], Awaitable[None]]) -> None:
+        """Writes the file periodically, and a last time when cancelled.
+
+        `take_orders` is called before each periodic write, because the file counts the orders.
+        """
+        try:
+            while True:
+                await asyncio.sleep(WRITE_PERIOD_S)
+                await take_orders()
+                await self.write()
+        finally:
+            await self.write(is_running=False)
+
+    async def write(self, is_running: bool = True) -> None:
+        """Writes the file. Around the run's start and end, the core gets the invites."""
+        peer = self._peer
+        if peer.gate:
+            owner_file = await asyncio.to_thread(peer.options.owner_files.read)
+            peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
+            if self._observer and self._observer.shell.node.state.pauses_learner:
+                self._observer.shell.post(self._listed(owner_file.invites))
+        if self._observer:
+            await self._observer.update_registry()
+            peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_final)
+        peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
+        with self._outage:
+            await asyncio.to_thread(self._save, peer.registry.file(is_running))
+
+    def _listed(self, invites: Sequence[InviteEntry]) -> InvitesListed:
+        """Returns the event that says who has joined with each personal invite, and which are
+        unused."""
+        members = self._peer.registry.entries.values()
+        orders = self._peer.orders
+        named = [each for each in invites if each.name not in ("", DEFAULT_INVITE, RELAY_INVITE)]
+        names = {each.key: each.name for each in named}
+        used = {each.invite for each in members}
+        usable = [
+            each
+            for each in named
+            if each.expires_at > time.time() and not (orders and is_closed(orders, each.key))
+        ]
+        joined = {PeerId(each.peer): names[each.invite] for each in members if each.invite in names}
+        unused = [each for each in usable if each.key not in used and each.name != OWNER_INVITE]
+        return InvitesListed(joined, tuple(each.name for each in unused))
+
+    def _save(self, members: MembersFile) -> None:
+        with self._saving:  # A write whose caller was cancelled may still be running.
+            write_members(self._peer.options.directory, members)

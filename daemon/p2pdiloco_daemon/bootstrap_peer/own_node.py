@@ -1,0 +1,154 @@
+"""Runs the owner's own node beside the bootstrap peer, as a supervised `p2pdiloco join`."""
+
+import asyncio
+import json
+import logging
+import socket
+from asyncio.subprocess import Process
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from p2pdiloco.protocol.credentials import NEVER
+from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
+from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OWNER_INVITE
+from p2pdiloco_daemon.status.own_training import NodeNews
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.system.log_file import write_to_log_file
+from p2pdiloco_daemon.system.processes.command import (
+    EVENTS_FLAG,
+    LINE_BYTES_MAX,
+    CommandOutput,
+    Event,
+)
+from p2pdiloco_daemon.system.processes.forked_command import start_command
+from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
+
+LEAVE_S = 10.0
+"""The time that a node needs to exit, even if its supervisor was killed."""
+RESTARTS_MAX = 3
+"""The limit on restarts. A node that is killed more often probably runs out of memory."""
+POLL_S = 0.1
+DRAIN_S = 0.1
+"""The longest wait for the end of the node's output, which its children may hold open."""
+
+logger = logging.getLogger(__name__)
+
+
+async def run_own_node(
+    peer: BootstrapPeer,
+    directory: Path,
+    words: Sequence[str],
+    forkserver: Forkserver | None,
+    on_news: Callable[[NodeNews], object] = lambda _: None,
+) -> str | None:
+    """Runs `join` with the options `words` until it exits, and stops it when cancelled.
+
+    A node that is killed by a signal is restarted. Returns why the node has failed, or None if it
+    has ended normally.
+    """
+    if not await _is_vacated(directory):
+        return f"another process runs the node in {directory}"
+    for _ in range(1 + RESTARTS_MAX):
+        arguments = ["join", await asyncio.to_thread(_invite, peer), *words, EVENTS_FLAG]
+        output = CommandOutput(_keep_line, partial(_take_event, on_news))
+        try:
+            code = await _run_supervised(arguments, forkserver, output)
+        except OSError as error:
+            return f"its node cannot be started: {error}"
+        on_news(NodeNews())
+        if code == 0:
+            return None
+        if code > 0:
+            return output.error or output.last_line
+        logger.warning("this machine's node was killed by signal %d", -code)
+    return "its node keeps being killed, probably for lack of memory; limit its use with `--memory`"
+
+
+def _invite(peer: BootstrapPeer) -> str:
+    """Returns the invite for the owner's own node. This blocks.
+
+    Many routers do not route their outer address back into the home network, so an invite with
+    announced addresses also names a local one.
+    """
+    options = peer.options
+    addresses = peer.registry.run.addresses
+    host, port = options.listen
+    if options.announced and port:
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+        family = "ip6" if ":" in host else "ip4"
+        local = f"/{family}/{host}/tcp/{port}/p2p/{peer.identity.peer_id}"
+        addresses = (*addresses[: BOOTSTRAPS_MAX - 1], local)
+    return options.owner_files.default_invite(options.owner, addresses, NEVER, OWNER_INVITE)
+
+
+async def _is_vacated(directory: Path) -> bool:
+    """Waits for a leaving node to unlock the directory, and returns whether it has."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(LEAVE_S):
+            while await asyncio.to_thread(is_in_use, directory):  # noqa: ASYNC110 (a file lock)
+                await asyncio.sleep(POLL_S)
+            return True
+    return False
+
+
+async def _run_supervised(
+    arguments: Sequence[str], forkserver: Forkserver | None, output: CommandOutput
+) -> int:
+    """Runs the node, and returns its exit code.
+
+    One socket carries the node's output. It closes however this process ends, which tells the node
+    to leave.
+    """
+    ours, theirs = socket.socketpair()
+    with ours:
+        with theirs:
+            fd = theirs.fileno()
+            node = await start_command(
+                arguments, forkserver, stdout_fd=fd, stderr_fd=fd, supervisor_fd=fd
+            )
+        reading = asyncio.create_task(_read(ours, output), name="output of the own node")
+        try:
+            return await node.wait()
+        finally:
+            try:
+                await _stop(node)
+                await asyncio.wait((reading,), timeout=DRAIN_S)
+            finally:
+                reading.cancel()
+                await asyncio.wait((reading,))
+
+
+async def _read(source: socket.socket, output: CommandOutput) -> None:
+    source.setblocking(False)
+    while data := await asyncio.get_running_loop().sock_recv(source, LINE_BYTES_MAX):
+        output.feed(data)
+    output.feed_eof()
+
+
+async def _stop(node: Process | ForkedProcess) -> None:
+    """Stops the node while the bootstrap peer can still hear it leave. A second Ctrl-C kills it."""
+    try:
+        with suppress(ProcessLookupError, TimeoutError):
+            node.terminate()  # Unlike a closed socket, this reaches a node that is still importing.
+            async with asyncio.timeout(LEAVE_S):
+                await node.wait()
+    finally:
+        with suppress(ProcessLookupError):
+            node.kill()
+
+
+def _keep_line(line: str) -> None:
+    write_to_log_file(f"this machine's node: {line}")
+
+
+def _take_event(on_news: Callable[[NodeNews], object], event: Event) -> None:
+    """Passes the node's training progress to `on_news`, and logs its notes and warnings."""
+    if event.kind == "loss":
+        on_news(NodeNews(*json.loads(event.text)))
+    elif event.kind == "note":
+        logger.info("this machine's node: %s", event.text)
+    elif event.kind == "warning":
+        logger.warning("this machine's node: %s", event.text)

@@ -1,0 +1,44 @@
+"""What the owner is told about the page after the end of a run with `--stay`."""
+
+import asyncio
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from p2pdiloco_daemon.bootstrap_peer import own_part
+from p2pdiloco_daemon.bootstrap_peer.own_part import OwnPart
+
+
+@pytest.mark.parametrize("has_observer", [True, False], ids=["observer", "none"])
+@pytest.mark.parametrize("fails", [True, False], ids=["fails", "serves"])
+def test_the_final_model_is_promised_while_it_is_served_and_only_then(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_observer: bool, fails: bool
+) -> None:
+    async def node(_peer: object, _directory: Path, words: list[str], *_: object) -> str | None:
+        if "--stay" not in words:
+            return None
+        if not fails:
+            await asyncio.Event().wait()
+        return "it lacks the memory"
+
+    async def last_line() -> str:
+        lines: asyncio.Queue[str] = asyncio.Queue()
+        peer = Mock(options=Mock(say=lines.put_nowait))
+        observer = Mock(concluded=Mock(wait=lambda: asyncio.sleep(0)))
+        observer.shell.node.state.membership.alive.return_value = []
+        part = OwnPart(tmp_path, (), None, AsyncMock(), stays=True, insists=True, node_stays=True)
+        running = asyncio.create_task(
+            part.run(peer, observer if has_observer else None, AsyncMock())
+        )
+        async with asyncio.timeout(300):
+            line = await lines.get()
+        running.cancel()
+        await asyncio.wait((running,))
+        return line if lines.empty() else lines.get_nowait()
+
+    monkeypatch.setattr(own_part, "run_own_node", node)
+    monkeypatch.setattr(own_part, "load_record", lambda _: Mock(ended="finished"))
+    monkeypatch.setattr(own_part, "_go_on_at_enter", AsyncMock())
+    line = asyncio.run(last_line())
+    assert line.startswith("the page stays up") and ("the final model" in line) != fails
