@@ -5,6 +5,7 @@ Every process derives a step's arm from its number.
 """
 
 from dataclasses import dataclass, replace
+from functools import cache
 from unittest.mock import patch
 
 from p2pdiloco.tasks.rl.assignment import StepTasks
@@ -38,8 +39,13 @@ def arm_of(step: int) -> Arm:
     return ARMS[order[step % len(ARMS)]]
 
 
+@cache
 def repeat_tasks_within_blocks() -> None:
-    """Makes this process derive the tasks and the noise of a step from its block."""
+    """Makes this process derive the tasks and the noise of a step from its block.
+
+    Only the first call has an effect. A worker that was forked from its node calls this again, and
+    would otherwise divide the step twice, so that four blocks had the same tasks.
+    """
     digest = StepTasks._digest
     noise_name = StepTasks.noise_name
 

@@ -4,12 +4,14 @@ from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.rl import war
-from benchmarks.rl.arms import ARMS, arm_of
+from benchmarks.rl.arms import ARMS, arm_of, repeat_tasks_within_blocks
+from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
 
 
 def figures(arm: str, generated: list[int], seconds: float = 10.0) -> war.StepFigures:
@@ -26,6 +28,26 @@ def test_each_arm_has_each_place_of_a_block_once_and_follows_each_other_arm_once
     for arms in (*blocks, *zip(*blocks, strict=True)):
         assert set(arms) == set(ARMS)
     assert set(Counter(pair for block in blocks for pair in pairwise(block)).values()) == {1}
+
+
+@pytest.mark.parametrize("num_calls", [1, 2])
+def test_the_steps_of_a_block_share_their_tasks_and_no_two_blocks_do(num_calls: int) -> None:
+    def task_and_noise(step: int) -> tuple[int, int, str]:
+        tasks = StepTasks("seed 0", step, SHARED, num_groups=1, group_size=4)
+        return tasks.environment_seed(0), tasks.noise_seed(), tasks.noise_name(0)
+
+    try:
+        for _ in range(num_calls):
+            repeat_tasks_within_blocks()
+        blocks = [
+            {task_and_noise(4 * block + place) for place in range(4)}
+            for block in range(war.NUM_BLOCKS)
+        ]
+    finally:
+        patch.stopall()
+        repeat_tasks_within_blocks.cache_clear()
+    assert all(len(block) == 1 for block in blocks)
+    assert len(set().union(*blocks)) == war.NUM_BLOCKS
 
 
 @pytest.mark.parametrize("generated", [[100], [39, 61]])
