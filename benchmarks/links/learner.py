@@ -1,6 +1,6 @@
 """The learner process of a measured node: it waits for the clock to start, and keeps a pace.
 
-Like the baselines, it runs at normal priority and does not evaluate during the run.
+Like the baselines, it runs at normal priority.
 """
 
 import sys
@@ -26,7 +26,6 @@ def main(control_fd: int, memory_fd: int) -> None:
     with (
         patch.object(trainer, "step", lambda self: probe.paced(partial(step, self))),
         patch.object(LearnerProcess, "_step", step_after_start),
-        patch.object(LearnerProcess, "_evaluate_if_due", lambda _: None),
         patch.object(process, "work_in_background", lambda: None),
     ):
         if probe.trains:

@@ -1,4 +1,7 @@
-"""Makes daemons log their merges and states. It changes nothing that they decide."""
+"""Makes daemons log their merges and states.
+
+Like the baselines, they do not evaluate during the run. Nothing else that they decide changes.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -25,6 +28,7 @@ def recording() -> Iterator[None]:
 
     with (
         patch.object(Learner, "module", "benchmarks.links.learner"),
+        patch.object(Learner, "_evaluate_if_due", lambda *_: None),
         patch.object(Replica, "put", logged_put),
         patch.object(assembly, "NodeStorage", _LoggedStorage),
     ):
