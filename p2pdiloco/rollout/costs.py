@@ -26,7 +26,13 @@ _WIDE_TOKENS = 64
 """The least size of the step that prices further tokens. On a CPU, the fixed cost is about a third
 of a step of this size."""
 _SMOOTHING = 0.1
-"""Weight of a new measurement of a cell."""
+"""Weight of a new measurement."""
+_COMMON_SHARE = 0.75
+"""The part of a correction that applies to all cells.
+
+Most errors come from longer contexts or a busy machine, which slow every step. If only the cells in
+use followed them, a larger batch or a longer draft would seem to cost nothing.
+"""
 _OUTLIER = 2.0
 """A measurement is capped at this multiple of its estimate, to ignore stalls."""
 _PAUSE_MAX = 16
@@ -84,7 +90,7 @@ class CostTable:
                 row.append(after(row[-1], batch * narrower, batch, width))
 
     def observe(self, batch: int, num_tokens: int, seconds: float) -> None:
-        """Moves the nearest cell towards the duration of a real step."""
+        """Moves the table, and most of all its nearest cell, towards a real step's duration."""
         if not self._seconds:
             return
         expected = self.seconds(batch, num_tokens)
@@ -92,7 +98,11 @@ class CostTable:
         row = self._seconds[min(self._seconds, key=lambda known: abs(known - batch))]
         width = num_tokens / batch
         nearest = min(range(len(row)), key=lambda index: abs(self._widths[index] - width))
-        row[nearest] *= 1 + _SMOOTHING * (ratio - 1)
+        correction = 1 + _SMOOTHING * (ratio - 1)
+        row[nearest] *= correction ** (1 - _COMMON_SHARE)
+        common = correction**_COMMON_SHARE
+        for cells in self._seconds.values():
+            cells[:] = [cell * common for cell in cells]
         self._rows = {}
 
     def seconds(self, batch: int, num_tokens: int) -> float:

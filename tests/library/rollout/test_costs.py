@@ -48,7 +48,16 @@ def test_real_steps_correct_the_table() -> None:
     for _ in range(100):
         table.observe(8, 8, 3e-4)
     assert table.seconds(8, 8) == pytest.approx(3e-4, rel=0.05)
-    assert table.seconds(1, 1) == pytest.approx(1e-4)
+    assert 1e-4 < table.seconds(1, 1) < 0.8 * table.seconds(8, 8)
+
+
+def test_slower_steps_make_neither_drafts_nor_a_larger_batch_seem_free() -> None:
+    table = linear_table(100.0, 2.0)
+    calibrated_s = table.seconds(8, 8)
+    for _ in range(100):
+        table.observe(8, 8, 1.4 * calibrated_s)
+    assert table.seconds(8, 16) > table.seconds(8, 8)
+    assert table.seconds(32, 32) > 1.25 * table.seconds(8, 8)
 
 
 def test_one_hiccup_counts_little() -> None:
