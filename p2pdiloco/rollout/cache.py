@@ -3,7 +3,8 @@
 A *slot* holds one token's keys and values, and a *row* holds the slots of one running sequence. A
 sequence is admitted only if all rows fit at the greatest reserved length. No sequence is therefore
 preempted within its reservation, as long as the device really has that memory. Prefixes use the
-remaining memory, with LRU eviction.
+remaining memory, with LRU eviction. While the rows take more than half of the memory, finished
+sequences also stay in their rows (parked.py).
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,6 +13,7 @@ from contextlib import contextmanager
 from transformers import PreTrainedModel
 
 from p2pdiloco.models.accelerators import is_out_of_memory
+from p2pdiloco.rollout.parked import ParkedRows
 from p2pdiloco.rollout.prefixes import BLOCK_TOKENS, PrefixTree
 from p2pdiloco.rollout.rows import LENGTH_STEP, Rows
 
@@ -30,6 +32,7 @@ class Cache:
         """
         self.rows = Rows(model)
         self.prefixes = PrefixTree()
+        self._parked = ParkedRows(self.rows)
         self.num_slots_max = num_bytes // self.rows.slot_bytes
         self.num_slots_allowed = self.num_slots_max
         """The current limit, which is lowered while memory is short. A sequence that runs alone may
@@ -67,14 +70,17 @@ class Cache:
         if num_rows > self.num_rows_of(length):
             return None
         blocks = self.prefixes.match(tokens[:-1])
+        # This comes first, because making room may drop parked rows.
+        num_parked = self._parked.claim(num_rows - 1, tokens[:-1])
         self._make_room(num_rows, length)
         self._lengths_max.append(length_max)
         if twin is not None:
             self.rows.move(twin, num_rows - 1, len(tokens) - 1)
             return len(tokens) - 1
-        if blocks:
+        num_stored = len(blocks) * BLOCK_TOKENS
+        if num_stored > num_parked:
             self.rows.load(num_rows - 1, *blocks)
-        return len(blocks) * BLOCK_TOKENS
+        return max(num_stored, num_parked)
 
     def extend(self, row: int, length_max: int) -> bool:
         """Lengthens a row's reservation. Returns False if there is not enough memory."""
@@ -91,30 +97,54 @@ class Cache:
         if not self.reuses:
             return
         tokens = tokens[: max(0, self.num_slots_allowed - self.rows.num_slots)]
-        missing = len(tokens) - self.prefixes.num_matched(tokens)
+        # `match` marks the stored blocks as used, so that they are not evicted and stored again.
+        missing = len(tokens) - len(self.prefixes.match(tokens)) * BLOCK_TOKENS
         self.prefixes.evict(self.num_slots + missing - self.num_slots_allowed)
         with self._if_there_is_room():
             self.prefixes.insert(tokens, lambda start, end: self.rows.stored(row, start, end))
 
-    def release(self, row: int, num_held_by_last: int) -> None:
+    def release(self, row: int, num_held_by_last: int, tokens: Sequence[int] = ()) -> None:
         """Frees a row, and moves the last row into its place.
 
-        `num_held_by_last` is the number of slots that the last row has in use.
+        `num_held_by_last` is the number of slots that the last row has in use. `tokens` are those
+        of the freed row that a later request may reuse.
         """
         last = len(self._lengths_max) - 1
-        if row != last:
+        is_parked = self._park(row, last, num_held_by_last, tokens)
+        if row != last and not is_parked:
             self.rows.move(last, row, num_held_by_last)
-            self._lengths_max[row] = self._lengths_max[last]
+        self._lengths_max[row] = self._lengths_max[last]
         self._lengths_max.pop()
-        if len(self._lengths_max) * 4 <= self.rows.num_rows:
+        is_mostly_idle = len(self._lengths_max) * 4 <= self.rows.num_rows
+        if is_mostly_idle and not self._parked.num_rows_needed:
             with self._if_there_is_room():
                 self._shrink()
+
+    def forget(self) -> None:
+        """Drops the keys and values of all finished sequences."""
+        self.prefixes.clear()
+        self._parked.clear()
 
     def clear(self) -> None:
         """Frees all rows and prefixes."""
         self._lengths_max.clear()
-        self.prefixes.clear()
+        self.forget()
         self.rows.resize(0, 0)
+
+    def _park(self, row: int, last: int, num_held_by_last: int, tokens: Sequence[int]) -> bool:
+        """Exchanges a finished row with the last one, if the prefixes have no room for all rows.
+
+        Returns whether it did.
+        """
+        is_tight = 2 * self.rows.num_slots > self.num_slots_allowed
+        if not (is_tight and tokens and self.reuses):
+            return False
+        with self._if_there_is_room():
+            if row != last:
+                self.rows.swap(row, last, max(len(tokens), num_held_by_last))
+            self._parked.add(last, tokens)
+            return True
+        return False
 
     @contextmanager
     def _if_there_is_room(self) -> Iterator[None]:
@@ -132,7 +162,9 @@ class Cache:
     def _make_room(self, num_rows: int, length: int) -> None:
         """Grows the rows if needed. Their number doubles where that fits, to make copies rare."""
         if num_rows > self.rows.num_rows or length > self.rows.length:
-            roomy = min(_power_of_two(num_rows), self.num_rows_of(length))
+            wanted = max(_power_of_two(num_rows), self._parked.num_rows_needed)
+            roomy = min(wanted, self.num_rows_of(length))
+            self._parked.trim(roomy, length)
             self.prefixes.evict(roomy * length + self.prefixes.num_slots - self.num_slots_allowed)
             self.rows.resize(roomy, length)
 

@@ -203,7 +203,7 @@ class Engine:
         the engine was made without `recomputes`."""
         overwrite(self.model, weights)
         self.version = version
-        self.cache.prefixes.clear()
+        self.cache.forget()
         if self._recomputes:
             self.scheduler.recompute()
         for running in self.scheduler.running:

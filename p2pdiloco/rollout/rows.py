@@ -61,6 +61,21 @@ class Rows:
             for tensor in pair:
                 tensor[target, :, :length] = tensor[source, :, :length]
 
+    def swap(self, one: int, other: int, length: int) -> None:
+        """Exchanges the first `length` slots of two rows.
+
+        If memory runs out, nothing has changed.
+        """
+        size = length * max(num_heads * head_size for num_heads, head_size in self._shapes)
+        buffer = torch.empty(size, dtype=self.dtype, device=self.device)
+        for pair in self.layers:
+            for tensor in pair:
+                span_KBD = tensor[one, :, :length]
+                saved_KBD = buffer[: span_KBD.numel()].view(span_KBD.shape)
+                saved_KBD.copy_(span_KBD)
+                tensor[one, :, :length] = tensor[other, :, :length]
+                tensor[other, :, :length] = saved_KBD
+
     def stored(self, row: int, start: int, end: int) -> Tensor:
         """Returns a copy [B, S] of the slots [start, end) of a row."""
         spans_KBD = (tensor[row, :, start:end] for pair in self.layers for tensor in pair)

@@ -1,7 +1,7 @@
 """Schedules requests: bounded queue, in-order admission, chunked prefill."""
 
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from itertools import chain
 
 from p2pdiloco.rollout.cache import Cache
@@ -81,7 +81,7 @@ class Scheduler:
         assert row is not None
         ended = self.running[row]
         self.keep(row)
-        self._release(row)
+        self._release(row, () if ended.is_stale else ended.tokens[: ended.num_held])
         return ended
 
     def keep(self, row: int) -> None:
@@ -137,9 +137,9 @@ class Scheduler:
     def _row(self, request_id: str) -> int | None:
         return next((i for i, r in enumerate(self.running) if r.request.id == request_id), None)
 
-    def _release(self, row: int) -> None:
+    def _release(self, row: int, reusable: Sequence[int] = ()) -> None:
         last = self.running.pop()
-        self._cache.release(row, last.num_held)
+        self._cache.release(row, last.num_held, reusable)
         if row < len(self.running):
             self.running[row] = last
 
