@@ -133,11 +133,13 @@ class RealReplica:
     def load(self) -> Load:
         """See `RolloutProcess._report_speeds`."""
         engine = self.engine
+        num_rows = engine.num_rows_of(self._length_max)
         return Load(
-            num_rows=engine.num_rows_of(self._length_max),
+            num_rows=num_rows,
             cache_tokens=engine.prefix_tokens,
             prefill_tokens_per_s=engine.pace.prefill_tokens_per_s,
             token_s=engine.pace.token_s,
+            row_tokens=num_rows * self._length_max,
         )
 
     def submit(self, job: Job, now: float) -> None:

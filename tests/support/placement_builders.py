@@ -39,6 +39,7 @@ def load(
     cache: int = 10_000,
     speed: float = 1.0,
     held: Iterable[Held] = (),
+    row_tokens: int = 0,
 ) -> Load:
     """A replica that needs 10 ms per token, alone or in a batch, and computes 1,000 prompt tokens
     in a second; `speed` times faster."""
@@ -48,6 +49,7 @@ def load(
         prefill_tokens_per_s=1000 * speed,
         token_s=((1, 0.01 / speed), (64, 0.01 / speed)),
         held=tuple(held),
+        row_tokens=row_tokens,
     )
 
 

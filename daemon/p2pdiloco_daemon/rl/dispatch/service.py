@@ -78,7 +78,11 @@ class RlService:
                 self._shares,
                 exchange,
                 lambda version: step_of(self._checker.rulebook_of(version)),
-                Rules(turns_max=limits.turns_max, tokens_max=limits.tokens_max),
+                Rules(
+                    turns_max=limits.turns_max,
+                    tokens_max=limits.tokens_max,
+                    answer_tokens_max=limits.answer_tokens_max,
+                ),
                 self._spec.sync.inner_steps,
                 self._checker,
             )

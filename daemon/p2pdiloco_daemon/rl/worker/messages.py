@@ -286,6 +286,7 @@ class Speeds:
     """The measured batch sizes: int32, little-endian."""
     token_s: bytes
     """The seconds per token and sequence at each batch size: float32, little-endian."""
+    row_tokens: int = 0
 
 
 Message = (

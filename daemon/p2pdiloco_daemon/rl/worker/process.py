@@ -296,9 +296,11 @@ class RolloutProcess:
         engine = self._engine
         factor = self._wall_ratio.factor
         pace = engine.pace.token_s
+        num_rows = engine.num_rows_of(self._length_max)
         self._control.post(
             Speeds(
-                num_rows=engine.num_rows_of(self._length_max),
+                num_rows=num_rows,
+                row_tokens=num_rows * self._length_max,
                 cache_tokens=engine.prefix_tokens,
                 prefill_tokens_per_s=engine.pace.prefill_tokens_per_s / factor,
                 batches=column_bytes("i", [batch for batch, _seconds in pace]),

@@ -108,6 +108,7 @@ class LocalWorker(Worker):
             prefill_tokens_per_s=speeds.prefill_tokens_per_s,
             token_s=tuple(zip(array("i", speeds.batches), array("f", speeds.token_s), strict=True)),
             held=self._held.all(),
+            row_tokens=speeds.row_tokens,
         )
         return WorkerLoad(self.version, load)
 

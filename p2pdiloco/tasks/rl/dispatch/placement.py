@@ -110,6 +110,8 @@ class Rules:
     turn_s_min: float = TURN_S_MIN
     turns_max: int = 64
     tokens_max: int = 1 << 16
+    answer_tokens_max: int = 0
+    """The longest answer, or 0 if that is unknown."""
     step_s_max: float = 3600.0
     install_wait_s: float = INSTALL_WAIT_S_MIN
     """How long turns stay reserved for an installing worker, once another worker has the
@@ -541,6 +543,8 @@ class Placement:
             self.expectations.new_tokens(group),
             self.expectations.turns_left(group, trajectory.turn),
             self.expectations.later_tokens(group, trajectory.turn),
+            self._rules.answer_tokens_max,
+            self.expectations.is_growth_known,
         )
 
     def _num_wanted(self, replica: Replica) -> int:

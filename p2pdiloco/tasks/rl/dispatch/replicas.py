@@ -15,6 +15,7 @@ how many trajectories are active (`concurrency.py`). To *prefill* is to compute 
 of a prompt.
 """
 
+import math
 from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ from p2pdiloco.tasks.rl.dispatch.turns import Load
 
 FOLLOW = 0.2
 """Weight of a new turn in the mean time that a trajectory takes per turn."""
+SHORT_ROWS_MAX = 32
+"""The most rows that a replica is assumed to have for short sequences."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +46,15 @@ class Need:
     """The expected remaining turns, including this one."""
     later_tokens: float = 0.0
     """The tokens that the turns after this one are expected to add."""
+    answer_tokens_max: int = 0
+    """The longest answer, for which the engine reserves room, or 0 if that is unknown."""
+    is_growth_known: bool = False
+    """Whether `later_tokens` rests on any observation."""
+
+    @property
+    def row_length(self) -> float:
+        """The length of the row that the turn needs."""
+        return self.num_tokens + max(self.new_tokens, self.answer_tokens_max)
 
     @property
     def own_tokens(self) -> float:
@@ -103,7 +115,11 @@ class Replica:
         self.load = load
         self.rtt_s = rtt_s
         self._token_s: dict[int, float] = {}
-        self.window = ConcurrencyLimit(float(load.num_rows))
+        self._row_length = 1.0
+        """The longest row that an active trajectory needs."""
+        self._final_row_length = 1.0
+        """The longest row that one is expected to need for its last turn."""
+        self.window = ConcurrencyLimit(float(self.num_rows))
         self.memory = PrefixMemory()
         self.num_generating = 0
         self.residents: set[int] = set()
@@ -131,6 +147,11 @@ class Replica:
         return len(self._active)
 
     @property
+    def num_rows(self) -> int:
+        """The sequences that can run at once, at the length of the active ones."""
+        return self._num_rows_of(self._row_length)
+
+    @property
     def use(self) -> float:
         """Share of the cache that the active trajectories need; a group's prompt counts once."""
         return (self._own_tokens + self._group_tokens) / self.load.cache_tokens
@@ -138,16 +159,21 @@ class Replica:
     @property
     def num_free(self) -> int:
         """The number of further turns that the window and the rows allow."""
-        return min(
-            int(self.window.size) - self.num_active, self.load.num_rows - self.num_generating
-        )
+        return min(int(self.window.size) - self.num_active, self.num_rows - self.num_generating)
 
     def fits(self, need: Need, *, is_home: bool = False) -> bool:
         """Returns whether the cache has room for this turn too. A single turn always fits.
 
+        It has room if every active trajectory can keep a row, or else if the prefixes hold all
+        their histories.
+
         A trajectory that is new here also needs room for all trajectories to grow to their end.
         They would otherwise evict each other's histories just when those are longest.
         """
+        if self._keeps_row_for(need, is_home=is_home):
+            return True
+        if self.load.row_tokens and self.num_generating >= self.load.num_rows:
+            return False  # A further row would take the room of the prefixes.
         more = need.own_tokens + (0 if self._groups[need.group] else need.group_tokens)
         if not is_home:
             more += self._later_tokens + need.later_tokens
@@ -168,7 +194,7 @@ class Replica:
         residents, because those between two turns will soon be back. A replica whose turns have
         just ended together would otherwise look idle.
         """
-        batch = min(self.num_residents_beside(need) + 1, self.load.num_rows)
+        batch = min(self.num_residents_beside(need) + 1, self.num_rows)
         turn_s = self.rtt_s + need.new_tokens * self.token_s(batch)
         has_room = self.num_free > 0 and self.fits(need, is_home=is_home)
         wait_s = 0.0 if has_room else self._wait_s(need, ahead)
@@ -179,9 +205,9 @@ class Replica:
 
         If all rows of the engine are taken, this includes the time in its queue.
         """
-        batch = min(self.num_generating + 1, self.load.num_rows)
+        batch = min(self.num_generating + 1, self.num_rows)
         decode_s = need.new_tokens * self.token_s(batch)
-        queued = self.num_generating // self.load.num_rows
+        queued = self.num_generating // self.num_rows
         return self.rtt_s + self._prefill_s(need, now) + decode_s * (1 + queued)
 
     def place(self, need: Need, computed: int, now: float) -> None:
@@ -219,12 +245,14 @@ class Replica:
         self._own_tokens += need.own_tokens - active.need.own_tokens
         self._later_tokens += need.later_tokens - active.need.later_tokens
         active.need = need
+        self._update_row_lengths()
 
     def left(self, trajectory: int, now: float) -> None:
         """Records that the trajectory is no longer active here; its prefix may stay."""
         active = self._active.pop(trajectory, None)
         if active is None:
             return
+        self._update_row_lengths()
         group = active.need.group
         self.num_generating -= active.generating
         self._own_tokens -= active.need.own_tokens
@@ -252,6 +280,29 @@ class Replica:
         self.num_generating += active.generating
         self._active[need.trajectory] = active
         self.residents.add(need.trajectory)
+        self._update_row_lengths()
+
+    def _update_row_lengths(self) -> None:
+        needs = [active.need for active in self._active.values()]
+        self._row_length = max((need.row_length for need in needs), default=1.0)
+        final_lengths = (need.row_length + need.later_tokens for need in needs)
+        self._final_row_length = max(final_lengths, default=1.0)
+
+    def _num_rows_of(self, length: float) -> int:
+        num_fitting = int(self.load.row_tokens / length)
+        return max(self.load.num_rows, min(SHORT_ROWS_MAX, num_fitting))
+
+    def _keeps_row_for(self, need: Need, *, is_home: bool) -> bool:
+        """Returns whether this trajectory and all active ones can each keep a row."""
+        if not self.load.row_tokens:
+            return False
+        if is_home:
+            length = max(self._row_length, need.row_length)
+        elif need.is_growth_known:
+            length = max(self._final_row_length, need.row_length + need.later_tokens)
+        else:
+            length = math.inf
+        return self.num_active < self._num_rows_of(length)
 
     def _wait_s(self, need: Need, ahead: float) -> float:
         """Estimates the wait for a slot, which is freed when a trajectory ends."""

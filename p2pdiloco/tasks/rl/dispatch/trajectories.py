@@ -97,6 +97,11 @@ class Expectations:
         """Records the tokens that a turn and the environment's reply to it have added."""
         self._growth.add(num_tokens)
 
+    @property
+    def is_growth_known(self) -> bool:
+        """Whether any trajectory has reached a second turn."""
+        return self._growth.value is not None
+
     def later_tokens(self, group: int, turn: int) -> float:
         """Estimates how many tokens the turns after this one will add.
 

@@ -76,7 +76,7 @@ class Load:
     """An engine's capacity and speed, as its worker measured them on the real policy."""
 
     num_rows: Annotated[int, Field(ge=1, lt=2**16)]
-    """Sequences that it can run at once."""
+    """The sequences of the greatest length that it can run at once."""
     cache_tokens: Annotated[int, Field(ge=1, le=2**40)]
     """The capacity of the prefix cache. It covers the prefixes of running turns, not their rows."""
     prefill_tokens_per_s: Annotated[float, Field(gt=0, le=1e9, allow_inf_nan=False)]
@@ -86,6 +86,12 @@ class Load:
     ]
     """(batch size, seconds per token and sequence), ascending; speculation included."""
     held: Annotated[tuple[Held, ...], Field(max_length=HELD_MAX)] = ()
+    row_tokens: Annotated[int, Field(ge=0, le=2**40)] = 0
+    """The tokens that all rows may hold together, or 0 if the worker does not say.
+
+    Rows are as long as the longest sequence, so short sequences get more than `num_rows`. A row
+    keeps its history between two turns, whatever `cache_tokens` is.
+    """
 
 
 @dataclass(frozen=True, slots=True)
