@@ -3,12 +3,17 @@
 The cost table (costs.py) gives the duration of a step by its number of tokens. The gain from drafts
 depends on the texts, so it is learnt from decoding steps, as the time per token relative to a step
 without drafts.
+
+The dispatcher compares workers by these speeds, and a trajectory stays where it begins. The times
+per token are therefore averaged over many steps. Over ten steps, equal machines differ by a third.
 """
 
 from p2pdiloco.rollout.costs import CostTable
 
 _SMOOTHING = 0.1
 """Weight of a new measurement."""
+REPORT_SMOOTHING = 0.01
+"""Weight of one step in a speed that is reported to the dispatcher."""
 _RATIO_MAX = 2.0
 """A token's time is capped at this multiple of the time without drafts, to ignore stalls."""
 
@@ -20,6 +25,8 @@ class Pace:
         self._costs = costs
         self._ratios: dict[int, float] = {}
         """The time per token relative to a step without drafts, by batch size."""
+        self._token_s: dict[int, float] = {}
+        """The long-run time per token, by batch size."""
         self._prefilled = 0.0
         self._prefill_s = 0.0
         """Moving averages of prefilled tokens and their time."""
@@ -40,6 +47,9 @@ class Pace:
         nearest = min(self._costs.batches, key=lambda known: abs(known - batch))
         before = self._ratios.get(nearest, 1.0)
         self._ratios[nearest] = before + _SMOOTHING * (min(ratio, _RATIO_MAX) - before)
+        for size, token_s in self.token_s:
+            recent_s = self._costs.seconds(size, size) * self._ratios.get(size, 1.0)
+            self._token_s[size] = token_s + REPORT_SMOOTHING * (recent_s - token_s)
 
     @property
     def prefill_tokens_per_s(self) -> float:
@@ -50,6 +60,6 @@ class Pace:
     def token_s(self) -> tuple[tuple[int, float], ...]:
         """(batch size, seconds per token and sequence), ascending."""
         return tuple(
-            (batch, self._costs.seconds(batch, batch) * self._ratios.get(batch, 1.0))
+            (batch, self._token_s.get(batch) or self._costs.seconds(batch, batch))
             for batch in self._costs.batches
         )

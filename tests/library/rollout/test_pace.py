@@ -24,9 +24,16 @@ def test_without_work_a_token_takes_what_the_table_says() -> None:
 
 def test_drafts_that_hold_make_a_token_shorter() -> None:
     measured = pace()
-    for _ in range(100):
+    for _ in range(1000):
         measured.decoded(2, 8, 0.004)
     assert dict(measured.token_s) == pytest.approx({1: 0.001, 2: 0.001, 4: 0.004}, rel=1e-3)
+
+
+def test_a_short_lucky_passage_does_not_make_a_worker_seem_faster() -> None:
+    measured = pace()
+    for _ in range(15):
+        measured.decoded(2, 16, 0.002)
+    assert dict(measured.token_s)[2] > 0.9 * 0.002
 
 
 def test_one_hiccup_says_little() -> None:

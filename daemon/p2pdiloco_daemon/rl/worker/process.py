@@ -41,6 +41,7 @@ from p2pdiloco.models.probes import overflows_fp16
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.pace import REPORT_SMOOTHING
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -90,8 +91,6 @@ SPEEDS_PERIOD_S = 1.0
 IDLE_S = 1.0
 """An idle worker checks this often whether its backend has work. A backend reports the death of its
 server as work."""
-_SMOOTHING = 0.1
-"""Weight of a new measurement."""
 NO_VERSION = -1
 """The policy version before the first weights."""
 
@@ -131,8 +130,8 @@ class WallClockRatio:
         self._engine_s = 0.0
 
     def observe(self, wall_s: float, engine_s: float) -> None:
-        self._wall_s += _SMOOTHING * (wall_s - self._wall_s)
-        self._engine_s += _SMOOTHING * (engine_s - self._engine_s)
+        self._wall_s += REPORT_SMOOTHING * (wall_s - self._wall_s)
+        self._engine_s += REPORT_SMOOTHING * (engine_s - self._engine_s)
 
     @property
     def factor(self) -> float:
