@@ -121,15 +121,16 @@ class Cache:
                 self._shrink()
 
     def forget(self) -> None:
-        """Drops the keys and values of all finished sequences."""
+        """Drops the keys and values of all finished sequences, and the rows if none is running."""
         self.prefixes.clear()
         self._parked.clear()
+        if not self._lengths_max:
+            self.rows.resize(0, 0)
 
     def clear(self) -> None:
         """Frees all rows and prefixes."""
         self._lengths_max.clear()
         self.forget()
-        self.rows.resize(0, 0)
 
     def _park(self, row: int, last: int, num_held_by_last: int, tokens: Sequence[int]) -> bool:
         """Exchanges a finished row with the last one, if the prefixes have no room for all rows.

@@ -21,8 +21,10 @@ _RATIO_MAX = 2.0
 class Pace:
     """The engine's speeds, by its own clock. `token_s` is empty until the costs are measured."""
 
-    def __init__(self, costs: CostTable) -> None:
+    def __init__(self, costs: CostTable, report_smoothing: float = REPORT_SMOOTHING) -> None:
+        """`report_smoothing` is larger for an engine that records many steps as one."""
         self._costs = costs
+        self._report_smoothing = report_smoothing
         self._ratios: dict[int, float] = {}
         """The time per token relative to a step without drafts, by batch size."""
         self._token_s: dict[int, float] = {}
@@ -49,7 +51,7 @@ class Pace:
         self._ratios[nearest] = before + _SMOOTHING * (min(ratio, _RATIO_MAX) - before)
         for size, token_s in self.token_s:
             recent_s = self._costs.seconds(size, size) * self._ratios.get(size, 1.0)
-            self._token_s[size] = token_s + REPORT_SMOOTHING * (recent_s - token_s)
+            self._token_s[size] = token_s + self._report_smoothing * (recent_s - token_s)
 
     @property
     def prefill_tokens_per_s(self) -> float:

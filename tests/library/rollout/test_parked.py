@@ -65,11 +65,12 @@ def test_a_new_trajectory_copies_what_it_shares_and_leaves_the_others_parked() -
     assert [played[each.id][1] for each in second] == [len(each.prompt) - 4 for each in second]
 
 
-def test_new_weights_reuse_no_parked_row() -> None:
+def test_new_weights_free_the_parked_rows() -> None:
     engine = tight_engine()
     wanted = requests(NUM_ROWS, num_tokens=8, prompt_tokens=90)
     play(engine, wanted)
     engine.swap(dict(small_model(1).named_parameters()), 1)
+    assert engine.cache.num_slots == 0
     assert play(engine, wanted) == play(engine_without_reuse(1), wanted)
 
 

@@ -90,7 +90,7 @@ class Load:
     """The tokens that all rows may hold together, or 0 if the worker does not say.
 
     Rows are as long as the longest sequence, so short sequences get more than `num_rows`. A row
-    keeps its history between two turns, whatever `cache_tokens` is.
+    keeps its history between two turns, whatever `cache_tokens` is, until a newcomer needs it.
     """
 
 

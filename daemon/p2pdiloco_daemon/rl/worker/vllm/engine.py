@@ -92,7 +92,7 @@ class VllmEngine:
         self.busy_s = 0.0
         self._window_s = 0.0
         self._costs = CostTable(widths=(1,))
-        self.pace = Pace(self._costs)
+        self.pace = Pace(self._costs, report_smoothing=1.0)  # A window has many steps.
         self._limits = limits
         self._clock = clock
         self.length_max = min(length_max, num_positions(model))
