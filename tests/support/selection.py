@@ -24,7 +24,7 @@ class Pool(enum.Enum):
     OTHERS = "others"
 
 
-BUDGETS_S = {Pool.TRAIN: 110.0, Pool.SEEDS: 30.0, Pool.DEVICES: 50.0, Pool.OTHERS: 200.0}
+BUDGETS_S = {Pool.TRAIN: 110.0, Pool.SEEDS: 30.0, Pool.DEVICES: 50.0, Pool.OTHERS: 240.0}
 """The time for each pool. `.ci/run` should take at most 15 minutes on two cores."""
 
 QUICKEST_OF_FILE_MAX_S = 6.0
