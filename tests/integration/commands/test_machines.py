@@ -18,6 +18,7 @@ from benchmarks.harness.launchers import LOOPBACK
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.doctor import disk_check
+from p2pdiloco_daemon.system.log_file import LOG_FILE
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [
@@ -98,6 +99,8 @@ def test_nodes_train_in_odd_paths_an_ascii_locale_and_behind_a_proxy(tmp_path: P
             assert b"small" in told
         node.leave()
         assert node.process.returncode == 0 and "learner stopped" not in node.words()
+        log = (directory / LOG_FILE).read_text("utf-8")  # The brief output has no notes.
+        assert "leaving" in log and "learner stopped" not in log
         assert (directory / "inner.safetensors").exists()
 
 
