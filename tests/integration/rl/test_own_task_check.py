@@ -62,7 +62,7 @@ def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
         assert dialogue.step(says(str(int(dialogue.prompt[:-3]) + 1))) == Ended(8.0)
 
     without_files = spec.genesis.model_copy(update={"manifest": None})
-    with pytest.raises(ValidationError, match=r"lists task/code\.py once"):
+    with pytest.raises(ValidationError, match=r"must list task/code\.py exactly once"):
         spec.with_genesis(without_files)
 
 
