@@ -76,6 +76,10 @@ class ChildHung(ChildFailed):
     """The watchdog has given up on the child."""
 
 
+class _NoReply(Exception):
+    """The child has closed its connection before it replied."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Message:
     """A message between the caller and the child.
@@ -104,20 +108,23 @@ async def call_in_child(
     The child waits while `on_progress` runs. If there is a `watchdog`, `on_progress` should report
     the progress to it. A `forkserver` saves the child its imports. With `shares_stderr`, the child
     writes to our stderr. Raises UserError for any P2PDilocoError in the child, and ChildFailed for
-    other failures.
+    other failures. An error of `on_progress` is raised unchanged.
     """
     child = await _start(function.module, forkserver, stdin, shares_stderr)
     reading = asyncio.create_task(child.read_stderr(), name=function.module)
+    deadline = asyncio.timeout(timeouts.total_s)
     try:
         # A request may hold a run spec, whose meaning depends on which of its keys are set.
         child.send(_Message("request", _encode(function.request, request, exclude_unset=True)))
-        with suppress(ConnectionError):
-            async with asyncio.timeout(timeouts.total_s):
+        with suppress(_NoReply):
+            async with deadline:
                 reply = _receive_reply(function, child, timeouts, on_progress)
                 return await (_unless_hung(reply, child, watchdog) if watchdog else reply)
         # The child has left without a reply. It gets time to exit, so that its status is its own.
         await child.ends_within(EXIT_S)
     except TimeoutError:
+        if not deadline.expired():
+            raise
         raise ChildFailed(f"no answer within {timeouts.total_s:.0f} s") from None
     finally:
         child.kill()
@@ -196,7 +203,7 @@ async def _receive_reply(
     timeouts: Timeouts,
     on_progress: Callable[[Update], Awaitable[None]] | None,
 ) -> Reply:
-    """Handles the child's messages until its reply. Raises ConnectionError if it sends none."""
+    """Handles the child's messages until its reply. Raises _NoReply if it sends none."""
     reader = MessageReader([_Message])
     timeout_s = FORK_S if timeouts.first_progress_s else None  # This covers the child's imports.
     while data := await _read(child, timeout_s):
@@ -213,13 +220,15 @@ async def _receive_reply(
                     return _decode(function.reply, body)
                 case _Message("error", body):
                     raise UserError(body)
-    raise ConnectionError
+    raise _NoReply
 
 
 async def _read(child: Child[_Message], timeout_s: float | None) -> bytes:
     try:
         async with asyncio.timeout(timeout_s):
             return await child.reader.read(READ_BYTES)
+    except ConnectionError:
+        raise _NoReply from None
     except TimeoutError:
         raise ChildFailed(f"its process made no progress for {timeout_s:.0f} s") from None
 

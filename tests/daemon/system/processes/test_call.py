@@ -88,6 +88,15 @@ def test_a_failure_names_its_cause(
         asyncio.run(call_in_child(ACT, Path(action), timeouts))
 
 
+@pytest.mark.parametrize("kind", [TimeoutError, BrokenPipeError, ValueError])
+def test_an_error_of_the_callback_is_not_blamed_on_the_child(kind: type[Exception]) -> None:
+    async def fail(_pid: int) -> None:
+        raise kind("in the callback")
+
+    with pytest.raises(kind, match="in the callback"):
+        asyncio.run(call_in_child(ACT, Path("hang"), on_progress=fail))
+
+
 def test_a_cancelled_call_leaves_no_child() -> None:
     async def main() -> None:
         pids = asyncio.Queue[int]()
