@@ -129,7 +129,7 @@ class JsonRows:
         fields: dict[str, JsonValue] = {}
         for number, key in enumerate(cursor.members(), 1):
             start = cursor.offset
-            if self._is_list_of_rows(key, cursor.peek_item()) and not self._is_row(fields):
+            if not self._is_row(fields) and self._is_at_list_of_rows(key, cursor):
                 is_wrapper = True
                 yield from self._in_split(key, cursor.items())
             else:
@@ -167,11 +167,29 @@ class JsonRows:
 
     def _is_list_of_rows(self, key: str, items: list[JsonValue]) -> bool:
         """Returns whether a key's list holds rows, judging by the key and the list's `items`."""
-        if not items or column_name(key) in self._shapes.columns or is_message(items[0]):
+        if not items or self._is_cell(key, items[0]):
             return False
         # Where the columns need not be known, ten or more objects are taken for a table.
-        is_table = self._shapes.takes_any and len(items) > 9 and isinstance(items[0], dict)
+        is_table = self._may_be_row(items[0]) and len(items) > 9
         return is_table or key in ("data", "texts", *_SPLITS) or self._is_row(items[0])
+
+    def _is_at_list_of_rows(self, key: str, cursor: "_Cursor") -> bool:
+        """Returns whether the cursor's next value is a list of rows that should be streamed."""
+        start = cursor.peek_item()
+        if not start or self._is_cell(key, start[0]):
+            return False
+        if self._is_list_of_rows(key, start):
+            return True
+        # The items cannot be counted ahead. A list that fits a row is judged once it is parsed.
+        return self._may_be_row(start[0]) and not cursor.fits(ROW_CHARACTERS_MAX)
+
+    def _is_cell(self, key: str, first_item: JsonValue) -> bool:
+        """Returns whether a key's list belongs to one row, as a column or as a chat's messages."""
+        return column_name(key) in self._shapes.columns or is_message(first_item)
+
+    def _may_be_row(self, value: JsonValue) -> bool:
+        """Returns whether a value is an object, and rows may have any columns."""
+        return self._shapes.takes_any and isinstance(value, dict)
 
     def _in_split(self, key: str, items: Iterable[JsonValue]) -> Iterator[JsonValue]:
         """Yields the items under a key, unless the key names another split than the spec's."""

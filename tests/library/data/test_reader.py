@@ -29,6 +29,7 @@ from p2pdiloco.data.paths import find_files, locate
 from p2pdiloco.data.reader import PIECE_CHARACTERS_MAX, read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document
 from p2pdiloco.data.rows import Shapes
+from p2pdiloco.data.table_sample import sample_table
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -476,6 +477,18 @@ def test_streamed_json_does_not_depend_on_the_chunks(
     chunks = (text[start : start + size] for start in range(0, len(text), size))
     parser = json_rows.JsonRows(Shapes(DataSpec()), "train", DataReport(), "data")
     assert [row for _, row in parser.from_values(chunks)] == rows
+
+
+@pytest.mark.parametrize("num_rows", [10, 100, 1000], ids=["whole", "streamed", "beyond a row"])
+def test_a_wrapper_with_unknown_key_and_columns_is_a_table_at_any_size(
+    num_rows: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(json_rows, "WHOLE_CHARACTERS_MAX", 1000)
+    monkeypatch.setattr(json_rows, "ROW_CHARACTERS_MAX", 10_000)
+    rows = [{"frage": f"Wer ist {number}?", "antwort": "Anna"} for number in range(num_rows)]
+    name = write(json.dumps({"version": 1, "beispiele": rows}), "a.json")
+    sample = sample_table(DataSpec(source="files", paths=(name,)), Path.cwd())
+    assert (sample.rows, sample.error) == (rows, "")
 
 
 @quick
