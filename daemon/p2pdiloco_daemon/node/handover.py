@@ -62,7 +62,7 @@ class InheritedFds:
 
 
 def hand_over(inherited: InheritedFds, state: ControlState, options: Sequence[str]) -> NoReturn:
-    """Replaces this process by `p2pdiloco join OPTIONS`, which calls `take_over`."""
+    """Replaces this process by `p2pdiloco join OPTIONS`, which calls `receive_handover`."""
     hold_stop_signals()
     reading = _pipe_with(inherited, state)
     for fd in (*inherited.fds, reading):
@@ -103,7 +103,7 @@ def detach(inherited: InheritedFds, state: ControlState, options: Sequence[str])
     return process.pid
 
 
-def take_over(fd: int) -> tuple[InheritedFds, ControlState]:
+def receive_handover(fd: int) -> tuple[InheritedFds, ControlState]:
     """Reads what `hand_over` or `detach` has left in the pipe `fd`."""
     with open(fd, "rb") as pipe:
         lock_fd, page_fd, state = TypeAdapter(_Handover).validate_json(pipe.read())

@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli import join, node_process
+from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.cli.options import node_options
 
 
 @pytest.mark.parametrize(
@@ -26,7 +27,7 @@ def test_a_mistake_is_told_at_once(
     flags: list[str], words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(node_process, "find_spec", lambda name: None)
+    monkeypatch.setattr(node_options, "find_spec", lambda name: None)
     with pytest.raises(UserError, match=words):
         join.run(build_parser().parse_args(["join", "--dir", "node", *flags]))
 

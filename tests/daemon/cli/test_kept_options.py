@@ -9,7 +9,7 @@ import pytest
 from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli import join, node_process
+from p2pdiloco_daemon.cli import join, node_claim, node_process
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.node.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
@@ -21,8 +21,8 @@ Join = Callable[[str], set[str]]
 @pytest.fixture
 def node(data: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The directory of a node that ends where it would load torch."""
-    monkeypatch.setattr(node_process, "open_gate", lambda *_: None)
-    monkeypatch.setattr(node_process, "configure_logging", lambda: None)
+    monkeypatch.setattr(node_claim, "open_gate", lambda *_: None)
+    monkeypatch.setattr(node_claim, "configure_logging", lambda: None)
     monkeypatch.setattr(node_process, "_standby", lambda *_: SimpleNamespace(wait=lambda: Next.RUN))
     monkeypatch.setattr(node_process, "_run_node", lambda *_: None)
     remember_options(directory := SavedRun.named("a").node(), ["--port=0"])
@@ -101,7 +101,7 @@ def test_a_taken_port_fails_only_if_it_was_asked_for(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        for module in (join, node_process):
+        for module in (join, node_claim):
             monkeypatch.setattr(module, "STATUS_PORT", port)
         start("--forget port")
         assert page_port(node) not in (None, port) and f"port {port} is taken" in caplog.text

@@ -14,7 +14,7 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.cli import doctor, export, leave, node_process, service
+from p2pdiloco_daemon.cli import doctor, export, leave, node_claim, service
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.runs import node_client
 from p2pdiloco_daemon.limits.files import load_record, note_page
@@ -107,7 +107,7 @@ def test_a_request_goes_to_the_node_joined_last(
 @pytest.mark.parametrize(
     ("words", "module", "first_use"),
     [
-        (["join"], node_process, "why_ended"),
+        (["join"], node_claim, "why_ended"),
         (["export", "model"], export, "_require_model"),
         (["doctor"], doctor, "read_target"),
         (["service", "install"], service, "why_ended"),

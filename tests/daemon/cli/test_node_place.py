@@ -12,7 +12,7 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import DirectoryInUseError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
-from p2pdiloco_daemon.cli import join, node_process
+from p2pdiloco_daemon.cli import join, node_claim
 from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.cli.runs.node_place import reserve_for_owner
 from p2pdiloco_daemon.limits.sensors import this_machine
@@ -26,7 +26,7 @@ KEYS = {name: Identity.generate() for name in ("owner", "anna", "bert")}
 
 @pytest.fixture(autouse=True)
 def no_log(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_process, "configure_logging", lambda: None)
+    monkeypatch.setattr(node_claim, "configure_logging", lambda: None)
 
 
 def reserve() -> Path:
@@ -39,7 +39,7 @@ def start(running: ExitStack, name: str, *options: str, overtaken_by: str = "") 
     invite = make_invite(RUN.owner, RUN_ID, [address], time.time() + 3600, KEYS[name])
     typed = join.own_parser().parse_args([invite, "--port=0", "--listen=127.0.0.1:0", *options])
     rivals = overtaken_by.split()
-    claim = node_process._claim(
+    claim = node_claim.claim_node(
         typed, lambda _: rivals and start(running, rivals.pop()), this_machine()
     )
     running.enter_context(closing(claim.inherited))

@@ -17,7 +17,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
-from p2pdiloco_daemon.cli import join, node_process
+from p2pdiloco_daemon.cli import join, node_claim, node_process
 from p2pdiloco_daemon.limits.files import CONTROL_FILE
 from p2pdiloco_daemon.limits.sensors import this_machine
 from p2pdiloco_daemon.node.delivery_lease import grant_lease, has_lease, revoke_lease
@@ -49,11 +49,11 @@ def invite_to(run_id: str) -> str:
 @pytest.fixture
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     for name in ("configure_logging", "open_log_file"):
-        monkeypatch.setattr(node_process, name, Mock())
+        monkeypatch.setattr(node_claim, name, Mock())
     monkeypatch.setattr(node_process, "_standby", lambda *_: Mock(wait=lambda: Next.EXIT))
     directory = tmp_path / "node"
     words = [invite_to("ab" * 16), f"--dir={directory}", "--port=0", "--listen=127.0.0.1:0"]
-    claim = node_process._claim(join.own_parser().parse_args(words), Mock(), this_machine())
+    claim = node_claim.claim_node(join.own_parser().parse_args(words), Mock(), this_machine())
     assert claim
     with ExitStack() as held:
         held.enter_context(closing(claim.inherited))
@@ -67,7 +67,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
             held.close()
             revoke_lease(directory)
 
-        monkeypatch.setattr(node_process, "revoke_lease", exit_and_revoke)
+        monkeypatch.setattr(node_claim, "revoke_lease", exit_and_revoke)
         yield Server(directory, claim.inherited.port, listen_port)
 
 

@@ -19,6 +19,7 @@ from p2pdiloco_daemon.bootstrap_peer import order_delivery
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFile
 from p2pdiloco_daemon.cli import bootstrap, join, node_process, relay, service, train
 from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.options.node_options import node_options
 from p2pdiloco_daemon.node.context import _host_options
 from p2pdiloco_daemon.peers.audience import wait_for_audience
 from p2pdiloco_daemon.relay.directory import remembered_settings
@@ -71,7 +72,7 @@ def of_node(*words: str) -> list[str]:
     node: Any = SimpleNamespace(
         identity_path=Path("key"), bootstraps=(), relays=(), listen_port=lambda _: 1
     )
-    options = _host_options(node_process._options(arguments, None, ["cpu"]), node, None, Traffic())
+    options = _host_options(node_options(arguments, None, ["cpu"]), node, None, Traffic())
     return p2pd_arguments(options, listen_address(*options.listen), "control")
 
 

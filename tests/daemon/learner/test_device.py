@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli import node_process
 from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.cli.options.node_options import chosen_devices, node_options
 from p2pdiloco_daemon.learner import device
 from p2pdiloco_daemon.learner.device import available_devices, choose_device, choose_devices
 from p2pdiloco_daemon.system import wsl
@@ -165,7 +165,7 @@ def test_a_node_that_takes_the_cpu_beside_a_gpu_says_why(
 ) -> None:
     def for_the_page(*flags: str) -> tuple[str, ...]:
         arguments = build_parser().parse_args(["join", *flags])
-        return node_process._options(arguments, None, node_process._devices(arguments)).idle_gpus
+        return node_options(arguments, None, chosen_devices(arguments)).idle_gpus
 
     for name in ("cuda", "hip", "xpu"):
         monkeypatch.setattr(torch.version, name, built_for.get(name), raising=False)
