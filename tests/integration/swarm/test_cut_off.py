@@ -47,7 +47,7 @@ def test_a_member_waits_for_the_others_and_goes_on_with_them_or_when_asked(
         saved = node.directory / "partners.json"
         peer_id = partner.get()["peer_id"]
         wait_until("a saved partner", lambda: saved.exists() and peer_id in saved.read_text())
-        assert "kept awake" in node.words()
+        assert "is kept awake" in node.words()
 
         swarm.first.end()
         partner.end()
