@@ -76,12 +76,12 @@ class TaskTraits:
     They then wait for each merge."""
     grace_least_s: float = 0.0
     """The shortest time for which a round waits for stragglers."""
-    why_unscored: str | None = None
+    why_not_evaluated: str | None = None
     """The reason why no bootstrap peer can evaluate the model, or None if it can."""
 
     @property
     def has_held_out(self) -> bool:
-        return not self.why_unscored
+        return not self.why_not_evaluated
 
     @property
     def generates_text(self) -> bool:

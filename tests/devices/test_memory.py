@@ -19,7 +19,7 @@ from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco_daemon.doctor.comparisons import rewarded_episodes, weights_of
 from p2pdiloco_daemon.doctor.sample_runs import SampleRun
 from p2pdiloco_daemon.learner.control import LearnerSocket
-from p2pdiloco_daemon.learner.observers import TaskEvaluator
+from p2pdiloco_daemon.learner.task_evaluator import TaskEvaluator
 
 Sample = Callable[[str], SampleRun]
 

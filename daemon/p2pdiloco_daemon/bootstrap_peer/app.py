@@ -81,10 +81,12 @@ async def _serve(
             page_url = await _open_page(peer, stack, lambda: observer)
             peer.status.page_url = page_url
             observer = await stack.enter_async_context(running_observer(peer))
-            duties = messages.following(options, page_url, observer.why_unscored, observer.no_room)
-        unscored = observer.why_unscored if observer else reason
+            duties = messages.following(
+                options, page_url, observer.why_not_evaluated, observer.no_room
+            )
+        obstacle = observer.why_not_evaluated if observer else reason
         no_room = observer.no_room if observer else None
-        duties += await asyncio.to_thread(evaluation_warnings, options, unscored, no_room)
+        duties += await asyncio.to_thread(evaluation_warnings, options, obstacle, no_room)
         addresses = InviteAddresses(peer)
         # The network runs this work again on each new host, as after a crash of p2pd.
         work = partial(_on_the_network, peer, observer, addresses)

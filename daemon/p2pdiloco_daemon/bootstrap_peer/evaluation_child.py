@@ -127,10 +127,10 @@ EVALUATE = ChildFunction(
 """The child's entry point. It sends `Findings` both as progress and as its result."""
 
 
-def why_unscored(spec: RunSpec) -> str | None:
+def why_not_evaluated(spec: RunSpec) -> str | None:
     """Returns why no bootstrap peer can evaluate this run's model, if that is so."""
     if not (spec.traits.has_held_out or spec.traits.rolls_out):
-        return spec.traits.why_unscored
+        return spec.traits.why_not_evaluated
     if spec.data.source == "own":
         return "the members keep their data to themselves; their pages show their held-out loss"
     return None

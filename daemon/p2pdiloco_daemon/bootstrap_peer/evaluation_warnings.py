@@ -13,15 +13,15 @@ from p2pdiloco_daemon.status.figures import plural
 
 
 def evaluation_warnings(
-    options: BootstrapPeerOptions, why_unscored: str | None, no_room: str | None
+    options: BootstrapPeerOptions, why_not_evaluated: str | None, no_room: str | None
 ) -> list[str]:
     """Returns a list with the one warning that applies, or an empty list.
 
-    `why_unscored` says why the bootstrap peer evaluates nothing, and `no_room` why it lacks the
-    memory to evaluate without a learner. This reads a file, and blocks.
+    `why_not_evaluated` says why the bootstrap peer evaluates nothing, and `no_room` why it lacks
+    the memory to evaluate without a learner. This reads a file, and blocks.
     """
-    if why_unscored:
-        problem = _without_evaluation(options, why_unscored)
+    if why_not_evaluated:
+        problem = _without_evaluation(options, why_not_evaluated)
     elif no_room and (options.signed.spec.traits.rolls_out or not options.exports):
         problem = _without_room(options, no_room)
     elif is_all_trained(options.signed.spec):

@@ -116,13 +116,13 @@ def _who_can_use(options: BootstrapPeerOptions, audience: Audience) -> list[str]
 
 
 def following(
-    options: BootstrapPeerOptions, page_url: str, why_unscored: str | None, no_room: str | None
+    options: BootstrapPeerOptions, page_url: str, why_not_evaluated: str | None, no_room: str | None
 ) -> list[str]:
     """Returns the welcome's lines for a peer that follows the merges."""
     scale = Scale.of_run(options.signed.spec)
     best = f"and the best one by {scale.title}"
-    if why_unscored:
-        best = f"but no best one: {why_unscored}"
+    if why_not_evaluated:
+        best = f"but no best one: {why_not_evaluated}"
     elif no_room and scale.is_reward:
         best = f"but a best one only once it has the memory to evaluate: {no_room}"
     elif no_room:

@@ -33,7 +33,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Body
 from p2pdiloco_daemon.bootstrap_peer.best_model import Scale
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.bootstrap_peer.curves import CurveWriter, scalars_of
-from p2pdiloco_daemon.bootstrap_peer.evaluation_child import why_no_room, why_unscored
+from p2pdiloco_daemon.bootstrap_peer.evaluation_child import why_no_room, why_not_evaluated
 from p2pdiloco_daemon.bootstrap_peer.evaluation_loop import POLL_S, EvaluationLoop
 from p2pdiloco_daemon.bootstrap_peer.evaluator import Evaluator
 from p2pdiloco_daemon.bootstrap_peer.farewell import farewell
@@ -118,12 +118,16 @@ class Observer:
     """
 
     def __init__(
-        self, peer: BootstrapPeer, node: OpenNode, curves: CurveWriter, why_unscored: str | None
+        self,
+        peer: BootstrapPeer,
+        node: OpenNode,
+        curves: CurveWriter,
+        why_not_evaluated: str | None,
     ) -> None:
         options = peer.options
         shell = node.shell
         self.shell = shell
-        self.why_unscored = why_unscored
+        self.why_not_evaluated = why_not_evaluated
         """Why this peer evaluates nothing, or None if it does evaluate."""
         self.no_room: str | None = None
         """Why this machine lacked the memory to evaluate without a learner when the peer
@@ -151,7 +155,7 @@ class Observer:
             node.average,
             self._retention,
         )
-        self._evaluator.problem = self.why_unscored
+        self._evaluator.problem = self.why_not_evaluated
         # A supervised peer, such as the demo's, leaves the cores to the nodes beside it.
         threads = usable_cores() if options.supervisor_fd is None else 1
         spec = options.signed.spec
@@ -166,7 +170,7 @@ class Observer:
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates a model for the core's trial of unwitnessed work, or returns None if it
         cannot."""
-        if self.why_unscored or not self.workload.evaluates_loss:
+        if self.why_not_evaluated or not self.workload.evaluates_loss:
             return None
         return await self._evaluations.check(anchors)
 
@@ -229,10 +233,10 @@ class Observer:
             background["kept states"] = self._retention.run()
         background |= self.workload.background_tasks()
         learner = self._learner
-        if self.workload.evaluates_loss and not self.why_unscored:
+        if self.workload.evaluates_loss and not self.why_not_evaluated:
             # `exports` stands for `train`, which is about to start the owner's node.
             background["own learner"] = learner.watch(self.concluded, self._peer.options.exports)
-        if not self.why_unscored:
+        if not self.why_not_evaluated:
             background["evaluation"] = self._evaluations.run()
             patience = self._peer.options.patience
             if patience:
@@ -321,7 +325,7 @@ class Observer:
             is_evaluated = evaluator.is_up_to_date
             is_finished = self.shell.finished.is_set()
             # The result waits for the final evaluation, unless this peer evaluates nothing.
-            is_over = is_finished and (is_evaluated or self.why_unscored)
+            is_over = is_finished and (is_evaluated or self.why_not_evaluated)
             if is_finished and not is_over and tokens != evaluating_at_tokens:
                 evaluating_at_tokens = tokens
                 self._evaluations.wake_up()
@@ -348,18 +352,18 @@ async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
     """Starts the observer and its background tasks. On exit it says goodbye and saves its state."""
     signed = peer.options.signed
     directory = peer.options.directory
-    unscored: str | None = "this peer was started with --no-evaluate"
+    obstacle: str | None = "this peer was started with --no-evaluate"
     if peer.options.evaluates:
-        unscored = why_unscored(signed.spec)
-    no_room = None if unscored else await why_no_room(signed.spec, directory, peer.options.device)
-    cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, not (unscored or no_room))
+        obstacle = why_not_evaluated(signed.spec)
+    no_room = None if obstacle else await why_no_room(signed.spec, directory, peer.options.device)
+    cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, not (obstacle or no_room))
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache))
         await storage.disk.run(_store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
-        observer = await storage.disk.run(Observer, peer, node, curves, unscored)
+        observer = await storage.disk.run(Observer, peer, node, curves, obstacle)
         observer.no_room = no_room
         node.reporter.owner_view = observer
         node.reporter.workload = observer.workload

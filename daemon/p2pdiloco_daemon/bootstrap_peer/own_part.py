@@ -48,7 +48,7 @@ class OwnPart:
     """
     stays: bool
     """Whether the bootstrap peer keeps running after the export, until Ctrl-C."""
-    insists: bool
+    must_train_here: bool
     """Whether the owner gave options for training here, so that a node that fails is an error."""
     node_stays: bool = False
     """Whether the node keeps answering with the final model, for as long as this peer `stays`."""
@@ -140,7 +140,7 @@ class OwnPart:
         if problem and self.node_stays and observer.concluded.is_set():
             logger.warning(_NOT_SERVED, problem)  # the export goes on
             return
-        if problem and self.insists:
+        if problem and self.must_train_here:
             raise UserError(f"this machine cannot train: {problem}")
         if problem:
             logger.warning("`train` does not train here: %s", problem)

@@ -225,7 +225,7 @@ def _serve(
             forkserver,
             export.write,
             stays=arguments.stay,
-            insists=bool(asked),
+            must_train_here=bool(asked),
             node_stays=arguments.stay and _node_generates(arguments, spec, directory),
         )
         if spec.end_tokens is None:

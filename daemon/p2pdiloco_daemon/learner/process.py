@@ -38,6 +38,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.learner import messages
+from p2pdiloco_daemon.learner.change_reporter import ChangeReporter
 from p2pdiloco_daemon.learner.control import LearnerSocket
 from p2pdiloco_daemon.learner.episode_feed import feed_of
 from p2pdiloco_daemon.learner.fitting import choose_fit
@@ -46,10 +47,10 @@ from p2pdiloco_daemon.learner.heartbeat import heartbeats
 from p2pdiloco_daemon.learner.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.learner.loop import LearnerProcess
 from p2pdiloco_daemon.learner.messages import Start
-from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
 from p2pdiloco_daemon.learner.out_of_memory import lacks_memory
 from p2pdiloco_daemon.learner.rank_processes import OVERFLOW_CODE, running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
+from p2pdiloco_daemon.learner.task_evaluator import TaskEvaluator
 from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
 from p2pdiloco_daemon.system.processes.channel import ChannelError

@@ -109,8 +109,10 @@ def plan_learner(
 def worker_bytes(
     spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU, backend: str = TORCH
 ) -> int:
-    """Returns the least memory of a worker on its device, beyond what it shares with
-    the learner."""
+    """Returns the least memory that a worker needs on its device.
+
+    Memory that the worker shares with the learner is not counted.
+    """
     assert spec.genesis
     sizes = config_sizes(spec)
     is_cpu = traits.kind == "cpu"
@@ -119,9 +121,11 @@ def worker_bytes(
     has_own_base = not is_mapped and (backend == TORCH or workload_needs(spec).replays)
     num_bases = int(has_own_base) + int(backend == VLLM)
     weights += num_bases * frozen_bytes(spec, precision, traits)
-    if precision == "4bit" and traits.precision == "float32":  # it widens embedding and head
+    if precision == "4bit" and traits.precision == "float32":
+        # The worker holds the embedding and the head in float32, at 2 more bytes for each value.
         weights += 2 * sizes.num_end_values
-    if spec.rolls_out_exactly:  # The tie-breaker has the head in float64.
+    if spec.rolls_out_exactly:
+        # The tie-breaker has a copy of the head in float64, at 8 bytes for each value.
         weights += 8 * sizes.vocabulary_size * sizes.width
     logits = _LOGIT_ROWS * sizes.vocabulary_size * (_LOGIT_BYTES_ON_CPU if is_cpu else _LOGIT_BYTES)
     return weights + logits + CACHED_TRAJECTORIES * trajectory_bytes(spec, precision, traits)

@@ -393,7 +393,7 @@ class Status:
     """None in a run whose merges come as soon as they are due."""
     fragments: Sequence[Fragment] = ()
     members: Sequence[Member] = ()
-    """The nodes that train, this one included. Observers are not listed."""
+    """The nodes that train, this one included. The bootstrap peer is not listed."""
     traffic: Traffic = field(default_factory=Traffic)
     loop_lag: LoopLag = field(default_factory=LoopLag)
     refusals: Annotated[

@@ -9,5 +9,5 @@ roles that every node has:
 
 The other modules are mostly defences. `trust.py` decides what is signed and bounded, `auditor.py`
 recomputes merges, `offers.py` decides which lineage to follow, and `model_check.py` checks
-unwitnessed work. Released names say *lone* for unwitnessed, and *score* for evaluate.
+unwitnessed work. A *score* is the result of an evaluation.
 """

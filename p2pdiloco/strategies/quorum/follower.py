@@ -37,7 +37,7 @@ from p2pdiloco.protocol.lineage import (
 from p2pdiloco.protocol.register import PendingCatchUp, Revert
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum import contributor, election, lone_work, offers, stream_tree
+from p2pdiloco.strategies.quorum import contributor, election, offers, stream_tree, unwitnessed_work
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
 from p2pdiloco.strategies.quorum.fallback import SharedFallback
 from p2pdiloco.strategies.quorum.lineage_change import LineageChanges
@@ -293,7 +293,7 @@ class Follower(StateFetcher):
 
         If we doubt a merge that the donor itself has made, its snapshots from then on are left out.
         """
-        snapshots = lone_work.credible_snapshots(self.node, event)
+        snapshots = unwitnessed_work.credible_snapshots(self.node, event)
         doubted = next((r for r in event.records if r.digest == register.doubted), None)
         if self.node.config.is_robust and doubted and doubted.synchronizer == event.peer:
             return [each for each in snapshots if each.version < doubted.version]
@@ -313,7 +313,9 @@ class Follower(StateFetcher):
         if not chain or register.asked_after <= max(0, chain.version - RECORDS_KEPT):
             return False
         is_behind = chain.common_version(page.records) == chain.version and not register.distrusted
-        return not is_behind and lone_work.credible_snapshots(self.node, page) != page.snapshots
+        return (
+            not is_behind and unwitnessed_work.credible_snapshots(self.node, page) != page.snapshots
+        )
 
     def _had_nothing_newer(self, register: QuorumRegister, peer: PeerId) -> None:
         """Backs off from a donor that had nothing newer, unless we have caught up meanwhile."""

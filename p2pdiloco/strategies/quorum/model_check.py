@@ -31,11 +31,11 @@ from p2pdiloco.protocol.actions import EvaluateModel
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
-from p2pdiloco.strategies.quorum import lone_work
+from p2pdiloco.strategies.quorum import unwitnessed_work
 from p2pdiloco.strategies.quorum.fallback import SharedFallback
-from p2pdiloco.strategies.quorum.lone_work import LoneWork
 from p2pdiloco.strategies.quorum.rivals import Rivals
 from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.unwitnessed_work import UnwitnessedWork
 
 RISE_MAX = 0.1
 """Unwitnessed work may raise the held-out loss by this share, in all trials together."""
@@ -138,7 +138,7 @@ class ModelCheck:
 
     # ---------------------------------------------------------------- what is on trial
 
-    def announce_refusal(self, work: LoneWork) -> None:
+    def announce_refusal(self, work: UnwitnessedWork) -> None:
         """Tells the peers that work was refused without a trial, and the user if it has a flaw."""
         self._trial.refuses_until = self.node.now + REFUSED_S
         if work.flaw:
@@ -153,7 +153,9 @@ class ModelCheck:
         # ahead in those is not ignored.
         return is_waiting and head.weight[:2] <= head_of(register.chain).weight[:2]
 
-    def take(self, register: QuorumRegister, work: LoneWork, page: events.RecordsFetched) -> bool:
+    def take(
+        self, register: QuorumRegister, work: UnwitnessedWork, page: events.RecordsFetched
+    ) -> bool:
         """Adds the work to the trial, starting one if necessary.
 
         Returns whether to fetch it now.
@@ -177,7 +179,7 @@ class ModelCheck:
         held = register.chain.records if register.chain else ()
         kept = [r for r in self._trial.unchecked.values() if r.fragment != register.index]
         kept += [r for r in held if r.digest in self._trial.unchecked]
-        new = lone_work.to_try(self.node, page.records, work)
+        new = unwitnessed_work.to_try(self.node, page.records, work)
         self._trial.unchecked = {
             r.digest: r for r in (*kept, *new) if r.digest not in self._progress.first_heads
         }

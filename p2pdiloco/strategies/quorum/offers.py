@@ -10,12 +10,12 @@ from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.register import RevertCause
-from p2pdiloco.strategies.quorum import lone_work
-from p2pdiloco.strategies.quorum.lone_work import LoneWork
+from p2pdiloco.strategies.quorum import unwitnessed_work
 from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
 from p2pdiloco.strategies.quorum.reverts import sound_part
 from p2pdiloco.strategies.quorum.rivals import Rivals
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.unwitnessed_work import UnwitnessedWork
 
 BRIEF_S = 30.0
 """Unwitnessed work that took less than this, or less than two periods, is *brief*.
@@ -37,7 +37,7 @@ class Try:
     """The node may follow these records on trial, and the held-out loss then decides."""
 
     records: tuple[Record, ...]
-    work: LoneWork
+    work: UnwitnessedWork
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Refuse:
     reason: str
     usable: tuple[Record, ...] = ()
     """The records before the refused ones."""
-    work: LoneWork | None = None
+    work: UnwitnessedWork | None = None
     """The unwitnessed work that is refused, if that is the reason."""
     skips_maker: bool = False
     """Whether the work's maker loses its turn as synchronizer, as it will not build on our head."""
@@ -90,7 +90,7 @@ def judge(node: QuorumState, offer: RecordsFetched, rivals: Rivals) -> Judgement
         return Follow(records)
     if register.chain is None or register.index in node.going_back:
         return _judge_without_model(node, offer)
-    work = lone_work.find(node, register, records)
+    work = unwitnessed_work.find(node, register, records)
     if work is None or not register.gains_from(records[-1].weight):
         return Follow(records)
 
@@ -124,14 +124,14 @@ def _needs_witnesses(node: QuorumState, donor: PeerId) -> bool:
 
 def _judge_without_model(node: QuorumState, offer: RecordsFetched) -> Judgement:
     """Judges for a node that has no model of its own to compare the loss with."""
-    usable = tuple(lone_work.for_newcomer(node, offer))
+    usable = tuple(unwitnessed_work.for_newcomer(node, offer))
     if len(usable) == len(offer.records):
         return Follow(usable)
     return Refuse("its unwitnessed work is not known to have passed a check", usable)
 
 
 def _judge_unwitnessed(
-    node: QuorumState, offer: RecordsFetched, work: LoneWork, is_rivals: bool
+    node: QuorumState, offer: RecordsFetched, work: UnwitnessedWork, is_rivals: bool
 ) -> Judgement:
     """Decides whether unwitnessed work is refused, followed without a trial, or tried."""
     register = node.registers[offer.fragment]
@@ -162,12 +162,14 @@ def _displaces_more_work(node: QuorumState, offer: RecordsFetched, witnessed: Re
     if chain is None or register.revert or register.failures or offer.fragment in node.trial.heads:
         return False
     versions = range(offer.records[0].version, witnessed.version + 1)
-    is_reachable = any(s.version in versions for s in lone_work.credible_snapshots(node, offer))
+    is_reachable = any(
+        s.version in versions for s in unwitnessed_work.credible_snapshots(node, offer)
+    )
     is_shorter = offer.records[-1].tokens_total < chain.tokens_total
     return is_reachable and is_shorter and witnessed.weight > chain.weight
 
 
-def _is_too_brief(node: QuorumState, register: QuorumRegister, work: LoneWork) -> bool:
+def _is_too_brief(node: QuorumState, register: QuorumRegister, work: UnwitnessedWork) -> bool:
     """Returns whether the other members would lose more time in a trial than the work has taken."""
     period_s = node.times.inner_steps * node.pace_s()
     is_new = register.index not in node.trial.heads and not work.has_lapsed_witness
@@ -175,7 +177,9 @@ def _is_too_brief(node: QuorumState, register: QuorumRegister, work: LoneWork) -
     return is_brief and not node.is_ending and len(node.training_invites() - {work.invite}) > 1
 
 
-def _observes_only_member(node: QuorumState, register: QuorumRegister, work: LoneWork) -> bool:
+def _observes_only_member(
+    node: QuorumState, register: QuorumRegister, work: UnwitnessedWork
+) -> bool:
     """Returns whether we are the bootstrap peer of a run with one invite, and protect nobody."""
     if not node.config.is_observer or register.index in node.trial.heads:
         return False

@@ -10,7 +10,7 @@ from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import STRIKE_MAX_S
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
-from p2pdiloco.strategies.quorum import lone_work
+from p2pdiloco.strategies.quorum import unwitnessed_work
 from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumState
 
 
@@ -36,7 +36,7 @@ class Rivals:
         if node.is_ending or not node.ready or not self._tried.over(invite, node.now):
             return False
         heads = zip(node.registers, heartbeat.heads, strict=True)
-        self.contested = [r for r, head in heads if lone_work.is_rival(node, r, head)]
+        self.contested = [r for r, head in heads if unwitnessed_work.is_rival(node, r, head)]
         if self.contested:
             self._tried.begin(invite, node.now)
             self.on_trial = sender
@@ -59,12 +59,12 @@ class Rivals:
         head = offer.records[-1]
         if self.on_trial and register.revert:
             is_from_rival = offer.peer == self.on_trial
-            work = lone_work.find(node, register, offer.records) if is_from_rival else None
+            work = unwitnessed_work.find(node, register, offer.records) if is_from_rival else None
             is_level = head.weight[:2] == head_of(register.chain).weight[:2]
             return "" if work and is_level else "another member's unwitnessed work is on trial"
         given_up = (node.trial.heads if self.on_trial else self._given_up).get(offer.fragment)
         if given_up is None or offer.peer in (node.me, node.end.sealed_by):
             return ""
-        if lone_work.is_our_lone_work(node, head) and head.weight[:2] == given_up.weight[:2]:
+        if unwitnessed_work.is_our_work(node, head) and head.weight[:2] == given_up.weight[:2]:
             return "it holds unwitnessed work that this node has given up"
         return ""

@@ -14,7 +14,7 @@ from p2pdiloco.protocol.merge_limits import member_steps_limit, steps_limit
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import Deferral, QuorumRegister, QuorumState
-from p2pdiloco.strategies.quorum.trust import is_lone
+from p2pdiloco.strategies.quorum.trust import is_unwitnessed
 
 SHARE_AT_RISK = 1 / 20
 """While its contribution waits in a round, a learner trains on for at most this share of the run.
@@ -44,7 +44,7 @@ def tokens_left(node: QuorumState) -> float:
 
 def defers(node: QuorumState, register: QuorumRegister, round_: Round) -> bool:
     """Returns whether to give up a round whose contributions are pulled, and reopen it later."""
-    if round_.upstream or not (_may_wait(node, register) and is_lone(node, round_)):
+    if round_.upstream or not (_may_wait(node, register) and is_unwitnessed(node, round_)):
         return False
     tokens = sum(got.tokens for got in round_.pulled.values())
     if _is_within_limit(node, register, tokens):

@@ -209,7 +209,7 @@ def trust_of(node: CoreState, speeds: Speeds) -> OpenTrust:
     return OpenTrust(node, speeds)
 
 
-def is_lone(node: CoreState, round_: Round) -> bool:
+def is_unwitnessed(node: CoreState, round_: Round) -> bool:
     """Returns whether only our own invite has signed a round, whose merge would be unwitnessed."""
     own = node.invite_of(node.me)
     return set(map(node.invite_of, round_.pulled)) == {own} and not _bystander(node, round_, own)

@@ -41,7 +41,7 @@ RL = TaskDefinition(
         may_send_zero=True,  # All rollouts may have the same reward.
         rolls_out=True,
         grace_least_s=2.0,  # Learners are idle anyway, and rollouts take longer.
-        why_unscored="an RL run has no held-out loss; the members' pages show the reward",
+        why_not_evaluated="an RL run has no held-out loss; the members' pages show the reward",
     ),
     validate=_validate,
     least_protocol=PROTOCOL_VERSION,

@@ -15,14 +15,17 @@ from p2pdiloco_daemon.status.whole_run import Evaluation
 from tests.daemon.bootstrap_peer.test_app import FOLLOWED, options_of
 
 
-@pytest.mark.parametrize("why_unscored", [None, "no room"])
+@pytest.mark.parametrize("why_not_evaluated", [None, "no room"])
 def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_unscored: str | None
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_not_evaluated: str | None
 ) -> None:
     said, finished = list[str](), asyncio.Event()
     node = Stub(strategy=Stub(tokens_merged=100), ending=Stub(explanation="confirmed"))
     observer = Observer.__new__(Observer)
-    observer.shell, observer.why_unscored = Stub(node=node, finished=finished), why_unscored
+    observer.shell, observer.why_not_evaluated = (
+        Stub(node=node, finished=finished),
+        why_not_evaluated,
+    )
     observer.concluded, woken = asyncio.Event(), asyncio.Event()
     observer._evaluations = Stub(wake_up=woken.set)
     observer._peer = Stub(options=replace(options_of(FOLLOWED, tmp_path), say=said.append))
@@ -39,8 +42,8 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
             telling = tasks.create_task(observer._tell_of_end())
             assert not await concludes()
             finished.set()
-            assert await concludes() == bool(why_unscored)
-            assert woken.is_set() != bool(why_unscored), "the final evaluation starts at once"
+            assert await concludes() == bool(why_not_evaluated)
+            assert woken.is_set() != bool(why_not_evaluated), "the final evaluation starts at once"
             evaluator.is_up_to_date = True
             assert await concludes() and said[-1].startswith("the run is finished after 100 ")
             finished.clear()

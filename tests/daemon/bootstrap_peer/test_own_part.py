@@ -27,7 +27,9 @@ def test_the_final_model_is_promised_while_it_is_served_and_only_then(
         peer = Mock(options=Mock(say=lines.put_nowait))
         observer = Mock(concluded=Mock(wait=lambda: asyncio.sleep(0)))
         observer.shell.node.state.membership.alive.return_value = []
-        part = OwnPart(tmp_path, (), None, AsyncMock(), stays=True, insists=True, node_stays=True)
+        part = OwnPart(
+            tmp_path, (), None, AsyncMock(), stays=True, must_train_here=True, node_stays=True
+        )
         running = asyncio.create_task(
             part.run(peer, observer if has_observer else None, AsyncMock())
         )

@@ -15,9 +15,10 @@ from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.learner import heartbeat, messages
+from p2pdiloco_daemon.learner.change_reporter import ChangeReporter
 from p2pdiloco_daemon.learner.control import LearnerSocket, MessageReader
-from p2pdiloco_daemon.learner.observers import ChangeReporter, TaskEvaluator
 from p2pdiloco_daemon.learner.report import LearnerReport
+from p2pdiloco_daemon.learner.task_evaluator import TaskEvaluator
 
 CONFIG = {"model_type": "llama", "vocab_size": 256, "hidden_size": 8, "intermediate_size": 8}
 CONFIG |= {"num_hidden_layers": 1, "num_attention_heads": 1, "num_key_value_heads": 1}

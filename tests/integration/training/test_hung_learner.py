@@ -30,7 +30,7 @@ further = partial(pytest.param, marks=pytest.mark.exhaustive)
     [
         ("torch.autograd backward stopped", "taking its first step"),
         (f"{LEARNER}.fragment_server:FragmentServer _send_snapshot holding_the_gil", ""),
-        (f"{LEARNER}.observers answers_of spinning", "evaluating"),
+        (f"{LEARNER}.task_evaluator answers_of spinning", "evaluating"),
         further("torch.nn.functional linear spinning", "warming up"),
         further("torch seed deadlocked", "loading"),
         further("torch.autograd backward rank", "taking its first step"),

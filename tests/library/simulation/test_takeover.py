@@ -23,7 +23,7 @@ from p2pdiloco.simulation.machine import Conduct, Machine, credential_for
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish
 from p2pdiloco.simulation.world import EPOCH_S, World
-from p2pdiloco.strategies.quorum import lone_work, validation
+from p2pdiloco.strategies.quorum import unwitnessed_work, validation
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 
 EXHAUSTIVE = pytest.mark.exhaustive
@@ -248,7 +248,7 @@ def test_a_witnessed_merge_without_its_parent_claims_no_more_than_lone_work() ->
     register = node.registers[0]
     last = next(r for r in reversed(register.chain.records) if r.invite == alone.credential.invite)
     orphan = replace(last, version=last.version + 99, parent="0" * 64, tokens_total=10**9)
-    work = lone_work.find(node, register, [orphan])
+    work = unwitnessed_work.find(node, register, [orphan])
     assert orphan.witnesses and work and work.flaw
 
 

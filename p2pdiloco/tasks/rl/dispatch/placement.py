@@ -25,10 +25,10 @@ Nothing is placed before all workers have reported, or else the first would get 
 A worker that is still installing the step's weights takes part in that first decision. Its turns
 are reserved while the other workers begin theirs, and are reassigned if it takes too long.
 
-No state needs to survive a dispatcher. A successor that takes over in mid-step waits up to
-`COLLECT_S` for the workers to report what they hold, and resumes each trajectory from its furthest
-known turn. Trajectories that nobody holds start again (turns.py). A turn counts only if it is ahead
-of the known progress, whoever delivers it, so no turn counts twice.
+No state needs to survive a dispatcher. A successor that takes over in mid-step first asks
+the workers what they hold, and resumes each trajectory from its furthest known turn. Trajectories
+that nobody holds start again (turns.py). A turn counts only if it is ahead of the known progress,
+whoever delivers it, so no turn counts twice.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Finds *unwitnessed work*, the merges that another member has made alone, in a donor's records.
 
-The names in this module call such work *lone*. The module also checks that the work's tokens are
-possible at its maker's speed. Nothing here needs the model; `model_check.py` evaluates that.
+The module also checks that the work's tokens are possible at its maker's speed. Nothing here needs
+the model; `model_check.py` evaluates that.
 """
 
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ LISTEN_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class LoneWork:
+class UnwitnessedWork:
     """The unwitnessed merges at the end of a lineage, as far as this node has not checked them."""
 
     invite: str
@@ -37,7 +37,9 @@ class LoneWork:
     """Whether the head does have witnesses, but one of them is revoked or has expired."""
 
 
-def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record]) -> LoneWork | None:
+def find(
+    node: QuorumState, register: QuorumRegister, records: Sequence[Record]
+) -> UnwitnessedWork | None:
     """Returns the unwitnessed work at the end of a donor's records, unless none of it is new."""
     if not records:
         return None
@@ -66,10 +68,12 @@ def find(node: QuorumState, register: QuorumRegister, records: Sequence[Record])
     if vouched:
         speeds.observe(node, [vouched], lineage, head.invite)
     flaw = speeds.validation_error(node, head, makers, duration_s, is_lapsed)
-    return LoneWork(head.invite, new.version, duration_s, flaw, is_lapsed and bool(head.witnesses))
+    return UnwitnessedWork(
+        head.invite, new.version, duration_s, flaw, is_lapsed and bool(head.witnesses)
+    )
 
 
-def to_try(node: QuorumState, records: Sequence[Record], work: LoneWork) -> list[Record]:
+def to_try(node: QuorumState, records: Sequence[Record], work: UnwitnessedWork) -> list[Record]:
     """Returns the records that a trial of the work covers.
 
     They include the merge before the work, if that is new to us too. We can then load its maker's
@@ -105,13 +109,13 @@ def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
     Both forks must start from the same witnessed merge.
     """
     chain = register.chain
-    if not (chain and chain.head and is_our_lone_work(node, chain.head)):
+    if not (chain and chain.head and is_our_work(node, chain.head)):
         return False
     is_fork = chain.digest_at(head.version) != head.digest
     return is_fork and chain.weight[:2] == head.weight[:2] and head.weight < chain.weight
 
 
-def is_our_lone_work(node: QuorumState, record: Record) -> bool:
+def is_our_work(node: QuorumState, record: Record) -> bool:
     """Returns whether the record is an unwitnessed merge by our own invite."""
     return not record.witnesses and record.invite == node.invite_of(node.me)
 
