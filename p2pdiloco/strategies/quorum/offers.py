@@ -162,9 +162,8 @@ def _displaces_more_work(node: QuorumState, offer: RecordsFetched, witnessed: Re
     if chain is None or register.revert or register.failures or offer.fragment in node.trial.heads:
         return False
     versions = range(offer.records[0].version, witnessed.version + 1)
-    is_reachable = any(
-        s.version in versions for s in unwitnessed_work.credible_snapshots(node, offer)
-    )
+    snapshots = unwitnessed_work.credible_snapshots(node, offer)
+    is_reachable = any(snapshot.version in versions for snapshot in snapshots)
     is_shorter = offer.records[-1].tokens_total < chain.tokens_total
     return is_reachable and is_shorter and witnessed.weight > chain.weight
 

@@ -22,10 +22,8 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     said, finished = list[str](), asyncio.Event()
     node = Stub(strategy=Stub(tokens_merged=100), ending=Stub(explanation="confirmed"))
     observer = Observer.__new__(Observer)
-    observer.shell, observer.why_not_evaluated = (
-        Stub(node=node, finished=finished),
-        why_not_evaluated,
-    )
+    observer.shell = Stub(node=node, finished=finished)
+    observer.why_not_evaluated = why_not_evaluated
     observer.concluded, woken = asyncio.Event(), asyncio.Event()
     observer._evaluations = Stub(wake_up=woken.set)
     observer._peer = Stub(options=replace(options_of(FOLLOWED, tmp_path), say=said.append))
