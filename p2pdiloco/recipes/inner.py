@@ -1,6 +1,6 @@
 """The inner optimizer and learning rates that suit a model's width.
 
-docs/measurements.md says what is measured, and what is extrapolated.
+docs/explanation/training.md explains them under "Learning rates".
 """
 
 from collections.abc import Mapping

@@ -138,7 +138,8 @@ class Task(ABC):
         self, model: PreTrainedModel, prompts: Sequence[Prompt], time_s: float
     ) -> list[tuple[str, bool]]:
         """Returns the result of `answer` for each of several prompts, all within `time_s`."""
-        starts, length = [list(each.tokens) for each in prompts], self.spec.data.sequence_length
+        starts = [list(each.tokens) for each in prompts]
+        length = self.spec.data.sequence_length
         # One token more than `length` fits, since the last one written is never an input.
         limits = [min(each.answer_tokens_max, length + 1 - len(each.tokens)) for each in prompts]
         written = self._written(model, prompts, limits, time_s)
@@ -264,7 +265,8 @@ class Task(ABC):
     def _write_tokenizer(self, tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[str]:
         """Writes the tokenizer, unless the checkpoint's files already behave like it. Returns
         warnings."""
-        spec, is_there = self.spec, has_tokenizer(folder)
+        spec = self.spec
+        is_there = has_tokenizer(folder)
         if not is_there and (spec.model.checkpoint is None or spec.data.tokenizer == "bytes"):
             # Only a pretrained model has seen positions beyond the run's sequence length.
             tokenizer.model_max_length = spec.data.sequence_length
@@ -280,7 +282,8 @@ class Task(ABC):
 
     def _changes_template(self) -> bool:
         """Returns whether the export's chat template may differ from the checkpoint's."""
-        data, asking = self.spec.data, self.asking_tokenizer
+        data = self.spec.data
+        asking = self.asking_tokenizer
         if not asking.chat_template:
             return False
         return (

@@ -39,7 +39,8 @@ class Preference(Objective):
 
     def __init__(self, model: PreTrainedModel, reference: Reference, beta: float) -> None:
         super().__init__(model, takes_trees=True)
-        self._reference, self._beta = reference, beta
+        self._reference = reference
+        self._beta = beta
         for name, module in model.named_modules():  # The reference has no dropout; it adds noise.
             if isinstance(module, torch.nn.Dropout) and "lora_dropout" not in name:
                 module.p = 0.0

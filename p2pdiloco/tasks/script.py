@@ -42,7 +42,8 @@ class ScriptTask(Task):
         adapter_only: bool = False,
     ) -> list[str]:
         """Writes the model's state dict, or only the adapter of a peft model. Returns warnings."""
-        layout, dtype = read_layout(self.files.model), dtype_of(precision)
+        layout = read_layout(self.files.model)
+        dtype = dtype_of(precision)
         has_fixed = listed(self.spec, f"model/{FIXED_FILE}")
         state = load_file(self.files.model / FIXED_FILE) if has_fixed else {}
         for fragment, anchor in zip(fragments_of(self.spec), anchors, strict=True):

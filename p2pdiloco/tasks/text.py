@@ -29,7 +29,8 @@ SCORE_TOKENS = 3072
 as two steps."""
 SCORE_WINDOWS = 4
 """The size of the held-out sample in a run of protocol 1, in windows for each held-out block."""
-OPENING_TOKENS, CONTINUATION_TOKENS = 32, 48
+OPENING_TOKENS = 32
+CONTINUATION_TOKENS = 48
 """The lengths of a sample's prompt and of its continuation. A sentence or two of each shows what a
 model has learnt."""
 
@@ -53,7 +54,9 @@ class TextTask(Task):
         return Objective(model, takes_trees=self.spec.traits.marks_answers)
 
     def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> InnerLoop:
-        stream, inner, fragments = self.batches(node_key), self.spec.inner, fragments_of(self.spec)
+        stream = self.batches(node_key)
+        inner = self.spec.inner
+        fragments = fragments_of(self.spec)
         objective = self.objective(model)
         return InnerLoop(model, stream, inner, fragments, device, fit=fit, objective=objective)
 
@@ -67,7 +70,8 @@ class TextTask(Task):
         targets = [example.tokens[1:][example.is_target[1:]].tolist() for example in examples]
         num_bytes = sum(len(self.tokenizer.decode(tokens).encode()) for tokens in targets)
         nats, accuracy = self._loss_and_accuracy(model, examples)
-        per_token, per_byte = nats / sum(map(len, targets)), nats / max(1, num_bytes)
+        per_token = nats / sum(map(len, targets))
+        per_byte = nats / max(1, num_bytes)
         return Score(per_token, per_byte, accuracy, len(examples))
 
     def score_tokens(self) -> int:
