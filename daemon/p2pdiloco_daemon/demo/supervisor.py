@@ -114,7 +114,8 @@ async def _train(
         _nodes(options, invite) as nodes,
         aiohttp.ClientSession() as session,
     ):
-        display.say("; ".join(f"{node.name}: http://127.0.0.1:{node.port}/" for node in nodes))
+        for node in nodes:
+            display.say(f"{node.name}: http://127.0.0.1:{node.port}/ (process {node.process.pid})")
         reader = StatusReader(session, nodes)
         requests.hurry.clear()
         await _watch(nodes, reader, requests, options.minutes, display)

@@ -85,7 +85,9 @@ def outcome_with_a_kill(
         for offset in range(3):
             wait_until("all to merge", partial(has_merged, demo, port + offset, merges))
         wait_until("the demo to tell so", partial(says_that_node_2_merges, tmp_path / "said"))
-        os.kill(pid_of(tmp_path / "demo" / "node-2"), signal.SIGKILL)
+        pid = pid_of(tmp_path / "demo" / "node-2")
+        assert f"{port + 1}/ (process {pid})" in (tmp_path / "said").read_text()
+        os.kill(pid, signal.SIGKILL)
         before = wait_until("a status", lambda: status_of(port))["merges_total"]
         wait_until("more merges", partial(has_merged, demo, port, before + 2 * merges))
         demo.send_signal(signal.SIGINT)
