@@ -1,4 +1,8 @@
-"""Four real members with an invite each: one cannot take the run, and may train alone."""
+"""Four real members with an invite each: one cannot take the run, and may train alone.
+
+The attempts that need no real process are in
+`tests/daemon/shell/strategies/quorum/test_takeover_attempts.py`.
+"""
 
 import re
 import sys
@@ -132,18 +136,6 @@ def kill_during_check(node: NodeProcess) -> None:
     node.kill()
 
 
-def test_a_heavier_ruined_lineage_from_behind_a_partition_is_not_taken(run: Run) -> None:
-    run.set_end()
-    dora = run.lab.hosts["dora"]
-    run.lab.cut([dora], [host for host in run.lab.hosts.values() if host is not dora])
-    run.attack("builds a heavier lineage")
-    run.nodes["dora"].until(
-        "more tokens", lambda s: tokens_of(s) > 1.2 * tokens_of(run.first.get())
-    )
-    run.lab.mend()
-    run.judge_end()
-
-
 def test_ruined_merges_on_the_head_are_undone_even_after_a_kill(run: Run) -> None:
     run.set_end()
     run.stop(*HONEST)
@@ -154,15 +146,6 @@ def test_ruined_merges_on_the_head_are_undone_even_after_a_kill(run: Run) -> Non
     run.restart("anna")
     wait_until("a refusal", lambda: "is refused for" in run.nodes["anna"].words())
     run.restart("bert", "cleo")
-    run.judge_end()
-
-
-def test_claimed_tokens_do_not_end_the_run(run: Run) -> None:
-    run.set_end()
-    run.stop(*HONEST)
-    run.attack("claims the run's end")
-    run.nodes["dora"].until("the claimed end", lambda s: tokens_of(s) >= run.end_tokens)
-    run.restart(*HONEST)
     run.judge_end()
 
 
