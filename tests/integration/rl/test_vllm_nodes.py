@@ -66,10 +66,12 @@ def servers(node: NodeProcess) -> list[psutil.Process]:
 
 
 def test_its_tokens_pass_verification_across_a_kill_of_the_server(tmp_path: Path) -> None:
+    """Both nodes generate with vLLM, because a far slower worker rightly gets no turn of so small a
+    step. Each verifies the other's tokens with its own model."""
     with ExitStack() as stack:
         invite, node = run_with_vllm(stack, tmp_path, RL_WITH_LORA)
         assert "by vLLM" in node.words()
-        friend = NodeProcess(tmp_path / "friend", invite)
+        friend = NodeProcess(tmp_path / "friend", invite, options=VLLM, launcher=EXECUTED)
         stack.callback(friend.end)
         wait_until("the friend to play", lambda: served(friend))
 
