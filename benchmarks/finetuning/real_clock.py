@@ -128,9 +128,6 @@ def _runs(
     for seed in options.seeds:
         if (name := f"{arm}, seed {seed}") in stored:
             continue
-        if sft and seed == 0 and (trial := _timed_trial(sft, stored)):
-            yield name, {"arm": arm, "seed": seed} | trial
-            continue
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
             work = Path(scratch)
             if sft:
@@ -139,12 +136,6 @@ def _runs(
                 figures = run_members(workload, seed, options.cores, work)
             figures |= machine() | workload.score(work / "model")
         yield name, {"arm": arm, "seed": seed} | figures
-
-
-def _timed_trial(sft: SftArm, stored: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Returns the trial of the tuning that is this arm's run with seed 0, if it has the times."""
-    trials = (each for each in trials_in(stored) if "total_s" in each)
-    return next((each for each in trials if each | asdict(sft) == each), None)
 
 
 def _parts(options: argparse.Namespace, workload: Workload, path: Path) -> Iterator[Part]:
