@@ -10,13 +10,13 @@ from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco_bootstrap.libp2p.reach import Reach
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
-from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.doctor.finding import BOOTSTRAP_PEER, Finding, Level
 from p2pdiloco_daemon.doctor.target import Target
 from p2pdiloco_daemon.doctor.visit_report import Upload, VisitReport
 from p2pdiloco_daemon.status.figures import JsonObject
 
-CHECKS = ("first peer", "clock", "reach", "upload")
-"""The names of these checks in the JSON report, where "first peer" is the bootstrap peer."""
+CHECKS = (BOOTSTRAP_PEER, "clock", "reach", "upload")
+"""The names of these checks in the JSON report."""
 
 CLOCK_TOLERANCE_S = 5.0
 """A larger clock difference gives a warning, as it does in a running node."""
@@ -35,20 +35,20 @@ _PRIVATE = re.compile(
 
 def network_findings(target: Target, report: VisitReport) -> list[Finding]:
     """Returns one finding for each of `CHECKS`."""
-    first = _bootstrap_peer(target, report)
+    peer = _bootstrap_peer(target, report)
     clock = _clock(report.clock_ahead_s)
     if target.is_running:
-        return [first, clock, *_from_node(target)]
+        return [peer, clock, *_from_node(target)]
     if report.upload is None:
         why = (
             "fix the run first" if target.problem else "this needs a peer that admits this machine"
         )
-        return [first, clock, *skipped(CHECKS[2:], why)]
+        return [peer, clock, *skipped(CHECKS[2:], why)]
     upload = _upload(report.upload, target.upload_cap_bytes_per_s)
     reach = _reach(report.is_dialable, report.has_relay)
     if report.tunnel and report.tunnel.has_relay and not report.is_dialable:
         reach = Finding("reach", Level.OK, "by tunnel: a relay has accepted this machine")
-    return [first, clock, reach, upload]
+    return [peer, clock, reach, upload]
 
 
 def skipped(checks: tuple[str, ...], reason: str) -> list[Finding]:
@@ -58,7 +58,8 @@ def skipped(checks: tuple[str, ...], reason: str) -> list[Finding]:
 def _bootstrap_peer(target: Target, report: VisitReport) -> Finding:
     describe = _answer if report.peer else _silence
     level, text, advice = describe(target, report)
-    return Finding("first peer", level, text, advice, tuple(map(Attempt.words, report.attempts)))
+    attempts = tuple(map(Attempt.words, report.attempts))
+    return Finding(BOOTSTRAP_PEER, level, text, advice, attempts)
 
 
 def _silence(target: Target, report: VisitReport) -> tuple[Level, str, str]:

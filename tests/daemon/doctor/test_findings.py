@@ -1,5 +1,6 @@
 """What the doctor makes of each observation: how grave it is, and what to do."""
 
+import json
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.doctor import network_check as network
 from p2pdiloco_daemon.doctor.dialing import Attempt, Stage
 from p2pdiloco_daemon.doctor.disk_check import LOCKS, MODES, SOCKETS, Disk, disk_finding
-from p2pdiloco_daemon.doctor.finding import Finding, Level, conclusion, is_fine
+from p2pdiloco_daemon.doctor.finding import Finding, Level, conclusion, document, is_fine
 from p2pdiloco_daemon.doctor.memory_check import Memory, memory_finding
 from p2pdiloco_daemon.doctor.python_check import Interpreter, python_finding
 from p2pdiloco_daemon.doctor.target import Target, run_finding
@@ -249,6 +250,13 @@ def test_only_a_problem_fails_and_what_was_skipped_is_named() -> None:
     assert is_fine(mild) and conclusion(mild) == "No problem found. Not checked: clock."
     grave = [*mild, Finding("torch", PROBLEM, "", "install")]
     assert not is_fine(grave) and conclusion(grave) == "To fix: torch."
+
+
+def test_people_read_of_the_bootstrap_peer_and_json_keeps_its_released_name() -> None:
+    finding = line("first peer", NEWCOMER, replace(GOOD, refusal="a revoked invite"))
+    assert finding.lines()[0].startswith("PROBLEM  bootstrap peer ")
+    assert conclusion([finding]) == "To fix: bootstrap peer."
+    assert '"check": "first peer"' in json.dumps(document([finding]))
 
 
 def test_a_peer_s_words_cannot_steer_the_terminal() -> None:
