@@ -50,15 +50,15 @@ def is_clearly_better(
     return last_loss > loss + margin
 
 
-def scores_since(best_tokens: int, scored_at: Iterable[int], end_tokens: int | None) -> int:
+def evaluations_since(best_tokens: int, evaluated_at: Iterable[int], end_tokens: int | None) -> int:
     """Counts the evaluations after the best one, skipping those that are too close together.
 
-    `scored_at` has the run's tokens at each evaluation. For a run without an end, the tokens so far
-    stand in for its length.
+    `evaluated_at` has the run's tokens at each evaluation. For a run without an end, the tokens
+    so far stand in for its length.
     """
     count = 0
     last_counted = best_tokens
-    for tokens in scored_at:
+    for tokens in evaluated_at:
         run_tokens = end_tokens or tokens
         if tokens > last_counted and tokens - last_counted >= PATIENCE_SHARE * run_tokens:
             count += 1

@@ -239,9 +239,11 @@ class EvaluationLoop:
         """Evaluates a model on trial, and passes the result or the error to the waiting caller."""
         score = None
         try:
-            with suppress(NotEnoughMemory, EvaluationHangs):
-                wanted = EvaluationOptions(is_urgent=True)
-                score = (await self._executors.evaluate(check.anchors, wanted)).merged
+            wanted = EvaluationOptions(is_urgent=True)
+            score = (await self._executors.evaluate(check.anchors, wanted)).merged
+        except (NotEnoughMemory, EvaluationHangs) as error:
+            # Trying again would not help, so the caller gets no loss instead of an error.
+            logger.warning("the loss of unwitnessed work cannot be checked: %s", error)
         except Expected as error:
             if not check.answer.cancelled():
                 check.answer.set_exception(error)

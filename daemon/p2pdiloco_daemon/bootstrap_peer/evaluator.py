@@ -23,7 +23,11 @@ from functools import partial
 from pathlib import Path
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.learn.early_stopping import is_clearly_better, scores_since, swing_of_one_example
+from p2pdiloco.learn.early_stopping import (
+    evaluations_since,
+    is_clearly_better,
+    swing_of_one_example,
+)
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
@@ -126,12 +130,12 @@ class Evaluator:
         return not states or _digests(states) == self._failed_digests
 
     @property
-    def num_scores_since_best(self) -> int:
+    def num_evaluations_since_best(self) -> int:
         """The number of evaluations since the best model that count towards early stopping."""
         if not self.best:
             return 0
         evaluated_at = (tokens for tokens, _ in self._scores.curve)
-        return scores_since(self.best.tokens, evaluated_at, self._node.state.end_tokens)
+        return evaluations_since(self.best.tokens, evaluated_at, self._node.state.end_tokens)
 
     def status(self) -> Evaluation:
         """Returns the results so far, for the status page and the final message."""

@@ -278,11 +278,11 @@ class Observer:
         therefore gets a chance to improve.
         """
         options = self._peer.options
-        num_since_best = self._evaluator.num_scores_since_best
+        num_since_best = self._evaluator.num_evaluations_since_best
         while True:
             await asyncio.sleep(POLL_S)
             num_before = num_since_best
-            num_since_best = self._evaluator.num_scores_since_best
+            num_since_best = self._evaluator.num_evaluations_since_best
             is_patience_spent = num_since_best > num_before and num_since_best >= patience
             if is_patience_spent and not self.shell.node.state.is_ending:
                 with logging_store_errors():

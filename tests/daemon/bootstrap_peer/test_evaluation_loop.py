@@ -18,6 +18,7 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.bootstrap_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.bootstrap_peer.curves import CurveWriter
 from p2pdiloco_daemon.bootstrap_peer.evaluation_child import (
+    EvaluationHangs,
     EvaluationOptions,
     Findings,
     NotEnoughMemory,
@@ -175,7 +176,7 @@ def test_a_short_run_that_overfits_uses_up_its_patience_and_exports_its_best_mod
     run: TrainingRun,
 ) -> None:
     evaluator = run.train(overfitting(60)[:50], num_planned=60, ends=False)
-    assert evaluator.num_scores_since_best >= 2
+    assert evaluator.num_evaluations_since_best >= 2
     status = run.train([5.5]).status()
     _, [best] = read_best(run.directory, [1])
     assert best[0] < 3.5 and status.best_loss == best[0]
@@ -297,6 +298,15 @@ def test_without_room_a_check_gets_no_loss_and_not_twelve_failures(children: Chi
     outcome: list[object] = []
     children.play(checking(outcome))
     assert outcome == [None]
+
+
+@pytest.mark.parametrize("kind", [NotEnoughMemory, EvaluationHangs])
+def test_the_log_says_why_a_check_gets_no_loss(
+    children: Children, caplog: pytest.LogCaptureFixture, kind: type[UserError]
+) -> None:
+    children.error = kind("the cause")
+    children.play(checking([]))
+    assert "the loss of unwitnessed work cannot be checked: the cause" in caplog.messages
 
 
 def test_any_other_failure_of_a_check_goes_to_its_caller(children: Children) -> None:

@@ -420,7 +420,7 @@ def test_the_choice_of_an_earlier_model_is_written_once_the_disk_works_again(run
 
 
 def test_scores_without_a_new_best_are_counted_across_restarts(run: Run) -> None:
-    assert [run.follow([loss]).num_scores_since_best for loss in (3, 4, 3, 2)] == [0, 1, 2, 0]
+    assert [run.follow([loss]).num_evaluations_since_best for loss in (3, 4, 3, 2)] == [0, 1, 2, 0]
 
 
 @pytest.mark.parametrize(("score_s", "num_scores"), [(0.01, 1 + 10), (2, 1), (4, 0)])

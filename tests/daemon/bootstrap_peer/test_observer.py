@@ -75,7 +75,7 @@ def test_patience_ends_a_running_run_once_and_only_at_a_new_score(
         async with asyncio.TaskGroup() as tasks:
             stopping = tasks.create_task(observer._stop_early(2))
             for count in counts:
-                observer._evaluator.num_scores_since_best = count
+                observer._evaluator.num_evaluations_since_best = count
                 await asyncio.sleep(5)
             stopping.cancel()
 

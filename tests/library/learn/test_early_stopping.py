@@ -1,6 +1,6 @@
 """Noise neither stops a run nor replaces its final model."""
 
-from p2pdiloco.learn.early_stopping import is_clearly_better, scores_since
+from p2pdiloco.learn.early_stopping import evaluations_since, is_clearly_better
 
 
 def test_a_lower_loss_does_not_beat_more_right_answers() -> None:
@@ -13,8 +13,9 @@ def test_a_loss_near_zero_is_not_beaten_by_a_large_ratio() -> None:
 
 
 def test_frequent_scores_use_up_no_more_patience_than_rare_ones() -> None:
-    assert scores_since(100, range(251), 1000) == scores_since(100, range(0, 251, 50), 1000) == 3
-    assert scores_since(1000, range(1100), None) == 1
+    assert evaluations_since(100, range(251), 1000) == 3
+    assert evaluations_since(100, range(0, 251, 50), 1000) == 3
+    assert evaluations_since(1000, range(1100), None) == 1
 
 
 def test_a_single_mistake_in_a_small_sample_does_not_make_an_earlier_model_better() -> None:
