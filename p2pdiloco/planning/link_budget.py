@@ -24,10 +24,10 @@ FLIGHT_SHARE = 0.33
 What the learners train during that time counts for less.
 """
 PERIOD_LONG_S = 40.0
-"""Slow links lengthen the period up to this.
+"""The most time that payloads may fill in a period that has been lengthened.
 
-Beyond it payloads become sparser instead, because frequent sparse merges train better than rare
-dense ones.
+A period that grows beyond this gets no denser payloads, because frequent sparse merges train better
+than rare dense ones.
 """
 ROUND_BYTES = 1200
 """The size of the messages that a member sends for one round."""

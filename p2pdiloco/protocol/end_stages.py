@@ -19,7 +19,7 @@ class EndStage(Enum):
     COMPARING = auto()
     """The node waits for the others to end with the same model."""
     FINISHED = auto()
-    """The node waits no longer. Its model is final only if another node has ended with it too."""
+    """The node waits no longer. `finality.py` decides whether its model is final."""
 
 
 class EndCause(Enum):

@@ -39,13 +39,7 @@ def update(node: CoreState) -> None:
     flagged = accusations(views, max(len(views), _num_voters(node))) | proven
     if flagged and node.has_several_invites:
         flagged = _accusations_by_invite(node, flagged, [node.me, *node.credentials]) | proven
-    no_longer_accused = [peer for peer in node.faulty if peer not in flagged]
-    for peer in no_longer_accused:
-        if node.is_alive(peer) and not node.is_ending:
-            del node.faulty[peer]
-            node.note(f"{short_id(peer)} is no longer flagged as faulty")
-        elif peer != node.me and peer not in node.membership.members:
-            del node.faulty[peer]
+    _clear_flags(node, [peer for peer in node.faulty if peer not in flagged])
     for peer, accusation in flagged.items():
         flag(node, peer, accusation)
     node.membership.ignored = frozenset(node.faulty)
@@ -58,6 +52,20 @@ def flag_by_invite(node: CoreState, peers: Iterable[PeerId]) -> None:
             if peer not in node.proofs:
                 flag(node, peer, accusation)
         node.membership.ignored = frozenset(node.faulty)
+
+
+def _clear_flags(node: CoreState, no_longer_accused: Sequence[PeerId]) -> None:
+    """Clears each live member, unless the run is ending.
+
+    An absent member stays flagged until the membership has forgotten it.
+    """
+    for peer in no_longer_accused:
+        is_forgotten = peer != node.me and peer not in node.membership.members
+        if node.is_alive(peer) and not node.is_ending:
+            del node.faulty[peer]
+            node.note(f"{short_id(peer)} is no longer flagged as faulty")
+        elif is_forgotten:
+            del node.faulty[peer]
 
 
 def _voter_of(node: CoreState, peer: PeerId) -> PeerId:

@@ -1,8 +1,8 @@
 """Exports and evaluates the model of a demo's nodes, in a child process because that loads torch.
 
-The first node's model is exported, and is scored against the initial weights: by held-out loss,
-accuracy or reward, according to the task. The child also reads every node's state from disk, so
-that the demo can check that the nodes agree and that no tokens are unaccounted for.
+The first node's model is exported, evaluated, and compared with the initial weights: by held-out
+loss, accuracy or reward, according to the task. The child also reads every node's state from disk,
+so that the demo can check that the nodes agree and that no tokens are unaccounted for.
 
 An *anchor* is the merged value of a fragment, which is one part of the model. `orders` and
 `reading` are the demo's RL tasks for pretrained models. The former is about a shop's orders.

@@ -76,17 +76,31 @@ def plan_worker(
     context, if that is larger.
     """
     fit = plan_learner(spec, device, wanted, backend)
-    least = worker_bytes(spec, fit.precision, device.traits, backend)
-    spare = USABLE_SHARE * device.free_bytes - learner_bytes(spec, fit, device.traits) - least
-    each = trajectory_bytes(spec, fit.precision, device.traits)
-    num_trajectories = workload_needs(spec).num_step_trajectories
-    num_useful = num_rows + (num_trajectories or num_rows)
-    counted = CACHED_TRAJECTORIES * each
-    context = _sequence_bytes(spec, config_sizes(spec).num_positions, fit.precision, device.traits)
-    useful = max(num_useful * each, context if backend == TORCH and not num_trajectories else 0)
-    cache = min(counted + int(SPARE_SHARE * max(0, spare)), useful)
-    cache = max(CACHE_BYTES_MIN, counted, cache)
-    return WorkerPlan(fit.precision, cache, least - counted + cache)
+    precision = fit.precision
+    traits = device.traits
+    worker_bytes_min = worker_bytes(spec, precision, traits, backend)
+    usable_bytes = USABLE_SHARE * device.free_bytes
+    spare_bytes = usable_bytes - learner_bytes(spec, fit, traits) - worker_bytes_min
+
+    # The worker's minimum already includes a small cache.
+    included_bytes = CACHED_TRAJECTORIES * trajectory_bytes(spec, precision, traits)
+    affordable_bytes = included_bytes + int(SPARE_SHARE * max(0, spare_bytes))
+    useful_bytes = _useful_cache_bytes(spec, precision, traits, backend, num_rows)
+    cache_bytes = max(CACHE_BYTES_MIN, included_bytes, min(affordable_bytes, useful_bytes))
+    return WorkerPlan(precision, cache_bytes, worker_bytes_min - included_bytes + cache_bytes)
+
+
+def _useful_cache_bytes(
+    spec: RunSpec, precision: Precision, traits: DeviceTraits, backend: str, num_rows: int
+) -> int:
+    """Returns the size beyond which a larger cache does not help the worker."""
+    num_step_trajectories = workload_needs(spec).num_step_trajectories
+    num_trajectories = num_rows + (num_step_trajectories or num_rows)
+    useful_bytes = num_trajectories * trajectory_bytes(spec, precision, traits)
+    if backend == TORCH and not num_step_trajectories:
+        context_length = config_sizes(spec).num_positions
+        return max(useful_bytes, _sequence_bytes(spec, context_length, precision, traits))
+    return useful_bytes
 
 
 def plan_learner(
@@ -99,9 +113,12 @@ def plan_learner(
         left = replace(device, free_bytes=device.free_bytes - taken)
         return plan_fit(spec, left, preferences, num_failures)
 
-    fastest = plan_fit(spec, replace(device, free_bytes=sys.maxsize), wanted).precision
-    precision = beside(fastest, wanted.model_copy(update={"may_quantize": False})).precision
-    if beside(precision, wanted).precision == "4bit":  # not even beside a worker in 16 bits
+    # Choose the fastest precision that fits beside a worker, and 4 bits only if 16 do not fit.
+    unlimited = replace(device, free_bytes=sys.maxsize)
+    fastest = plan_fit(spec, unlimited, wanted).precision
+    unquantized = wanted.model_copy(update={"may_quantize": False})
+    precision = beside(fastest, unquantized).precision
+    if beside(precision, wanted).precision == "4bit":
         precision = "4bit"
     return beside(precision, wanted.model_copy(update={"precision": precision}))
 

@@ -1,7 +1,7 @@
 """Reads the sheets of an Excel workbook. Every cell becomes the text that the sheet shows."""
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from typing import IO, TYPE_CHECKING, Any
@@ -37,9 +37,7 @@ def sheets(
     visible = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
     wanted = [sheet for sheet in visible if not is_for_evaluation(sheet.title)] or visible
     mismatches = []
-    has_table = False
-    num_unread_rows = {sheet.title: sheet.max_row or 0 for sheet in book.worksheets}
-    num_rows = sum(num_unread_rows.values())
+    tables = []
     for sheet in book.worksheets:
         where = f"{place}, sheet {shown(sheet.title)}"
         if sheet not in wanted:
@@ -57,8 +55,7 @@ def sheets(
             report.skip(mismatch, where)
             continue
         _report_skipped_rows(head, layout.header, where, report)
-        del num_unread_rows[sheet.title]
-        has_table = True
+        tables.append(sheet)
         first_rows = head[layout.header.stop :]
         body = (
             (_origin(where, row), row.filled(len(names), without=layout.notes))
@@ -66,11 +63,16 @@ def sheets(
         )
         if first_rows:
             yield where, named_rows(body, names, shapes, report, where)
-    if not has_table:
+    if not tables:
         raise NotDataError(place, "; ".join(mismatches[:3]) or "the file has no rows")
-    if 2 * sum(num_unread_rows.values()) > num_rows:
+    if _num_rows(tables) < _num_rows(book.worksheets) / 2:
         what = "most rows are in skipped sheets; unhide or rename those, or name their columns"
         report.warn(what, place)
+
+
+def _num_rows(worksheets: Iterable[Any]) -> int:
+    """Returns the number of rows that the sheets declare, without reading them."""
+    return sum(sheet.max_row or 0 for sheet in worksheets)
 
 
 def _report_skipped_rows(

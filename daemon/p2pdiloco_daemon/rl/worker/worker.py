@@ -55,7 +55,7 @@ QUESTIONS_BYTES_MAX = 1 << 24
 """The limit on the total size of their prompts, which is about four million tokens."""
 
 REFRESH_S = 5.0
-"""The shortest time between policy updates, each of which clears the KV cache."""
+"""The shortest time between policy updates, each of which drops the cached prefixes."""
 REFRESH_SHARE_MAX = 0.05
 """The largest fraction of time that updates of all weights may take.
 

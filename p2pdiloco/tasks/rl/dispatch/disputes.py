@@ -35,8 +35,8 @@ class Finding(Enum):
     """What a check has shown, with its weight against the peer and against this machine."""
 
     AGREES = (-0.1, -0.1)
-    """Both machines got the same result. A machine that differs on fewer than one episode in eleven
-    is never blamed."""
+    """Both machines got the same result. The sum against a machine that differs on fewer than one
+    episode in eleven drifts towards 0."""
     WAVERS = (-4.0, -4.0)
     """Our two processes differ from each other."""
     PEER_DIFFERS = (1.0, 0.0)
@@ -51,7 +51,7 @@ class _Sums:
 
     theirs: float = 0.0
     ours: float = 0.0
-    scored_at: float = float("-inf")
+    agreed_at: float = float("-inf")
     """When the code last gave one of the peer's results here."""
 
 
@@ -80,12 +80,12 @@ class Disputes:
         sums.theirs = max(0.0, sums.theirs + theirs)
         sums.ours = min(max(0.0, sums.ours + ours), DISPUTES_MAX)
         if finding is Finding.AGREES:
-            sums.scored_at = now
+            sums.agreed_at = now
         if sums.theirs >= DISPUTES_MAX:
             sums.theirs = 0.0
             return True
         is_failing = finding is Finding.FAILS_HERE and sums.ours == DISPUTES_MAX
         is_vouched_for = any(
-            not each.ours and now <= each.scored_at + VOUCHED_S for each in self._sums.values()
+            not each.ours and now <= each.agreed_at + VOUCHED_S for each in self._sums.values()
         )
         return is_failing and not is_vouched_for
