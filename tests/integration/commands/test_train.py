@@ -142,6 +142,7 @@ def others(status: JsonObject) -> list[JsonObject]:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_with_stay_the_final_model_answers_until_ctrl_c_and_only_then(tmp_path: Path) -> None:
     words = command(tmp_path, "--end-tokens", "500", "--no-evaluate")
     with ExitStack() as stack:
@@ -269,6 +270,7 @@ def test_a_run_that_overfits_stops_early_and_exports_its_best_model(tmp_path: Pa
 
 
 @pytest.mark.exhaustive
+@pytest.mark.train_command
 def test_gguf_and_push_follow_the_export_and_a_failed_upload_is_tried_again(tmp_path: Path) -> None:
     words = command(tmp_path, "--epochs", "1", "--rank", "4", "--system", "Add.", "--lr", "1e-3")
     with ExitStack() as stack:

@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
-import pytest
 from tiny_run import PERIOD_S, TARGET, Swarm, TinyTrainer, new_run
 
 from benchmarks.harness.usurper import NUM_KEYS, Usurper
@@ -19,8 +18,6 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.shell.node_shell import NodeShell
-
-pytestmark = pytest.mark.exhaustive
 
 HONEST = ("anna", "bert", "cleo")
 TOGETHER = 8
