@@ -11,7 +11,7 @@ from selection import BUDGETS_S, Case, Pool, always_run, draw, longest_first, sp
 
 ROOT = Path(__file__).parents[1]
 BY_FILE = "tests/test_layout.py"
-BY_CASE = "tests/library/simulation/test_trials.py"
+BY_CASE = "tests/library/simulation/test_quorum_runs.py"
 
 
 def case(test_id: str, stored_s: float | None = None, *markers: str) -> Case:
@@ -57,7 +57,7 @@ def test_each_pool_fills_its_time_and_every_test_in_a_pool_gets_its_turn() -> No
 
     files_and_markers = {
         Pool.TRAIN: ("test_train.py", "exhaustive", "train_command"),
-        Pool.SEEDS: ("simulation/test_trials.py", "exhaustive", "further_seed"),
+        Pool.SEEDS: ("simulation/test_quorum_runs.py", "exhaustive", "further_seed"),
         Pool.DEVICES: ("devices/test_memory.py",),
         Pool.OTHERS: ("test_a.py",),
     }

@@ -126,12 +126,12 @@ def measured(output: Path, name: str, keys: Keys, conditions: Conditions, seed: 
 
 def _tuned_diloco(output: Path) -> Keys:
     def loss_of(keys: Keys) -> float:
-        return measured(output, _trial_name(keys), keys, CONDITIONS, TUNING_SEED)
+        return measured(output, _tuning_name(keys), keys, CONDITIONS, TUNING_SEED)
 
     return tuned(DILOCO_START, DILOCO_AXES, loss_of)
 
 
-def _trial_name(keys: Mapping[str, Any]) -> str:
+def _tuning_name(keys: Mapping[str, Any]) -> str:
     varied = [key for axis in DILOCO_AXES for key in axis[0]]
     return ", ".join(f"{key} {keys[key]}" for key in varied)
 

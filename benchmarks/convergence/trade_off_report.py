@@ -49,9 +49,9 @@ def report(stored: Mapping[str, Runs], arms: Sequence[str], failing_percent: Seq
         parts.append(f"## With {percent} % of the payloads lost")
         parts.append(table(columns, rows))
     reported = {name_of(arm, percent) for arm in arms for percent in failing_percent}
-    trials = {name: runs[str(TUNING_SEED)] for name, runs in stored.items() if name not in reported}
+    tuned = {name: runs[str(TUNING_SEED)] for name, runs in stored.items() if name not in reported}
     rows = [
-        [name, f"{run['utilization']:.0%}", f"{run['loss']:.3f}"] for name, run in trials.items()
+        [name, f"{run['utilization']:.0%}", f"{run['loss']:.3f}"] for name, run in tuned.items()
     ]
     parts.append(f"## The tuning of DiLoCo on seed {TUNING_SEED}")
     parts.append(table(("settings", "utilization", "loss"), rows) if rows else "It has not begun.")

@@ -295,12 +295,12 @@ def _own_disks() -> bool:
     """Whether this process may mount a file system."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return False
-    with tempfile.TemporaryDirectory() as trial:
+    with tempfile.TemporaryDirectory() as folder:
         try:
-            _mount(Path(trial), DISK_BYTES)
+            _mount(Path(folder), DISK_BYTES)
         except (OSError, subprocess.CalledProcessError):
             return False
-        subprocess.run(["umount", trial], check=True)
+        subprocess.run(["umount", folder], check=True)
     return True
 
 

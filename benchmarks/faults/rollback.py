@@ -10,13 +10,13 @@ import argparse
 from statistics import median
 
 from benchmarks.harness.reporting import RESULTS, table, write
-from benchmarks.harness.rollback_trials import CASES, NUM_MEMBERS, run_rollback_trial
+from benchmarks.harness.rollback_runs import CASES, NUM_MEMBERS, simulate_rollback
 
 OUTPUT = RESULTS / "rollback"
 LONG_S = 60.0
-HEADS = ["The run goes back", "trials", "nodes", "median, s", "longest, s", f"over {LONG_S:.0f} s"]
+HEADS = ["The run goes back", "runs", "nodes", "median, s", "longest, s", f"over {LONG_S:.0f} s"]
 NOTES = f"""\
-Each trial has the bootstrap peer and {NUM_MEMBERS} members. One is killed as the order arrives, \
+Each run has the bootstrap peer and {NUM_MEMBERS} members. One is killed as the order arrives, \
 one returns later, and one is new. A time runs from a node's hearing of the order until its \
 replica and its learner hold the state, and includes its outages. A fragment's state has 400 kB.
 
@@ -27,7 +27,7 @@ equal to the records' at the end; the others had been given too few records to t
 def row_of(case: str, seeds: range) -> list[str]:
     took_s, num_ledgers = list[float](), 0
     for seed in seeds:
-        outcome = run_rollback_trial(seed)
+        outcome = simulate_rollback(seed)
         took_s += outcome.took_s.values()
         num_ledgers += outcome.num_ledgers
     times = f"{median(took_s):.1f}", f"{max(took_s):.1f}", str(sum(s > LONG_S for s in took_s))

@@ -5,7 +5,7 @@
 The parts are `attacks`, `churn`, and `long-stays`, which is churn ten times as slow on a tenth of
 the seeds. Those that are not named keep their stored results. All run in the simulator with kills
 and partitions, counted by invite and, as runs of 0.2.0 are, by key. A broken promise, such as an
-honest member that is named, is printed with its seed, and its trial is counted apart.
+honest member that is named, is printed with its seed, and its run is counted apart.
 """
 
 import argparse
@@ -17,12 +17,12 @@ from statistics import fmean
 from typing import TypeVar
 
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from benchmarks.harness.takeover_trials import (
+from benchmarks.harness.takeover_runs import (
     ATTACKS,
     ONLINE_S,
     Churn,
-    run_churn_trial,
-    run_takeover_trial,
+    simulate_churn,
+    simulate_takeover,
 )
 from p2pdiloco.simulation.checkers import PromiseBroken
 
@@ -30,7 +30,7 @@ OUTPUT = RESULTS / "takeover"
 BY_KEY_SEEDS = 10
 """The attacks on runs that count by key show only that they are real."""
 LONGER = 10
-ATTACK_COLUMNS = ("trials", "broken", "with a ruined model", "over 5 % early", "earliest")
+ATTACK_COLUMNS = ("runs", "broken", "with a ruined model", "over 5 % early", "earliest")
 EARLY_MAX = 0.05
 
 Rows = list[list[str]]
@@ -43,10 +43,10 @@ def attacks(num_seeds: int, names: Sequence[str] = ATTACKS) -> Rows:
     """Each seed meets all attacks before the next, so that a fault shows early."""
     seeds = {True: num_seeds, False: min(num_seeds, BY_KEY_SEEDS)}
     found: dict[tuple[str, bool], list[Harm]] = {each: [] for each in product(names, seeds)}
-    trials = [(*case, seed) for seed in range(num_seeds) for case in found if seed < seeds[case[1]]]
+    runs = [(*case, seed) for seed in range(num_seeds) for case in found if seed < seeds[case[1]]]
     with Pool() as pool:
-        for trial, harms in zip(trials, pool.starmap(_attack, trials, chunksize=1), strict=True):
-            found[trial[:2]] += harms
+        for run, harms in zip(runs, pool.starmap(_attack, runs, chunksize=1), strict=True):
+            found[run[:2]] += harms
     rows = [["One of four, with ten keys", "counted by", *ATTACK_COLUMNS]]
     for (attack, by_invite), harms in found.items():
         ruined, shortfalls = zip(*harms, strict=True)
@@ -61,7 +61,7 @@ def _attack(attack: str, by_invite: bool, seed: int) -> list[Harm]:
 
 
 def _harm(attack: str, by_invite: bool, seed: int) -> Harm:
-    outcome = run_takeover_trial(seed, attack, by_invite)
+    outcome = simulate_takeover(seed, attack, by_invite)
     if by_invite and (outcome.num_ruined or outcome.shortfall):
         harm = f"{outcome.num_ruined} ruined, {outcome.shortfall:.1%} early"
         print(f"seed {seed}, {attack}: {harm}", flush=True)
@@ -72,12 +72,12 @@ def churn(num_seeds: int, online_s: float = ONLINE_S) -> Rows:
     shares: dict[bool, list[tuple[float, float, float]]] = {True: [], False: []}
 
     def both(seed: int) -> list[Churn]:
-        return [run_churn_trial(seed, rule, online_s) for rule in (True, False)]
+        return [simulate_churn(seed, rule, online_s) for rule in (True, False)]
 
     for ours, by_key in _kept(both, range(num_seeds)):
         shares[ours.world.swarm.has_observer].append((ours.share, by_key.share, ours.scoring))
     title = f"Honest members, online for {online_s:.0f} s at a time"
-    rows = [[title, "trials", "merged, by invite", "by key", "points lost", "time in scores"]]
+    rows = [[title, "runs", "merged, by invite", "by key", "points lost", "time in scores"]]
     for name, pairs in zip(("with", "without"), shares.values(), strict=True):
         if pairs:
             new, old, scoring = map(fmean, zip(*pairs, strict=True))
@@ -91,11 +91,11 @@ def long_stays(num_seeds: int) -> Rows:
     return churn(max(1, num_seeds // LONGER), LONGER * ONLINE_S)
 
 
-def _kept(trial: Callable[[int], T], seeds: Iterable[int]) -> Iterator[T]:
+def _kept(simulate: Callable[[int], T], seeds: Iterable[int]) -> Iterator[T]:
     """Yields the outcomes of the seeds that keep every promise."""
     for seed in seeds:
         try:
-            yield trial(seed)
+            yield simulate(seed)
         except PromiseBroken as broken:
             print(broken, flush=True)
 

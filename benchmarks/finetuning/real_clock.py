@@ -1,6 +1,6 @@
 """The time from the command to the saved model, for one and two members and for `SFTTrainer`.
 
-    python -m benchmarks.finetuning.real_clock FOLDER tune --trials 2e-3:8 2e-3:16
+    python -m benchmarks.finetuning.real_clock FOLDER tune --try 2e-3:8 2e-3:16
     python -m benchmarks.finetuning.real_clock FOLDER sft --cores 0
     python -m benchmarks.finetuning.real_clock FOLDER members --cores 1
     python -m benchmarks.finetuning.real_clock FOLDER members --cores 0 1
@@ -16,7 +16,7 @@ base model in its cache beforehand, and the hub is not asked.
 
 `SFTTrainer` is pinned to one core too. It has the machine's fastest precision, no checkpointing and
 no evaluation. `tune` screens its attention and padding by the CPU time of a few steps, and makes a
-run with seed 0 for each trial, RATE:BATCH. `sft` takes the trial with the least CPU time among
+tuning run with seed 0 for each RATE:BATCH. `sft` takes the setting with the least CPU time among
 those within a point of the best accuracy. So it is tuned on the test rows, which favours it.
 
 The cores must be otherwise idle, but arms on different cores may run side by side. Each run is
@@ -41,10 +41,10 @@ from benchmarks.finetuning.real_clock_job import SftArm, Workload
 from benchmarks.finetuning.real_clock_members import UPLINK_MBIT, run_members
 from benchmarks.finetuning.real_clock_tuning import (
     SCREENING,
-    chosen_trial,
-    trial_arm,
-    trials_in,
+    chosen_run,
+    screened_arm,
     tune,
+    tuning_runs_in,
 )
 from benchmarks.finetuning.trl_setting import TrlSetting
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
@@ -70,8 +70,8 @@ def report(stored: Mapping[str, Any]) -> str:
         sections.append(_arms_table(runs))
     if settings := sorted({_setting_of(each) for each in runs if each["arm"] == SFT}):
         sections.append(f"`SFTTrainer` had {' or '.join(settings)}.")
-    if trials := trials_in(stored):
-        sections += ["The tuning of `SFTTrainer`, with seed 0:", _trials_table(trials)]
+    if tuning_runs := tuning_runs_in(stored):
+        sections += ["The tuning of `SFTTrainer`, with seed 0:", _tuning_table(tuning_runs)]
     if screening := stored.get(SCREENING):
         costs = screening["ms_per_example"].items()
         sections.append(table(("screened setting", "ms per example, 3 layers"), costs))
@@ -98,15 +98,15 @@ def _arms_table(runs: Sequence[Mapping[str, Any]]) -> str:
     return table((*columns, *PHASES.values(), "by seed"), rows)
 
 
-def _trials_table(trials: Sequence[dict[str, Any]]) -> str:
+def _tuning_table(tuning_runs: Sequence[dict[str, Any]]) -> str:
     rows = [
         (
             _setting_of(each),
             f"{each['cpu_s']:.0f} s",
             f"{_accuracy(each):.2%}",
-            "chosen" if each is chosen_trial(trials) else "",
+            "chosen" if each is chosen_run(tuning_runs) else "",
         )
-        for each in trials
+        for each in tuning_runs
     ]
     return table(("setting", "CPU time", "accuracy", ""), rows)
 
@@ -146,21 +146,21 @@ def _parts(options: argparse.Namespace, workload: Workload, path: Path) -> Itera
         return _runs(options, workload, None, stored)
     precision = fastest_precision(NUM_PARAMETERS, "cpu", time.process_time)
     if options.part == "tune":
-        return tune(workload, precision, options.trials, stored, options.cores[0])
+        return tune(workload, precision, options.tried, stored, options.cores[0])
     return _runs(options, workload, _sft_arm(options, precision, stored), stored)
 
 
 def _sft_arm(options: argparse.Namespace, precision: str, stored: Mapping[str, Any]) -> SftArm:
     if options.setting and SCREENING in stored:
-        return trial_arm(stored[SCREENING], precision, *options.setting)
-    trials = [each for each in trials_in(stored) if each["precision"] == precision]
-    if not trials:
-        raise SystemExit(f"no trial of SFTTrainer in {precision} is stored; run `tune` first")
-    chosen = chosen_trial(trials)
+        return screened_arm(stored[SCREENING], precision, *options.setting)
+    tuning_runs = [each for each in tuning_runs_in(stored) if each["precision"] == precision]
+    if not tuning_runs:
+        raise SystemExit(f"no tuning run of SFTTrainer in {precision} is stored; run `tune` first")
+    chosen = chosen_run(tuning_runs)
     return SftArm(precision, chosen["rate"], TrlSetting(**chosen["setting"]))
 
 
-def _trial(text: str) -> tuple[float, int]:
+def _rate_and_batch(text: str) -> tuple[float, int]:
     rate, _, batch_size = text.partition(":")
     return float(rate), int(batch_size)
 
@@ -173,9 +173,11 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("part", choices=("tune", "sft", "members"))
     parser.add_argument("--cores", nargs="+", type=int, default=[0], help="one for each member")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
-    parser.add_argument("--trials", nargs="+", type=_trial, default=[], metavar="RATE:BATCH")
     parser.add_argument(
-        "--setting", type=_trial, metavar="RATE:BATCH", help="for sft, if not tuned"
+        "--try", dest="tried", nargs="+", type=_rate_and_batch, default=[], metavar="RATE:BATCH"
+    )
+    parser.add_argument(
+        "--setting", type=_rate_and_batch, metavar="RATE:BATCH", help="for sft, if not tuned"
     )
     parser.add_argument("--tiny", action="store_true", help="try it with one epoch of a few rows")
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")

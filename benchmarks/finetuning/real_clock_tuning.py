@@ -26,7 +26,7 @@ ACCURACY_MARGIN = 0.01
 def tune(
     workload: Workload,
     precision: str,
-    trials: Sequence[tuple[float, int]],
+    tried: Sequence[tuple[float, int]],
     stored: Mapping[str, Any],
     core: int,
 ) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -36,30 +36,34 @@ def tune(
     if screening is None:
         screening = _screen(workload, precision)
         yield SCREENING, screening
-    for rate, batch_size in trials:
+    for rate, batch_size in tried:
         name = f"{TUNING}, rate {rate:g}, batch {batch_size}"
         if name in stored:
             continue
-        arm = trial_arm(screening, precision, rate, batch_size)
+        arm = screened_arm(screening, precision, rate, batch_size)
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
             figures = asdict(arm) | arm.run(workload, 0, core, Path(work)) | machine()
             yield name, figures | workload.score(Path(work, "model"))
 
 
-def trial_arm(screening: Mapping[str, Any], precision: str, rate: float, batch_size: int) -> SftArm:
+def screened_arm(
+    screening: Mapping[str, Any], precision: str, rate: float, batch_size: int
+) -> SftArm:
     """Returns the arm with the attention and the padding that were screened as the fastest."""
     fastest = TrlSetting(**screening["fastest"])
     return SftArm(precision, rate, replace(fastest, batch_size=batch_size))
 
 
-def trials_in(stored: Mapping[str, Any]) -> list[dict[str, Any]]:
+def tuning_runs_in(stored: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [each for name, each in stored.items() if name.startswith(TUNING)]
 
 
-def chosen_trial(trials: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Returns the trial with the least CPU time among those within a point of the best accuracy."""
-    most_right = max(each["right"] for each in trials)
-    good = [t for t in trials if most_right - t["right"] <= ACCURACY_MARGIN * t["tested"]]
+def chosen_run(tuning_runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the run with the least CPU time among those within a point of the best accuracy."""
+    most_right = max(each["right"] for each in tuning_runs)
+    good = [
+        run for run in tuning_runs if most_right - run["right"] <= ACCURACY_MARGIN * run["tested"]
+    ]
     return min(good, key=lambda each: each["cpu_s"])
 
 

@@ -1,4 +1,4 @@
-"""Trials of a robust run whose members send well-formed but false content.
+"""Simulations of a robust run whose members send well-formed but false content.
 
 Each raises PromiseBroken. That no honest member counts as faulty is checked after every event.
 """
@@ -13,7 +13,7 @@ from p2pdiloco.protocol.lineage import Record, describe
 from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.protocol.wire import Committed, Disputed, Heartbeat, Message
 from p2pdiloco.simulation.machine import Conduct, KeyedSigner, Machine
-from p2pdiloco.simulation.order_trials import Outcome, new_world, start_with_outages
+from p2pdiloco.simulation.order_runs import Outcome, new_world, start_with_outages
 from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.world import World
 
@@ -23,7 +23,7 @@ NAMED_S = 900.0
 """Time allowed until all name a faulty member. One in eight of its merges is audited."""
 WATCHED_S = 15.0
 END_TOKENS = 10**8
-"""Ten times what a trial can train, and a thousandth of one false claim."""
+"""Ten times what a run can train, and a thousandth of one false claim."""
 INFLATION = 10**8
 
 
@@ -72,7 +72,7 @@ CONDUCTS: Mapping[str, Callable[[Machine], Conduct]] = {
 }
 
 
-def run_misconduct_trial(seed: int, kind: str) -> Outcome:
+def simulate_misconduct(seed: int, kind: str) -> Outcome:
     """One member of four, or two of eight, misbehave until everybody has named them."""
     num_faulty = 1 + seed % 2
     strategy = random.Random(seed).choice(("fixed", "adaptive"))
@@ -114,7 +114,7 @@ def lineages(world: World, machine: Machine) -> list[Record]:
     return [record for chain in chains if chain for record in world.checkers.chain_of(chain.head)]
 
 
-def run_framing_trial(seed: int) -> World:
+def simulate_framing(seed: int) -> World:
     """One member of four, or two of eight, accuse an honest one throughout drawn outages."""
     num_faulty = 1 + seed % 2
     world = new_world(seed, "adaptive", 4 * num_faulty)

@@ -1,8 +1,8 @@
 """Runs the production protocol code in virtual time.
 
 One seed makes one *simulation run*, which has the same history on any machine. `python -m
-p2pdiloco.simulation SEED` prints that history. In public names such as `run_trial`, a "trial" is a
-simulation run. It has nothing to do with the protocol's trial of unwitnessed work.
+p2pdiloco.simulation SEED` prints that history. The released names in `trial.py`, such as
+`run_trial`, mean a simulation run, and not the protocol's trial of unwitnessed work.
 
 Each layer imports only those below it. At the bottom, `runtime.py` has the event queue and the
 machines. `world.py` runs nodes on the machines, while `checkers.py` watches the invariants.

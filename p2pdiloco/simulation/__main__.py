@@ -1,22 +1,22 @@
 """Prints the history of one simulation run, or runs N seeds and lists those that break a promise.
 
-Usage: `python -m p2pdiloco.simulation SEED [KIND] [N]`, where KIND is a key of `TRIALS`.
+Usage: `python -m p2pdiloco.simulation SEED [KIND] [N]`, where KIND is a key of `SIMULATIONS`.
 """
 
 import sys
 
 from p2pdiloco.simulation.checkers import PromiseBroken
-from p2pdiloco.simulation.night import run_night_trial
-from p2pdiloco.simulation.order_trials import run_default_trial, run_robust_trial
-from p2pdiloco.simulation.split_end import run_split_end_trial
-from p2pdiloco.simulation.trial import run_adaptive_trial, run_gossip_trial, run_trial
+from p2pdiloco.simulation.night import simulate_night
+from p2pdiloco.simulation.order_runs import simulate_defaults, simulate_robust_run
+from p2pdiloco.simulation.split_end import simulate_split_end
+from p2pdiloco.simulation.trial import run_gossip_trial, run_trial, simulate_adaptive_rounds
 
-TRIALS = {
-    "defaults": run_default_trial,
-    "night": run_night_trial,
-    "split-end": run_split_end_trial,
-    "robust": run_robust_trial,
-    "adaptive": run_adaptive_trial,
+SIMULATIONS = {
+    "defaults": simulate_defaults,
+    "night": simulate_night,
+    "split-end": simulate_split_end,
+    "robust": simulate_robust_run,
+    "adaptive": simulate_adaptive_rounds,
     "gossip": run_gossip_trial,
     "quorum": run_trial,
 }
@@ -28,7 +28,7 @@ def main(seed: str, strategy: str = "quorum", num_seeds: str = "1") -> int:
     num_broken = 0
     for each in seeds:
         try:
-            world = TRIALS[strategy](each, _print_trace if len(seeds) == 1 else None)
+            world = SIMULATIONS[strategy](each, _print_trace if len(seeds) == 1 else None)
             sys.stdout.write(f"seed {each}: {world.num_events} events, history {world.history()}\n")
         except PromiseBroken as broken:
             num_broken += 1

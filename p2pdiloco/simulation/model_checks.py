@@ -46,7 +46,7 @@ class ModelChecks:
             if not machine.is_observer:
                 learner = machine.learner
                 self.tokens_while_scoring += SCORE_S / learner.step_s * learner.tokens_per_step
-            evaluation = self._score(machine)
+            evaluation = self._evaluate(machine)
             world.compute(machine, SCORE_S, partial(self._report, machine, evaluation))
         else:
             assert machine.node
@@ -73,7 +73,7 @@ class ModelChecks:
             head = self.world.records.get(head.parent)
         return head is not None and head.digest in self.ruined
 
-    def _score(self, machine: Machine) -> events.ModelEvaluated:
+    def _evaluate(self, machine: Machine) -> events.ModelEvaluated:
         """Evaluates the machine's model by the formula, unless this evaluation is set to fail."""
         assert machine.node
         if self.failing[machine.name]:

@@ -36,7 +36,7 @@ WATCH_S = 2.0
 Schedule = Iterator[tuple[float, faults.Fault]]
 
 
-def run_night_trial(seed: int, trace: Trace | None = None) -> World:
+def simulate_night(seed: int, trace: Trace | None = None) -> World:
     """Runs one seed and returns the world at its end, or raises PromiseBroken."""
     rng = random.Random(seed)
     num_members = rng.choices((2, 3, 4), (6, 3, 1))[0]

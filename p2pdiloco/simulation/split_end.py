@@ -21,7 +21,7 @@ DOWNLINKS_MBIT_S = (0.3, 1.0, 5.0)
 INTERRUPTED_AFTER_S = (2.0, 30.0)
 
 
-def run_split_end_trial(seed: int, trace: Trace | None = None) -> World:
+def simulate_split_end(seed: int, trace: Trace | None = None) -> World:
     """Runs one seed and returns the world at its end, or raises PromiseBroken."""
     rng = random.Random(seed)
     num_members = rng.choices((2, 3, 4), (4, 4, 1))[0]

@@ -59,7 +59,7 @@ def run_trial(seed: int, trace: Trace | None = None) -> World:
     return world
 
 
-def run_adaptive_trial(seed: int, trace: Trace | None = None) -> World:
+def simulate_adaptive_rounds(seed: int, trace: Trace | None = None) -> World:
     """Runs one seed with adaptive rounds, kept steps, a slow member, and often two-stage merges."""
     rng = random.Random(seed)
     swarm = Swarm(

@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 from protocol_builders import make_heartbeat
 
-from benchmarks.harness.takeover_trials import new_members
+from benchmarks.harness.takeover_runs import new_members
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import wire, witnesses
 from p2pdiloco.protocol.ids import PeerId

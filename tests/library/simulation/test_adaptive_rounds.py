@@ -11,7 +11,7 @@ from p2pdiloco.protocol.register import Offer
 from p2pdiloco.recipes import kinds
 from p2pdiloco.simulation.network import Link
 from p2pdiloco.simulation.runtime import Swarm
-from p2pdiloco.simulation.trial import run_adaptive_trial
+from p2pdiloco.simulation.trial import simulate_adaptive_rounds
 from p2pdiloco.simulation.world import World
 
 UNSCALED = {"autoscales": False, "keep_in_flight": 0.75, "by_invite": False}
@@ -41,7 +41,7 @@ def merged_shares(world: World) -> list[float]:
 
 @pytest.mark.parametrize("seed", seeds(10, quick=0))
 def test_every_promise_holds_under_faults(seed: int) -> None:
-    assert run_adaptive_trial(seed).records
+    assert simulate_adaptive_rounds(seed).records
 
 
 @pytest.mark.parametrize(

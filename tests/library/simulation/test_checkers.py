@@ -27,7 +27,7 @@ from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 
 SEEDS = range(40)
 SPREAD_S = 4.0
-"""What `test_trials.py` allows."""
+"""What `test_quorum_runs.py` allows."""
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 

@@ -7,15 +7,15 @@ import pytest
 from benchmarks.harness.misconduct import (
     INFLATION,
     lineages,
-    run_framing_trial,
-    run_misconduct_trial,
+    simulate_framing,
+    simulate_misconduct,
 )
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import Heartbeat, Message, Sighting
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.faults import Crash, Partition
 from p2pdiloco.simulation.machine import Conduct
-from p2pdiloco.simulation.order_trials import new_world
+from p2pdiloco.simulation.order_runs import new_world
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.world import World
 
@@ -41,7 +41,7 @@ def inventing_members(message: Message) -> Message:
     ],
 )
 def test_everybody_names_the_faulty_and_the_run_goes_on(kind: str, seed: int) -> None:
-    world = run_misconduct_trial(seed, kind).world
+    world = simulate_misconduct(seed, kind).world
     if kind in ("false merges", "forged counters"):
         named = [each for m in world.up for each in world.node(m.name).state.faulty.values()]
         assert named and all(accusation.proof for accusation in named)
@@ -49,7 +49,7 @@ def test_everybody_names_the_faulty_and_the_run_goes_on(kind: str, seed: int) ->
 
 @pytest.mark.parametrize("seed", [0, 1], ids=["one of four", "two of eight"])
 def test_a_quarter_of_the_members_cannot_frame_another(seed: int) -> None:
-    run_framing_trial(seed)
+    simulate_framing(seed)
 
 
 def test_two_members_among_themselves_cannot_claim_the_end() -> None:

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from seeds import seeds
 
-from benchmarks.harness.takeover_trials import ATTACKS, Forger
+from benchmarks.harness.takeover_runs import ATTACKS, Forger
 from p2pdiloco.simulation.faults import Crash, Hang, Sleep
 from p2pdiloco.simulation.machine import Machine
-from p2pdiloco.simulation.night import OVERSHOOT_MAX, end_night, new_night, run_night_trial
+from p2pdiloco.simulation.night import OVERSHOOT_MAX, end_night, new_night, simulate_night
 from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.world import World
@@ -42,7 +42,7 @@ def trains_the_run(world: World, within_s: float) -> None:
 
 @pytest.mark.parametrize("seed", [*ONCE_BROKEN, *seeds(60, quick=1)])
 def test_a_night_of_drawn_faults_keeps_the_promises(seed: int) -> None:
-    run_night_trial(seed)
+    simulate_night(seed)
 
 
 @pytest.mark.parametrize("factor", [2, 100])

@@ -10,7 +10,7 @@ from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.orders import Finish
 from p2pdiloco.protocol.wire import RoundOpened
 from p2pdiloco.simulation.network import Link
-from p2pdiloco.simulation.order_trials import has_ended
+from p2pdiloco.simulation.order_runs import has_ended
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World

@@ -56,13 +56,13 @@ def test_the_bootstrap_peer_checks_as_often_as_the_budget_allows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world, _, friend = evening(1)
-    score, scored_at = world.model_checks._score, []
+    score, evaluated_at = world.model_checks._evaluate, []
 
     def in_a_learner(machine: Machine) -> ModelEvaluated:
-        scored_at.append(world.now)
+        evaluated_at.append(world.now)
         return replace(score(machine), interval_s=100.0)
 
-    monkeypatch.setattr(world.model_checks, "_score", in_a_learner)
+    monkeypatch.setattr(world.model_checks, "_evaluate", in_a_learner)
     world.leave(friend)
     world.run(world.now + 260)
-    assert len(scored_at) == 3 and all(b - a >= 100 for a, b in pairwise(scored_at))
+    assert len(evaluated_at) == 3 and all(b - a >= 100 for a, b in pairwise(evaluated_at))

@@ -5,25 +5,29 @@ from seeds import seeds
 
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.simulation.checkers import PromiseBroken
-from p2pdiloco.simulation.split_end import run_split_end_trial
+from p2pdiloco.simulation.split_end import simulate_split_end
 from p2pdiloco.strategies.quorum.lineage_change import LineageChanges
 
 
 @pytest.mark.parametrize("seed", seeds(100, quick=4))
 def test_a_split_end_keeps_the_promises(seed: int) -> None:
-    run_split_end_trial(seed)
+    simulate_split_end(seed)
 
 
-def test_the_trials_find_a_replay_that_reopens_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulations_find_a_replay_that_reopens_the_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(LineageChanges, "before_catch_up", lambda *_: None)
     with pytest.raises(PromiseBroken, match="its own replay"):
         for seed in range(20):
-            run_split_end_trial(seed)
+            simulate_split_end(seed)
 
 
 @pytest.mark.exhaustive
-def test_the_trials_find_a_lone_model_that_is_called_final(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulations_find_a_lone_model_that_is_called_final(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Ending, "is_final", property(lambda ending: ending.is_finished))
     with pytest.raises(PromiseBroken, match="calls a model final"):
         for seed in range(50):
-            run_split_end_trial(seed)
+            simulate_split_end(seed)

@@ -5,12 +5,12 @@ from functools import partial
 
 import pytest
 
-from benchmarks.harness.takeover_trials import (
+from benchmarks.harness.takeover_runs import (
     ATTACKS,
     Forger,
     new_members,
-    run_churn_trial,
-    run_takeover_trial,
+    simulate_churn,
+    simulate_takeover,
 )
 from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco.protocol.events import ModelEvaluated
@@ -35,20 +35,20 @@ SECOND_INVITE = "b" * 64
 @pytest.mark.parametrize("seed", [1, *MORE_SEEDS])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_no_honest_member_ends_ruined_or_early(attack: str, seed: int) -> None:
-    outcome = run_takeover_trial(seed, attack)
+    outcome = simulate_takeover(seed, attack)
     assert outcome.num_ruined == 0 and outcome.shortfall <= 0.05
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_the_same_attacks_take_a_run_that_counts_by_key(attack: str) -> None:
-    outcome = run_takeover_trial(1, attack, by_invite=False)
+    outcome = simulate_takeover(1, attack, by_invite=False)
     assert outcome.num_ruined or outcome.shortfall > 0.05
 
 
 @pytest.mark.parametrize("seed", [1, *MORE_SEEDS])
 def test_members_that_come_and_go_agree_and_name_nobody(seed: int) -> None:
-    assert run_churn_trial(seed).share > 0.5
+    assert simulate_churn(seed).share > 0.5
 
 
 def left_alone(
@@ -147,22 +147,22 @@ def test_the_bootstrap_peer_scores_a_lone_member_for_a_tenth_of_the_time(
 
 
 def test_speeds_are_witnessed_where_each_merge_has_another_synchronizer() -> None:
-    outcome = run_takeover_trial(7, ATTACKS[2], strategy="scaled")
+    outcome = simulate_takeover(7, ATTACKS[2], strategy="scaled")
     assert outcome.world.swarm.term_merges == 1 and not outcome.shortfall
 
 
 def test_a_synchronizer_cannot_hold_up_a_fragment_until_its_own_merge_gets_a_trial() -> None:
-    assert not run_takeover_trial(5, ATTACKS[2]).shortfall
+    assert not simulate_takeover(5, ATTACKS[2]).shortfall
 
 
 @pytest.mark.parametrize("seed", [43, 78], ids=["it has led a whole fragment", "no speed yet"])
 def test_the_end_cannot_be_claimed_in_the_first_merges(seed: int) -> None:
-    assert run_takeover_trial(seed, ATTACKS[2], strategy="scaled").shortfall <= 0.05
+    assert simulate_takeover(seed, ATTACKS[2], strategy="scaled").shortfall <= 0.05
 
 
 @pytest.mark.parametrize("seed", [190, pytest.param(154, marks=pytest.mark.exhaustive)])
 def test_a_fork_is_left_by_a_snapshot_of_a_merge_that_both_sides_hold(seed: int) -> None:
-    assert not run_takeover_trial(seed, ATTACKS[1], strategy="scaled").num_ruined
+    assert not simulate_takeover(seed, ATTACKS[1], strategy="scaled").num_ruined
 
 
 def test_a_member_that_could_not_go_back_takes_no_lone_work() -> None:
@@ -215,13 +215,13 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     if is_ruinous:
         Forger(world, alone, ATTACKS[1]).begin()
     world.run(until=80.0)
-    lone, score, changes = digests(world, alone), world.model_checks._score, [{"loss": 0.1}]
+    lone, score, changes = digests(world, alone), world.model_checks._evaluate, [{"loss": 0.1}]
 
     def in_4_bits_from_the_second(machine: Machine) -> ModelEvaluated:
         change = changes.pop() if changes else {"precision": "4bit"}
         return replace(score(machine), **change) if machine is other else score(machine)
 
-    monkeypatch.setattr(world.model_checks, "_score", in_4_bits_from_the_second)
+    monkeypatch.setattr(world.model_checks, "_evaluate", in_4_bits_from_the_second)
     world.start(other)
     world.run(until=135.0)
     assert not is_ruined(world, other) and (lone <= digests(world, other)) != is_ruinous
@@ -274,7 +274,7 @@ def split_pair(
         lone = [losses[h.synchronizer == light.name] for h in heads if not h.witnesses]
         return ModelEvaluated(max(lone, default=2.0), tuple(head.digest for head in heads))
 
-    monkeypatch.setattr(world.model_checks, "_score", score)
+    monkeypatch.setattr(world.model_checks, "_evaluate", score)
     for machine in (heavy, light, *(m for m in world.machines.values() if m.is_observer)):
         world.start(machine)
     world.run(until=12.0)

@@ -11,14 +11,14 @@ from p2pdiloco.protocol.orders import Amendment, Finish
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.simulation.faults import Crash, Partition
 from p2pdiloco.simulation.machine import Machine
-from p2pdiloco.simulation.order_trials import (
+from p2pdiloco.simulation.order_runs import (
     STRATEGIES,
     has_ended,
     new_world,
-    run_amendment_trial,
-    run_ending_trial,
-    run_revocation_trial,
-    run_robust_trial,
+    simulate_amendment,
+    simulate_ending,
+    simulate_revocation,
+    simulate_robust_run,
 )
 from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.schedule import inflict
@@ -49,23 +49,23 @@ def saved_ledger(machine: Machine) -> Ledger:
 
 @pytest.mark.parametrize("seed", seeds(10, quick=0))
 def test_a_robust_run_keeps_every_promise_and_names_no_honest_member(seed: int) -> None:
-    run_robust_trial(seed)
+    simulate_robust_run(seed)
 
 
 @pytest.mark.parametrize("seed", [0, 3], ids=["by name", "by invite"])
 def test_a_revoked_member_is_out_everywhere_and_stays_out(seed: int) -> None:
-    assert run_revocation_trial(seed, "defaults").took_s < 60
+    assert simulate_revocation(seed, "defaults").took_s < 60
 
 
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_an_amendment_comes_into_force_for_all_on_identical_replicas(seed: int) -> None:
-    run_amendment_trial(seed, "defaults")
+    simulate_amendment(seed, "defaults")
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_a_run_ends_with_one_model_during_outages(seed: int, strategy: str) -> None:
-    run_ending_trial(seed, strategy)
+    simulate_ending(seed, strategy)
 
 
 # -------------------------------------------------------------------- the end

@@ -1,4 +1,4 @@
-"""Trials of the owner's rollback, during outages and after the run's end."""
+"""Simulation runs of the owner's rollback, during outages and after the run's end."""
 
 import random
 from dataclasses import dataclass, replace
@@ -9,7 +9,7 @@ from p2pdiloco.protocol.orders import Finish, Rollback, Target
 from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.disk import FragmentLog
 from p2pdiloco.simulation.machine import Machine
-from p2pdiloco.simulation.order_trials import END_S, has_ended, new_world
+from p2pdiloco.simulation.order_runs import END_S, has_ended, new_world
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, Trace
 from p2pdiloco.simulation.schedule import OUTAGES, draw_schedule, inflict
 from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
@@ -60,7 +60,7 @@ def keep_state(world: World) -> Rollback:
     return Rollback(tuple(Target(r.version, r.digest) for log in logs for r in log.heads))
 
 
-def run_rollback_trial(seed: int, trace: Trace | None = None) -> WentBack:
+def simulate_rollback(seed: int, trace: Trace | None = None) -> WentBack:
     """Orders a rollback during outages. One member is killed as it hears of it, one is away, and
     one joins afterwards. The second of two orders names a state that the first has undone."""
     rng, case = random.Random(seed), CASES[seed % len(CASES)]

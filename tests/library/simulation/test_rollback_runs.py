@@ -3,7 +3,7 @@
 import pytest
 from seeds import seeds
 
-from benchmarks.harness.rollback_trials import keep_state, rollback_world, run_rollback_trial
+from benchmarks.harness.rollback_runs import keep_state, rollback_world, simulate_rollback
 from p2pdiloco.protocol.lineage import RECORDS_KEPT
 from p2pdiloco.protocol.orders import Amendment, amendment_of
 from p2pdiloco.simulation.machine import Machine
@@ -22,7 +22,7 @@ def started() -> World:
 
 @pytest.mark.parametrize("seed", seeds(24, quick=1))
 def test_all_go_back_and_their_ledgers_meet_the_records(seed: int) -> None:
-    run_rollback_trial(seed)
+    simulate_rollback(seed)
 
 
 def test_nothing_that_a_half_restored_learner_makes_is_merged() -> None:

@@ -27,7 +27,7 @@ from p2pdiloco.simulation.faults import (
 )
 from p2pdiloco.simulation.machine import INBOX_MAX, RUN_ID, Machine
 from p2pdiloco.simulation.network import HOME_LINKS, LinkKind, Quality
-from p2pdiloco.simulation.order_trials import run_default_trial
+from p2pdiloco.simulation.order_runs import simulate_defaults
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish, run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
@@ -96,11 +96,11 @@ def test_a_simulated_node_has_the_config_of_a_signed_new_run() -> None:
 
 @pytest.mark.parametrize("seed", seeds(450, quick=18))
 def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
-    run_default_trial(seed)
+    simulate_defaults(seed)
 
 
 def test_a_banned_member_may_rest_for_a_part_of_the_watched_time() -> None:
-    world = run_default_trial(27)
+    world = simulate_defaults(27)
     banned = world.machines[name(0)]
     assert banned.is_faulty
     assert banned.learner.rest_ended_at > 0
@@ -111,49 +111,49 @@ def test_members_agree_although_one_has_missed_the_last_witnessed_merge(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(turns, "OUTAGE_S", 0.0)  # or a short outage leaves no unwitnessed work
-    assert run_default_trial(seed).model_checks.num_trials
+    assert simulate_defaults(seed).model_checks.num_trials
 
 
 def test_lone_work_from_before_any_speed_was_known_is_taken_once_one_is() -> None:
-    assert run_default_trial(10356).model_checks.num_trials
+    assert simulate_defaults(10356).model_checks.num_trials
 
 
 def test_a_revert_goes_on_after_a_restart_and_a_failed_trial_ends() -> None:
-    assert any(machine.is_faulty for machine in run_default_trial(20395).learners)
+    assert any(machine.is_faulty for machine in simulate_defaults(20395).learners)
 
 
 def test_the_last_honest_member_rejoins_a_bootstrap_peer_that_has_kept_a_suspect_merge() -> None:
-    assert any(machine.is_faulty for machine in run_default_trial(30153).learners)
+    assert any(machine.is_faulty for machine in simulate_defaults(30153).learners)
 
 
 @pytest.mark.parametrize("seed", [20370, 40376, 50217])
 def test_a_convicted_member_follows_the_last_honest_one_and_its_ledger_too(seed: int) -> None:
-    assert any(machine.is_faulty for machine in run_default_trial(seed).learners)
+    assert any(machine.is_faulty for machine in simulate_defaults(seed).learners)
 
 
 def test_a_bootstrap_peer_that_lags_follows_what_the_honest_member_could_not_undo() -> None:
-    assert any(machine.is_faulty for machine in run_default_trial(700013).learners)
+    assert any(machine.is_faulty for machine in simulate_defaults(700013).learners)
 
 
 def test_a_member_that_the_last_merges_hardly_include_does_not_rest() -> None:
-    run_default_trial(236)
+    simulate_defaults(236)
 
 
 def test_a_learner_s_reports_keep_their_order_through_overlapping_stalls() -> None:
-    assert run_default_trial(60363).num_events
+    assert simulate_defaults(60363).num_events
 
 
 def test_a_lone_node_goes_on_from_an_earlier_state_if_it_cannot_restore_its_own() -> None:
-    run_default_trial(206)
+    simulate_defaults(206)
 
 
 @pytest.mark.parametrize("seed", [2001, pytest.param(10114, marks=pytest.mark.exhaustive)])
 def test_merges_that_a_disk_has_refused_reach_the_others(seed: int) -> None:
-    run_default_trial(seed)
+    simulate_defaults(seed)
 
 
 def test_members_agree_after_convicting_one_that_made_most_merges_alone() -> None:
-    world = run_default_trial(10111)
+    world = simulate_defaults(10111)
     assert all(world.node(machine.name).state.proofs for machine in world.up)
 
 

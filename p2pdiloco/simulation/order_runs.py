@@ -1,9 +1,8 @@
 """Simulation runs for protocol 4 and later: random faults in robust runs and during orders.
 
 An *order* is a signed instruction of the run's owner. Those tested here revoke a member, amend the
-learning rates, or finish the run. A *robust* run screens contributions and audits merges. A "trial"
-in the names below is one simulation run, and an *outage* is a fault that leaves disks and clocks
-alone.
+learning rates, or finish the run. A *robust* run screens contributions and audits merges. An
+*outage* is a fault that leaves disks and clocks alone.
 
 Each run raises PromiseBroken on a violation. After every event, the checkers also verify that no
 honest member is flagged.
@@ -99,7 +98,7 @@ def new_world(
     return World(seed, STRATEGIES[strategy](swarm), trace)
 
 
-def run_default_trial(seed: int, trace: Trace | None = None) -> World:
+def simulate_defaults(seed: int, trace: Trace | None = None) -> World:
     """Runs all kinds of fault on a new run's settings. Some members may share an invite."""
     rng = random.Random(seed)
     swarm = Swarm(
@@ -114,7 +113,7 @@ def run_default_trial(seed: int, trace: Trace | None = None) -> World:
     return _suffer_unequally(world, rng, "defaults")
 
 
-def run_robust_trial(seed: int, trace: Trace | None = None) -> World:
+def simulate_robust_run(seed: int, trace: Trace | None = None) -> World:
     """Runs all kinds of fault on the robust runs of earlier releases."""
     rng = random.Random(seed)
     strategy = ("fixed", "adaptive", "two-stage", "scaled", "scaled two-stage")[seed % 5]
@@ -134,7 +133,7 @@ def _suffer_unequally(world: World, rng: random.Random, kind: str) -> World:
     return world
 
 
-def run_revocation_trial(seed: int, strategy: str = "adaptive") -> Outcome:
+def simulate_revocation(seed: int, strategy: str = "adaptive") -> Outcome:
     """Revokes a member during outages, by name or by an invite that a kept member shares."""
     rng = random.Random(seed)
     world = new_world(seed, strategy, rng.randint(3, 7))
@@ -177,7 +176,7 @@ def _require_in_company(world: World, kept: Machine) -> None:
         raise world.checkers.broken(kept.name, "it was to be kept, and is shut out")
 
 
-def run_amendment_trial(seed: int, strategy: str = "adaptive") -> World:
+def simulate_amendment(seed: int, strategy: str = "adaptive") -> World:
     """Amends the learning rates twice during outages. Replicas are compared after every event."""
     rng = random.Random(seed)
     world = new_world(seed, strategy, rng.randint(2, 6))
@@ -208,7 +207,7 @@ def _is_in_force(world: World, amendment: Amendment) -> None:
             raise world.checkers.broken(machine.name, f"it does not follow {amendment}")
 
 
-def run_ending_trial(seed: int, strategy: str = "adaptive", has_outages: bool = True) -> Outcome:
+def simulate_ending(seed: int, strategy: str = "adaptive", has_outages: bool = True) -> Outcome:
     """Ends a run by its tokens or by an order, during outages and while a member joins."""
     rng = random.Random(seed)
     num_machines = rng.randint(3, 6)

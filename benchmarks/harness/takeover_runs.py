@@ -1,4 +1,4 @@
-"""Trials by invite: one member tries to take the run, or all come and go.
+"""Simulation runs with `security.by_invite`: one member tries to take the run, or all come and go.
 
 Each raises PromiseBroken. That no honest member counts as faulty is checked after every event.
 """
@@ -17,7 +17,7 @@ from p2pdiloco.protocol.wire import Committed
 from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.disk import State, digest, genesis_digest
 from p2pdiloco.simulation.machine import KeyedSigner, Machine, credential_for
-from p2pdiloco.simulation.order_trials import END_S, new_world, start_with_outages
+from p2pdiloco.simulation.order_runs import END_S, new_world, start_with_outages
 from p2pdiloco.simulation.runtime import RUN_ID
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
@@ -29,7 +29,7 @@ RUN_S = 150.0
 """The four would train the run's tokens in this time."""
 ATTACK_AT_S, FORGE_S = 45.0, 4.0
 NIGHT_S = (40.0, 70.0)
-"""In two trials of three, all honest members or all but one are away this long as it begins."""
+"""In two runs of three, all honest members or all but one are away this long as it begins."""
 ONLINE_S, NUM_SESSIONS = 60.0, 10
 """Members stay this long on average and are away twice as long, for so many times this. None is
 online a fifth of the time, and one two fifths."""
@@ -152,7 +152,7 @@ class Forger:
         return replace(record, contributors=tuple(parts)).signed(KeyedSigner(record.synchronizer))
 
 
-def run_takeover_trial(
+def simulate_takeover(
     seed: int, attack: str, by_invite: bool = True, strategy: str = "defaults"
 ) -> Takeover:
     """One member of four attacks from some time on until the run ends, during kills and partitions.
@@ -184,7 +184,7 @@ def run_takeover_trial(
     return Takeover(world, num_ruined, max(0.0, 1 - trained / (world.swarm.end_tokens or 1)))
 
 
-def run_churn_trial(seed: int, by_invite: bool = True, online_s: float = ONLINE_S) -> Churn:
+def simulate_churn(seed: int, by_invite: bool = True, online_s: float = ONLINE_S) -> Churn:
     """Four honest members come and go, by kills or in order, and are partitioned twice."""
     rng, world = random.Random(seed), new_members(seed, by_invite)
     members = [machine for machine in world.machines.values() if not machine.is_observer]
