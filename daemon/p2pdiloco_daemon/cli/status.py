@@ -122,7 +122,8 @@ def summary(status: JsonObject) -> list[str]:
         lines.append("")
         for row in card:
             text = row["text"] or "not known yet"
-            lines.append(f"{row['label'].lower():<19} {text:<13} {row['note']}".rstrip())
+            note = f"({row['note']})" if row["note"] and not row["text"] else row["note"]
+            lines.append(f"{row['label'].lower():<19} {text:<13} {note}".rstrip())
     return [printable(line) for line in lines]
 
 

@@ -22,6 +22,7 @@ from pydantic import BaseModel
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE, read_model, write_model
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.bootstrap_peer.owner_files import ID_CHARS, OWNER_INVITE
@@ -186,10 +187,8 @@ class FinalExport:
             new_note = _Note(path=str(out.absolute()), merges=merges, tokens=model.tokens)
             write_model(self._note_path, new_note)
         again = f"p2pdiloco export DIR --run {run.id[:ID_DIGITS]}"
-        closing = f"for Ollama or peft: {again}, with --gguf or --adapter"
         signed = read_signed_spec(self.directory)
-        if signed and signed.spec.traits.takes_pictures:
-            closing = f"for peft: {again} --adapter"
+        closing = _further_exports(again, signed.spec if signed else None)
         return _Model(source.directory, out, model.num_merges), closing
 
     def _is_exported(self, model: SavedProgress, note: _Note) -> bool:
@@ -280,6 +279,19 @@ def _is_numbered(path: Path, first: Path) -> bool:
     """Returns whether `path` is `first`, or a numbered variant of it such as NAME-2."""
     stem_without_number = re.sub(r"(?<=.)-\d+$", "", path.stem)
     return first in (path, path.with_stem(stem_without_number))
+
+
+def _further_exports(command: str, spec: RunSpec | None) -> str:
+    """Says how to export the model again with `command`, in the forms that this run has."""
+    has_adapter = spec is not None and spec.adapter is not None
+    has_gguf = spec is not None and spec.traits.has_sequences and not spec.traits.takes_pictures
+    if has_adapter and has_gguf:
+        return f"for Ollama or peft: {command}, with --gguf or --adapter"
+    if has_adapter:
+        return f"for peft: {command} --adapter"
+    if has_gguf:
+        return f"for Ollama: {command} --gguf"
+    return f"to export it again: {command}"
 
 
 def _place_after(model: Path, ending: str) -> Path:

@@ -86,7 +86,7 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
     if best.stage is Stage.HANDSHAKE:
         return "another program has that port, or the bootstrap peer hangs: tell the owner"
     is_refused = any(each.is_refused for each in attempts)
-    restart = "ask the owner to start `p2pdiloco bootstrap` again"
+    restart = "ask the owner to start `p2pdiloco bootstrap` again, or `train` if they used that"
     is_loopback = all(each.address.startswith(("/ip4/127.", "/ip6/::1/")) for each in attempts)
     is_private = all(_PRIVATE.match(each.address) for each in attempts)
     if is_private and not (is_loopback and is_refused):

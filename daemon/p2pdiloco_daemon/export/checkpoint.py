@@ -293,8 +293,9 @@ def _require_space(folder: Path, directory: Path, needed: int) -> None:
     if free < needed:
         raise UserError(
             f"the export needs about {decimal(needed)} in {directory}, and {decimal(free)} are "
-            f"free; {advice_for_space()}, or choose another place. The smallest forms are "
-            "--adapter, --gguf q8_0 and --dtype bf16, in this order"
+            f"free; {advice_for_space()}, or choose another place. `p2pdiloco export` needs less "
+            "with --dtype bf16, still less with --gguf q8_0, and least with --adapter if the run "
+            "trains an adapter"
         )
 
 

@@ -44,6 +44,11 @@ SPEC_RETRY_S = 2.0
 
 logger = logging.getLogger(__name__)
 
+_NO_SPEC = (
+    "the run's settings cannot be fetched from %s: %s; trying again. If this goes on, ask the "
+    "owner whether the run is started, or look for the cause with `p2pdiloco doctor`"
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeContext(PeerContext):
@@ -153,7 +158,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
             except (ExchangeError, PeerError) as error:
                 status.no_spec = str(error)
                 if peer not in warned_about:
-                    logger.warning("no spec from %s: %s; trying again", short_id(peer), error)
+                    logger.warning(_NO_SPEC, short_id(peer), error)
                     warned_about.add(peer)
             else:
                 node_dir.keep_spec(signed)

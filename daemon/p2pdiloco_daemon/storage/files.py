@@ -112,7 +112,8 @@ def _take_lock(file: BinaryIO, directory: Path) -> None:
         owner = file.read().decode(errors="replace").strip()
         raise DirectoryInUseError(
             f"{directory} is in use by another p2pdiloco daemon (process {owner or 'unknown'}). "
-            "Stop that one, or start this one with another directory."
+            "If it is the one that you meant to start, `p2pdiloco status` shows what it is doing. "
+            "Otherwise stop it, or start this one with another directory."
         ) from None
     except OSError as error:
         if error.errno not in (ENOLCK, ENOSYS, ENOTSUP):

@@ -6,6 +6,9 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
+from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco_daemon.bootstrap_peer.directory import write_model
 from p2pdiloco_daemon.cli import train_export
 from p2pdiloco_daemon.system.processes import forked_command, watchdog
@@ -53,3 +56,21 @@ def test_what_a_killed_export_has_left_is_not_taken_for_the_model(tmp_path, monk
     export.require_place()
     monkeypatch.setattr(forked_command, "cli_command", lambda *_: ["false"])
     assert not asyncio.run(train_export._export(out, [], None))
+
+
+@pytest.mark.parametrize(
+    ("task", "adapter", "flags"),
+    [
+        ("chat", AdapterSpec(), ["--gguf", "--adapter"]),
+        ("chat", None, ["--gguf"]),
+        ("pictures", AdapterSpec(), ["--adapter"]),
+        ("vision", AdapterSpec(), ["--adapter"]),
+        ("vision", None, []),
+    ],
+)
+def test_train_suggests_only_exports_that_the_run_has(
+    task: str, adapter: AdapterSpec | None, flags: list[str]
+) -> None:
+    spec = RunSpec(name="run").model_copy(update={"task": task, "adapter": adapter})
+    words = train_export._further_exports("p2pdiloco export DIR", spec).split()
+    assert [word for word in words if word.startswith("--")] == flags

@@ -42,7 +42,7 @@ def unavailable(facts: Facts) -> Finding | None:
     """Reports an unavailable spec or file, unless a refusal or a full disk explains it."""
     if connection(facts):
         return None
-    come_in = "Ask the owner to start the run's bootstrap peer, or join --via another member."
+    come_in = "Ask the owner to start `train` or `bootstrap` again, or join --via another member."
     if facts.no_spec:
         detail = as_sentence(facts.isolation_reason or facts.no_spec)
         return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, come_in)
