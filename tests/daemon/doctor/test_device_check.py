@@ -100,7 +100,7 @@ def test_the_report_has_the_traceback_without_folders(
     report = Path(name).read_text()
     assert "RuntimeError: no kernel in <path>" in report
     assert 'faulty_device.py", line' in report
-    assert f"ok       speed       {device}" in report
+    assert f"ok       speed          {device}" in report
     assert not any(word in report for word in ("Ada", "Byron", "secret", "plans", tmp_path.name))
 
 

@@ -81,7 +81,7 @@ def test_with_no_run_no_home_and_a_broken_torch_it_still_reports(tmp_path: Path)
         timeout=PATIENCE_S,
     )
     assert (done.returncode, done.stderr) == (1, "")
-    assert "PROBLEM  torch       does not load: torch fails on import (" in done.stdout
+    assert "PROBLEM  torch          does not load: torch fails on import (" in done.stdout
     assert "ImportError: no libcudnn" in done.stdout and "[tested]" in done.stdout
     assert done.stdout.endswith("To fix: torch, disk.\n")
 
