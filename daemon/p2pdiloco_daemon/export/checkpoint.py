@@ -294,8 +294,7 @@ def _require_space(folder: Path, directory: Path, needed: int) -> None:
         raise UserError(
             f"the export needs about {decimal(needed)} in {directory}, and {decimal(free)} are "
             f"free; {advice_for_space()}, or choose another place. `p2pdiloco export` needs less "
-            "with --dtype bf16, still less with --gguf q8_0, and least with --adapter if the run "
-            "trains an adapter"
+            "with --dtype bf16, and far less with --adapter if the run trains an adapter"
         )
 
 
