@@ -179,6 +179,7 @@ def _server(launcher: Forked) -> tuple["subprocess.Popen[bytes]", socket.socket]
     with theirs:
         server = subprocess.Popen(command, pass_fds=(fd,), env=environment)
     atexit.register(_end, server)
+    atexit.register(ours.close)
     return server, ours
 
 
