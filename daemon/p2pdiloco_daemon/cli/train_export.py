@@ -22,6 +22,7 @@ from pydantic import BaseModel
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.export.architectures import why_no_gguf
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE, read_model, write_model
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
@@ -284,7 +285,7 @@ def _is_numbered(path: Path, first: Path) -> bool:
 def _further_exports(command: str, spec: RunSpec | None) -> str:
     """Says how to export the model again with `command`, in the forms that this run has."""
     has_adapter = spec is not None and spec.adapter is not None
-    has_gguf = spec is not None and spec.traits.has_sequences and not spec.traits.takes_pictures
+    has_gguf = spec is not None and why_no_gguf(spec) is None
     if has_adapter and has_gguf:
         return f"for Ollama or peft: {command}, with --gguf or --adapter"
     if has_adapter:

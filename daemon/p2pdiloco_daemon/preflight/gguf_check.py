@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 from transformers import GenerationConfig, PretrainedConfig
 
 from p2pdiloco.errors import NotConvertibleError, UserError, one_line
-from p2pdiloco.export.architectures import require_architecture
+from p2pdiloco.export.architectures import require_architecture, why_no_gguf
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing
 from p2pdiloco.models.presets import any_config
@@ -53,13 +53,9 @@ def why_converter(task: Task) -> str | None:
 
     Raises UserError if the run cannot be exported as GGUF at all.
     """
-    if not task.spec.traits.has_sequences:
-        raise UserError("--gguf is for language models, but this run trains an image classifier")
-    if task.spec.traits.takes_pictures:
-        raise UserError(
-            "--gguf is not for a run with pictures, because the file would lack the model's "
-            "encoder of pictures; the export is for transformers, peft and `p2pdiloco sample`"
-        )
+    refusal = why_no_gguf(task.spec)
+    if refusal:
+        raise UserError(refusal)
     if not task.spec.architecture.config:
         return None
     config = _config_of(task).get_text_config()
