@@ -14,7 +14,7 @@ import msgpack
 from pydantic import Field
 
 from p2pdiloco.protocol.ids import PeerText
-from p2pdiloco.protocol.orders import InviteKey
+from p2pdiloco.protocol.orders import InviteKey, OrderLog
 
 NEVER = 2**36 - 1
 """An expiry in the year 4147. Only the grants for the owner's own nodes have it."""
@@ -61,6 +61,18 @@ def is_signed(credential: Credential, run_id: str, owner: str, verify: VerifyWit
     if not verify(owner, granted, grant.signature):
         return False
     return verify(grant.invite, credential_bytes(run_id, peer, grant), signature)
+
+
+def supersedes(new: Credential, known: Credential, orders: OrderLog | None) -> bool:
+    """Returns whether peers that know a key's credential accept `new` in its place.
+
+    A key keeps its invite until the owner revokes that invite, or the key shows one that expires
+    later. A key therefore cannot switch back and forth, and all nodes end up with the same invite
+    for it.
+    """
+    if orders and orders.revocation_of(known.peer, known.invite):
+        return True
+    return new.grant.expires_at > known.grant.expires_at
 
 
 def grant_bytes(run_id: str, invite: str, expires_at: int) -> bytes:

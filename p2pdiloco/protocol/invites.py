@@ -7,7 +7,7 @@ sightings in heartbeats carry no credentials.
 from collections.abc import Iterable
 
 from p2pdiloco.protocol import verdicts
-from p2pdiloco.protocol.credentials import Credential, is_signed
+from p2pdiloco.protocol.credentials import Credential, is_signed, supersedes
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import MEMBERS_MAX
@@ -18,18 +18,13 @@ CREDENTIALS_MAX = 2 * MEMBERS_MAX
 
 
 def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bool:
-    """Records a message's credential, and returns whether the message may be handled.
-
-    A key keeps its invite until the owner revokes that invite, or the key shows one that expires
-    later. A key therefore cannot switch back and forth, and all nodes end up with the same invite
-    for it.
-    """
+    """Records a message's credential, and returns whether the message may be handled."""
     if not node.config.by_invite:
         return True
     known = node.credentials.get(sender)
     if credential and credential != known and credential.peer == sender:
-        is_void = known and node.orders and node.orders.revocation_of(sender, known.invite)
-        if not known or is_void or credential.grant.expires_at > known.grant.expires_at:
+        is_accepted = known is None or supersedes(credential, known, node.orders)
+        if is_accepted:
             _keep(node, credential)
     if sender not in node.credentials:
         node.refuse("a message without a credential")

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.protocol.credentials import supersedes
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco_bootstrap.membership.certificate import (
     Certificate,
@@ -58,6 +59,8 @@ def open_gate(
             raise UserError(f"{path} is {error}; {NEEDS_INVITE}") from error
         certificate = None
     if new and (certificate is None or _replaces(new, certificate, orders)):
+        if certificate and _peers_keep_old_invite(node_dir, new, certificate, orders):
+            _warn_that_old_invite_stays(certificate)
         certificate = new
         write_whole(path, certificate.pack(), ())
     if certificate is None:
@@ -134,3 +137,23 @@ def _replaces(new: Certificate, saved: Certificate, orders: OrderLog) -> bool:
     peer, grant, _ = new.credential
     is_usable = grant.expires_at > time.time() and not orders.revocation_of(peer, grant.invite)
     return is_usable and grant != saved.credential.grant
+
+
+def _peers_keep_old_invite(
+    node_dir: NodeDirectory, new: Certificate, saved: Certificate, orders: OrderLog
+) -> bool:
+    """Returns whether the run counts members by invite, and peers would ignore the new one."""
+    if supersedes(new.credential, saved.credential, orders):
+        return False
+    signed = node_dir.spec()
+    return signed is not None and signed.spec.security.by_invite
+
+
+def _warn_that_old_invite_stays(saved: Certificate) -> None:
+    expiry = time.localtime(saved.credential.grant.expires_at)
+    logger.warning(
+        "this machine trains as usual, but members who know it still go by its old invite, because "
+        "the new one does not last longer. Ask the run's owner for an invite that is good beyond "
+        "%s, and join with that. If the owner has revoked the old invite, ignore this",
+        time.strftime("%Y-%m-%d %H:%M %Z", expiry),
+    )

@@ -11,6 +11,9 @@ from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import Revocation
+from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.certificate import Certificate
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
@@ -61,6 +64,58 @@ def test_a_new_invite_replaces_the_certificate_even_a_damaged_one(tmp_path: Path
     with pytest.raises(UserError, match="is a malformed certificate; give"):
         start(tmp_path, None)
     start(tmp_path, invite())
+
+
+def signed_run(by_invite: bool) -> SignedSpec:
+    genesis = GenesisSpec(
+        num_parameters=6,
+        tensors=(TensorLayout(name="weight", shape=(2, 3)),),
+        state_digests=("0" * 64,),
+    )
+    security = SecuritySpec(members_only=True, robust=True, by_invite=by_invite)
+    draft = RunSpec(name="run", sync=SyncSpec(num_fragments=1), security=security)
+    spec_bytes = canonical_bytes(draft.with_genesis(genesis))
+    return SignedSpec(spec_bytes, OWNER.key.public_key, OWNER.key.sign(bytes_to_sign(spec_bytes)))
+
+
+@pytest.mark.parametrize(
+    ("by_invite", "later_by_s", "is_old_revoked", "is_warned"),
+    [
+        (True, -60, False, True),
+        (True, 0, False, True),
+        (True, 60, False, False),
+        (True, -60, True, False),
+        (False, -60, False, False),
+    ],
+)
+def test_a_member_is_warned_if_its_peers_will_keep_its_old_invite(
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    by_invite: bool,
+    later_by_s: int,
+    is_old_revoked: bool,
+    is_warned: bool,
+) -> None:
+    signed = signed_run(by_invite)
+    owner = Owner(signed.run_id, OWNER.key)
+    expires_at = int(time.time()) + 3600
+
+    def join_with_invite_until(expiry: int) -> Certificate:
+        address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.key.peer_id}"
+        text = make_invite(owner.key, owner.run_id, [address], expiry, Identity.generate())
+        node_dir = open_directory(tmp_path, text)
+        gate = open_gate(node_dir, ME, text, owner.log)
+        assert gate
+        node_dir.keep_spec(signed)
+        return gate.certificate
+
+    old = join_with_invite_until(expires_at)
+    if is_old_revoked:
+        owner.revoke(Revocation(invites=(old.invite,)))
+    new = join_with_invite_until(expires_at + later_by_s)
+    assert new.invite != old.invite
+    old_expiry = time.strftime("%Y-%m-%d %H:%M", time.localtime(expires_at))
+    assert (f"an invite that is good beyond {old_expiry}" in caplog.text) == is_warned
 
 
 def test_a_node_that_is_revoked_ends_and_says_so(tmp_path: Path) -> None:
