@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[2]
 COMMITS = {
     "0.4.0": "bd450c12589d5487326081410db1977b898bfb78",
     "0.5.0": "b5661875601fce8140b3866dcc6d1bc5c549700d",
+    "0.6.0": "3f8471ea5e59c1257284c458acf028bd46692615",
 }
 LAST_RELEASE = list(COMMITS)[-1]
 
