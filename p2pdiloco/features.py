@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Literal, TypeAlias, get_args
 
-Rules: TypeAlias = Literal["0.3", "0.4", "0.5", "0.6"]
+Rules: TypeAlias = Literal["0.3", "0.4", "0.5", "0.6", "0.7"]
 """The values of `sync.rules`, oldest first. Each names the release whose rounds a run keeps."""
 
 

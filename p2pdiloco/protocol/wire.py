@@ -40,7 +40,7 @@ from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
 """The protocol version of a run that uses no later feature. A node speaks its run's version."""
-PROTOCOL_VERSION_MAX = 10
+PROTOCOL_VERSION_MAX = 11
 """The newest protocol version that this release speaks. See also `p2pdiloco.features`.
 
 - Version 2 lets a run carry files.
@@ -52,6 +52,7 @@ PROTOCOL_VERSION_MAX = 10
 - Version 8 adds a common start, the outer EMA, and the rules of 0.4.
 - Version 9 adds the rules of 0.5.
 - Version 10 adds the critical batch and the rules of 0.6.
+- Version 11 adds the rules of 0.7.
 
 The *rules* of a release are its way of timing the rounds, which a run selects with `sync.rules`.
 """

@@ -156,7 +156,8 @@ def _no_effect_warning(draft: RunSpec) -> str | None:
         )
     if draft.inner.critical_batch_size and not with_defaults(draft).inner.critical_steps:
         return "inner.critical_batch_size has no effect unless the batch is divided; remove it"
-    if draft.sync.rules != SyncSpec().rules and not _follows_rules(with_defaults(draft)):
+    usual_rules = (SyncSpec().rules, recipe_for(draft).get("sync.rules"))
+    if draft.sync.rules not in usual_rules and not _follows_rules(with_defaults(draft)):
         return "sync.rules has no effect on the rounds of this run; remove it"
     return None
 

@@ -37,6 +37,13 @@ def recipe_for(draft: RunSpec) -> Recipe:
 
     The choice depends only on `model`, `adapter`, `task`, `rl`, `sync.strategy` and `sync.pacing`.
     """
+    recipe = recipe_of_0_6(draft)
+    if draft.rl:
+        return recipe  # A step of RL needs every learner, and later rules wait for no slow one.
+    return recipe | {"sync.rules": "0.7"}
+
+
+def recipe_of_0_6(draft: RunSpec) -> Recipe:
     recipe = recipe_of_0_5(draft)
     if draft.rl or draft.sync.strategy not in ("quorum", "factored"):
         return recipe

@@ -61,6 +61,8 @@ def recipe_for(draft: RunSpec) -> Recipe:
             return earlier.recipe_of_0_4(draft)
         case "0.5":
             return kinds.recipe_of_0_5(draft)
+        case "0.6":
+            return kinds.recipe_of_0_6(draft)
         case _:
             return kinds.recipe_for(draft)
 

@@ -57,10 +57,10 @@ from p2pdiloco.spec.task import (
 )
 from p2pdiloco.spec.traits import data_format_of
 
-DEFAULTS = "0.6"
+DEFAULTS = "0.7"
 """The value of the key `defaults` in a new draft."""
 
-KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", DEFAULTS)
+KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", "0.6", DEFAULTS)
 """The values that the key `defaults` may have."""
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
@@ -95,7 +95,7 @@ COMMON_START_PROTOCOL_VERSION = 8
 """The protocol of a run whose members wait for each other before their first step, or that has
 outer.trend_decay, adapter.start or the rules of 0.4."""
 
-RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 10}
+RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 10, "0.7": 11}
 """The protocol that each value of `sync.rules` needs."""
 
 _DIVIDED_BATCH_PROTOCOL_VERSION = 9
@@ -129,7 +129,7 @@ class RunSpec(Section):
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     defaults: str | None = added(None)
     """The release whose recipe, its table of tuned settings, fills in the keys that a draft leaves
-    out: "0.2" to "0.6". A file without this key is read as 0.3.0 read it. That often differs from
+    out: "0.2" to "0.7". A file without this key is read as 0.3.0 read it. That often differs from
     0.2.0, so a file from that release needs "0.2". The key is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order; in RL under the rules "0.5", also the

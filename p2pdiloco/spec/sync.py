@@ -33,9 +33,10 @@ class SyncSpec(Section):
     times. inner_steps and overlap_steps are then minimums. In RL it needs rules from "0.4", keeps
     H, and sends all values if the links allow, and never fewer than `density`."""
     rules: Rules = added("0.3")
-    """For quorum and factored, with adaptive: the release whose rules time the rounds.
+    """The release whose rules the run keeps. Most of them time the adaptive rounds of quorum.
     With "0.4", the period of a dense codec fits the uplinks too, and merges spread sooner.
-    With "0.5", paced runs and scripts fill the links too.
+    With "0.5", paced runs and scripts fill the links too. In every strategy, the best model is then
+    exported, and an adapter keeps its rank on experts.
     With "0.6", merges are streamed, and no round is lengthened for a slow member. In factored, a
     sparse Mix2 then averages a node with its partners of that round, and the plan chooses its
     density."""

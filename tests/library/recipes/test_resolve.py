@@ -48,7 +48,7 @@ OTHER_VALUES: Keys = {
     "sync.merge": ["mean", "rda", "senders"],
     "sync.mix_wire": ["int8", "sparse"],
     "sync.mix": ["ring"],
-    "sync.rules": ["0.3", "0.4", "0.5", "0.6"],
+    "sync.rules": ["0.3", "0.4", "0.5", "0.6", "0.7"],
     "sync.mix2_tensors": ["ends"],
     "end.tokens": [1000],
     "end.epochs": [2.0],
@@ -158,7 +158,7 @@ def test_earlier_defaults_still_need_the_window_of_a_paced_run(defaults: str | N
 @pytest.mark.parametrize("kind", ["factored", "gossip"])
 def test_only_a_run_that_sets_the_wait_share_contains_it_and_needs_protocol_10(kind: str) -> None:
     keys = KINDS[kind] | ({"sync.mix": "GlobalM1LocalM2"} if kind == "gossip" else {})
-    defaults = "0.5" if kind == "factored" else DEFAULTS  # A new factored run always needs 10.
+    defaults = "0.5" if kind == "factored" else "0.6"  # Later runs always need 10 or more.
     usual = with_defaults(draft(keys, defaults))
     tuned = with_defaults(draft(keys | {"sync.mix2_wait_share": 0}, defaults))
     assert b"mix2_wait_share" not in canonical_bytes(usual) and usual.rounds_protocol_version == 1
@@ -223,7 +223,7 @@ def test_keys_that_cannot_fit_are_refused() -> None:
 
 @pytest.mark.parametrize("defaults", ["0.9", "0.1", 0.2, 0.4, True])
 def test_unknown_defaults_are_refused(defaults: object) -> None:
-    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.6", in quotes'):
+    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.7", in quotes'):
         draft({}, defaults)
 
 
@@ -251,7 +251,7 @@ def test_new_rl_runs_are_tolerant_and_those_of_older_files_exact(model: Keys) ->
     assert with_defaults(draft(keys), old).rl == old.rl
 
 
-@pytest.mark.parametrize("defaults", [None, "0.3", "0.4", "0.5", DEFAULTS])
+@pytest.mark.parametrize("defaults", [None, "0.3", "0.4", "0.5", "0.6", DEFAULTS])
 def test_a_common_start_does_not_change_how_rl_learns(defaults: str | None) -> None:
     tensors = (TensorLayout(name="a", shape=(6,)),)
     genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=("0" * 64,))
@@ -271,8 +271,8 @@ def test_a_recipe_is_complete_and_gets_no_warning(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_new_run_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(kind: str) -> None:
-    old, new = (with_defaults(draft(KINDS[kind], each)) for each in ("0.5", DEFAULTS))
+def test_a_run_of_0_6_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(kind: str) -> None:
+    old, new = (with_defaults(draft(KINDS[kind], each)) for each in ("0.5", "0.6"))
     assert not old.inner.critical_batch_size and old.rounds_protocol_version <= 9
     if new.rl or new.sync.strategy not in ("quorum", "factored"):
         assert new == old
@@ -282,6 +282,15 @@ def test_a_new_run_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(kin
         expected |= {"inner.critical_batch_size", "inner.betas", "sync.error_decay"}
     assert {each.split()[0].rstrip(":") for each in differences(old, new)} == expected
     assert new.rounds_protocol_version == 10
+
+
+@pytest.mark.parametrize("strategy", ["quorum", "gossip", "factored", "diloco"])
+def test_every_strategy_gets_the_newest_rules(strategy: str) -> None:
+    keys = LORA | {"sync.strategy": strategy}
+    run = with_defaults(draft(keys))
+    assert run.sync.rules == DEFAULTS
+    assert run.features.has_one_rank and run.features.exports_best
+    assert not draft_warnings(draft(keys | {"sync.rules": DEFAULTS}))
 
 
 def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:

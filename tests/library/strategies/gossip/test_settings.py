@@ -54,7 +54,7 @@ def factored_run(defaults: str | None = DEFAULTS, **sync: object) -> RunSpec:
 
 def test_a_new_factored_run_has_its_mix2_with_partners_and_needs_less_memory() -> None:
     new, old = factored_run(), factored_run("0.5")
-    assert has_partner_mix2(new) and new.rounds_protocol_version == 10
+    assert has_partner_mix2(new) and new.rounds_protocol_version == 11
     assert not has_partner_mix2(old) and not has_partner_mix2(factored_run(None))
     assert mixing_bytes_per_parameter(new) < mixing_bytes_per_parameter(old)
 
