@@ -50,6 +50,8 @@ OPEN_PERIOD_MAX_S = 3600.0
 """A run without an end can make up for slow links, unless `MERGES_MIN` merges take about a day."""
 STEADY_S = 30.0
 """A verdict must hold for this long, which outlasts the first measurements of a new member."""
+WARNED_RUN_MIN_S = 120.0
+"""A shorter run gets no warning, because it ends sooner than its owner could start a better one."""
 ALL_CLEAR_MARGIN = 1.25
 """A warning is withdrawn only at this margin, so that a run at the limit does not flicker."""
 
@@ -136,6 +138,11 @@ class GainEstimate:
         return self.margin < 1
 
     @property
+    def run_s(self) -> float:
+        """The duration of the whole run, which is infinite without an end."""
+        return math.inf if self.num_merges is None else self.num_merges * self.period_s
+
+    @property
     def reason(self) -> str:
         """The basis of the margin, in words."""
         if self.num_merges is None:
@@ -175,7 +182,11 @@ class GainWarning:
         """Records an estimate, which is None while there is nothing to estimate."""
         self.newest = estimate
         margin_needed = ALL_CLEAR_MARGIN if self.poor else 1
-        is_poor = estimate is not None and estimate.margin < margin_needed
+        is_poor = (
+            estimate is not None
+            and estimate.margin < margin_needed
+            and estimate.run_s >= WARNED_RUN_MIN_S
+        )
         if is_poor != self._was_poor:
             self._was_poor = is_poor
             self._since = now
@@ -191,15 +202,14 @@ def effective_members_of(speeds: Sequence[float]) -> float:
     return sum(shares) ** 2 / sum(share * share for share in shares)
 
 
-def remedies(
-    *, could_use_adapter: bool, could_be_links: bool = True, is_dominated: bool = False
-) -> str:
+def remedies(*, could_use_adapter: bool, is_dominated: bool = False) -> str:
     """Returns the remedies for a poor estimate, as part of a sentence."""
     if is_dominated:
         return "invite more or faster members, or train on the fastest machine alone"
     adapter = "train an adapter, " if could_use_adapter else ""
-    for_links = f"{adapter}use faster uplinks, " if could_be_links else ""
-    return f"make the run longer, {for_links}or train on the fastest machine alone"
+    return (
+        f"make the run longer, {adapter}use faster uplinks, or train on the fastest machine alone"
+    )
 
 
 def rounded_down(speed_up: float) -> str:

@@ -15,6 +15,7 @@ from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OWNER_INVITE
 from p2pdiloco_daemon.status.own_training import NodeNews
+from p2pdiloco_daemon.status.rules.run import LITTLE_GAIN
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.processes.command import (
@@ -42,12 +43,12 @@ async def run_own_node(
     directory: Path,
     words: Sequence[str],
     forkserver: Forkserver | None,
-    on_news: Callable[[NodeNews], object] = lambda _: None,
+    on_news: Callable[[NodeNews], object] | None = None,
 ) -> str | None:
     """Runs `join` with the options `words` until it exits, and stops it when cancelled.
 
     A node that is killed by a signal is restarted. Returns why the node has failed, or None if it
-    has ended normally.
+    has ended normally. `on_news` is None unless the bootstrap peer follows the run.
     """
     if not await _is_vacated(directory):
         return f"another process runs the node in {directory}"
@@ -58,7 +59,8 @@ async def run_own_node(
             code = await _run_supervised(arguments, forkserver, output)
         except OSError as error:
             return f"its node cannot be started: {error}"
-        on_news(NodeNews())
+        if on_news:
+            on_news(NodeNews())
         if code == 0:
             return None
         if code > 0:
@@ -144,11 +146,14 @@ def _keep_line(line: str) -> None:
     write_to_log_file(f"this machine's node: {line}")
 
 
-def _take_event(on_news: Callable[[NodeNews], object], event: Event) -> None:
+def _take_event(on_news: Callable[[NodeNews], object] | None, event: Event) -> None:
     """Passes the node's training progress to `on_news`, and logs its notes and warnings."""
-    if event.kind == "loss":
+    if event.kind == "loss" and on_news:
         on_news(NodeNews(*json.loads(event.text)))
     elif event.kind == "note":
         logger.info("this machine's node: %s", event.text)
     elif event.kind == "warning":
-        logger.warning("this machine's node: %s", event.text)
+        # A bootstrap peer that follows the run gives this warning itself.
+        is_repetition = on_news is not None and event.text.startswith(LITTLE_GAIN)
+        if not is_repetition:
+            logger.warning("this machine's node: %s", event.text)

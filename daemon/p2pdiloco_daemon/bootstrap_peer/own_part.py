@@ -115,7 +115,7 @@ class OwnPart:
         peer: BootstrapPeer,
         *,
         stays: bool,
-        on_news: Callable[[NodeNews], object] = lambda _: None,
+        on_news: Callable[[NodeNews], object] | None = None,
     ) -> str | None:
         # A node remembers --stay from earlier starts, unless it is told to forget it.
         words = [*self.words, "--stay" if stays else "--forget=stay"]

@@ -68,10 +68,6 @@ def assess(
             prospects.prospect_of(spec, kind, whole_s, step_tokens, overhead_s=fixed_s)
             for kind, (whole_s, fixed_s) in step_times.items()
         ]
-        group = prospects.prospect_of(
-            spec, first_kind, step_s, step_tokens, num_members, overhead_s
-        )
-        warnings.append(prospects.prospect_warning(spec, group, num_members))
     return report.Report(
         name=spec.name,
         task=spec.task_name,

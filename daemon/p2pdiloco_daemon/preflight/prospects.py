@@ -6,7 +6,7 @@ from functools import partial
 
 from pydantic import BaseModel
 
-from p2pdiloco.planning.gain import GainEstimate, effective_members_of, remedies
+from p2pdiloco.planning.gain import GainEstimate, effective_members_of
 from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.merge_costs import (
@@ -142,18 +142,4 @@ def prospect_of(
         shortfall=typical.reason if typical.is_poor else None,
         alone_s=pace_for(1).run_s,
         forecasts=[_forecast(spec, size, pace_for(size)) for size in sizes],
-    )
-
-
-def prospect_warning(spec: RunSpec, prospect: Prospect, num_members: int = MEMBERS) -> str | None:
-    """Returns a warning if the group is unlikely to gain on the slowest typical uplink."""
-    if prospect.shortfall is None:
-        return None
-    advice = remedies(
-        could_use_adapter=bool(spec.model.checkpoint and not spec.adapter),
-        could_be_links=prospect.uplink_mbit_min is not None,
-    )
-    return (
-        f"at {UPLINKS_MBIT[0]} Mbit/s, {num_members} {prospect.label} are unlikely to beat one of "
-        f"them alone: {prospect.shortfall}. You could {advice}"
     )

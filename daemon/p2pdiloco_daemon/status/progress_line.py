@@ -11,6 +11,7 @@ does, runs `send_losses` instead, and that *supervisor* shows the news.
 import asyncio
 import json
 import logging
+import math
 import re
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -49,6 +50,9 @@ NAMES_MAX = 6
 _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
 """The causes under which the peer trains, or follows the training of others."""
 
+_TOLD_ONCE = (Cause.LITTLE_GAIN,)
+"""The causes that judge the whole run. One warning tells them, and then only the page does."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -65,7 +69,7 @@ class ProblemLog(logging.Handler):
         self._num_looks = 0
         self._ages: dict[Cause, int] = {}
         """For each current cause, the number of consecutive polls in which it was found."""
-        self._known_until: dict[Cause, int] = {}
+        self._known_until: dict[Cause, float] = {}
         """For each reported cause, the last poll in which it is not reported again."""
 
     @contextmanager
@@ -104,7 +108,8 @@ class ProblemLog(logging.Handler):
                 if self._num_looks > self._known_until.get(each.cause, 0):
                     words = filter(None, (each.headline, self._new_detail(each), each.advice))
                     logger.warning("%s", printable(" ".join(words)))
-                self._known_until[each.cause] = self._num_looks + REPEAT_LOOKS
+                quiet_looks = math.inf if each.cause in _TOLD_ONCE else REPEAT_LOOKS
+                self._known_until[each.cause] = self._num_looks + quiet_looks
 
 
 async def show_progress(
@@ -181,7 +186,7 @@ def line_of(status: Status, own_loss: str = "") -> str:
 def bar_of(status: Status, own_loss: str = "") -> LiveBar:
     """Returns the progress bar of a peer that trains, or follows a run in which others do."""
     return LiveBar(
-        label=", ".join(each.label for each in status.findings),
+        label=", ".join(each.label for each in status.findings if each.cause not in _TOLD_ONCE),
         percent=status.completion.percent if status.completion else None,
         figures=", ".join([*_progress(status), _rate(status)]),
         details=", ".join(filter(None, (own_loss, *losses_of(status), _members(status)))),

@@ -178,9 +178,10 @@ def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:
 @pytest.mark.parametrize("is_observer", [False, True])
 def test_a_short_run_is_told_until_it_is_made_longer(is_observer: bool) -> None:
     run = Reported(end_tokens=13_000, is_observer=is_observer)
-    assert "unlikely" not in watched(run, 40, B)
-    assert "unlikely" not in watched(run, 20, B, C)
-    told = watched(run, 20, B, C)
+    slow = {"step_s": 4.0, "tokens_per_s": 25.0}
+    assert "unlikely" not in watched(run, 40, B, **slow)
+    assert "unlikely" not in watched(run, 20, B, C, **slow)
+    told = watched(run, 20, B, C, **slow)
     assert (
         "has about 10 merges per fragment;" in told
         and "could make the run longer, use faster" in told

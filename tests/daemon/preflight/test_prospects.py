@@ -14,7 +14,7 @@ from p2pdiloco.spec import (
 )
 from p2pdiloco_daemon.preflight.merge_costs import merge_costs
 from p2pdiloco_daemon.preflight.pace import pace_of
-from p2pdiloco_daemon.preflight.prospects import card_step_s, prospect_of, prospect_warning
+from p2pdiloco_daemon.preflight.prospects import card_step_s, prospect_of
 
 NUM, STEP_TOKENS = 135_000_000, 4096
 CARD_S = card_step_s(NUM, STEP_TOKENS)
@@ -34,20 +34,17 @@ def test_shorter_runs_and_faster_members_need_faster_links() -> None:
     assert least(NUM, 100 * CARD_S) == 1
 
 
-def test_only_a_run_that_falls_short_on_a_typical_uplink_is_warned() -> None:
+def test_only_a_short_run_falls_short_on_a_typical_uplink() -> None:
     long, short = (
-        prospect_warning(run, prospect_of(run, "cards", CARD_S, STEP_TOKENS))
+        prospect_of(run, "cards", CARD_S, STEP_TOKENS).shortfall
         for run in (run_of(20 * NUM), run_of(NUM))
     )
-    assert long is None and short and "17 bits" in short and "faster uplinks" in short
-    assert "adapter" not in short
+    assert long is None and short and "17 bits" in short
 
 
-def test_the_warning_is_about_the_group_that_the_owner_has_invited() -> None:
-    run = run_of(NUM)
-    pair = prospect_of(run, "cards", CARD_S, STEP_TOKENS, num_members=2)
+def test_a_prospect_can_be_of_any_group() -> None:
+    pair = prospect_of(run_of(NUM), "cards", CARD_S, STEP_TOKENS, num_members=2)
     assert pair.run_s == pair.alone_s / 2
-    assert "2 cards are unlikely" in str(prospect_warning(run, pair, num_members=2))
 
 
 def test_the_costs_are_those_of_a_plan_that_fills_the_link_and_scales_the_batch() -> None:
@@ -89,12 +86,10 @@ def test_the_forecast_takes_the_batch_that_the_overhead_calls_for() -> None:
     assert earlier.alone_s == 2400
 
 
-def test_a_run_that_is_too_short_for_its_links_is_told_to_train_alone() -> None:
+def test_a_run_that_is_too_short_for_slow_links_names_faster_ones() -> None:
     run = adapter_run(40)
     prospect = prospect_of(run, "cards", 1.0, STEP_TOKENS)
-    warning = prospect_warning(run, prospect)
-    assert warning and "0.8 times the fastest machine's speed" in warning
-    assert "machine alone" in warning
+    assert "0.8 times the fastest machine's speed" in str(prospect.shortfall)
     assert prospect.uplink_mbit_min and prospect.uplink_mbit_min > 5
 
 

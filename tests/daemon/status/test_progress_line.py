@@ -17,6 +17,7 @@ from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.progress_line import (
     PROBLEM_LOOKS,
+    REPEAT_LOOKS,
     ProblemLog,
     bar_of,
     line_of,
@@ -164,6 +165,16 @@ def test_each_problem_of_the_page_is_one_warning(
     logged(caplog, lambda s: troubled if s % 20 < 10 else member(), tell)
     warnings = [each.message for each in caplog.records if each.levelno == logging.WARNING]
     assert warnings == ["What. Why . Do this."]
+
+
+def test_little_gain_is_told_once_and_stays_off_the_bar(caplog: pytest.LogCaptureFixture) -> None:
+    fine = member()
+    poor = member(findings=[*fine.findings, Finding.of(Cause.LITTLE_GAIN, "Little.")])
+    problems = ProblemLog()
+    for each in 2 * ([poor] * PROBLEM_LOOKS + [fine] * 2 * REPEAT_LOOKS):
+        problems.look(each)
+    assert caplog.messages == ["Little."]
+    assert line_of(poor) == line_of(fine)
 
 
 def test_a_problem_does_not_repeat_an_earlier_warning(caplog: pytest.LogCaptureFixture) -> None:

@@ -311,11 +311,10 @@ def test_a_checkpoint_without_a_tokenizer_is_not_fed_bytes() -> None:
 
 def test_a_run_that_is_too_short_for_a_swarm_is_pointed_out() -> None:
     report = check(FULL.model_copy(update={"end": EndSpec(epochs=1)})).report
-    [warning] = report.warnings
-    assert "unlikely to beat one of them alone" in warning and "longer, or train on" in warning
+    assert report.warnings == []  # The nodes warn, once they have measured their links.
     assert sum("the run is too short" in line for line in report.lines()) == 2
     verdict, swarm, *_ = report.lines()
-    assert verdict == "verdict  the run can be trained; see 1 warning below"
+    assert verdict == "verdict  the run can be trained"
     assert swarm.endswith("are unlikely to beat one alone on any uplink")
     assert "\nmembers  GPU of 8, 12, 16, 24 GB: float32; " in "\n".join(report.lines())
 

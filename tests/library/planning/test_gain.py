@@ -8,9 +8,9 @@ from p2pdiloco.planning.gain import STEADY_S, GainEstimate, GainWarning, remedie
 
 
 def estimate(bits: float | None, merges: float, fastest_share: float = 0.25) -> GainEstimate:
-    uplink = None if bits is None else bits * 1000 / 8 / merges
+    uplink = None if bits is None else bits * 1000 / 8 / (60 * merges)
     return GainEstimate(
-        period_s=1, num_merges=merges, num_values=1000, uplink=uplink, fastest_share=fastest_share
+        period_s=60, num_merges=merges, num_values=1000, uplink=uplink, fastest_share=fastest_share
     )
 
 
@@ -54,6 +54,14 @@ def test_the_warning_follows_only_what_lasts() -> None:
     assert all(warned(19, 21) + warned(24) + warned(100, 19))
     assert not warned(26)[-1]
     assert warned(5)[-1] and not warned(None)[-1]
+
+
+def test_a_run_that_ends_before_anybody_could_react_is_not_warned() -> None:
+    brief = replace(estimate(None, 9), period_s=5)
+    warning = GainWarning()
+    for now in range(int(3 * STEADY_S)):
+        warning.add(now, brief)
+    assert brief.is_poor and warning.poor is None
 
 
 @pytest.mark.parametrize(("share", "is_dominated"), [(0.5, False), (0.8, False), (0.88, True)])

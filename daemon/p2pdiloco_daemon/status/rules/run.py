@@ -9,6 +9,8 @@ from p2pdiloco_daemon.status.rules.wording import as_sentence
 UNLEARNT_STEPS = 5
 """The owner is told after this many consecutive RL steps without a gradient."""
 
+LITTLE_GAIN = "This swarm is unlikely to beat its fastest member."
+
 
 def faulty(facts: Facts) -> Finding | None:
     if not facts.is_faulty:
@@ -92,7 +94,7 @@ def little_gain(facts: Facts) -> Finding | None:
     advice = remedies(could_use_adapter=facts.could_use_adapter, is_dominated=is_dominated)
     return Finding.of(
         Cause.LITTLE_GAIN,
-        "This swarm is unlikely to beat its fastest member.",
+        LITTLE_GAIN,
         f"By a rough estimate, {facts.poor_gain.reason}.",
         f"The run's owner could {advice}.",
     )
