@@ -45,8 +45,15 @@ def checked_name(text: str) -> str:
 
 def shown_name(peer: str, claimed: str) -> str:
     """Returns what a peer calls itself if that is a valid name, and otherwise its short id."""
-    name = _normalized(claimed)
-    return short_id(peer) if _problem(name) else name
+    return valid_name(claimed) or short_id(peer)
+
+
+def valid_name(text: object) -> str | None:
+    """Returns the name as other nodes will show it, or None if `text` cannot be a name."""
+    if not isinstance(text, str):
+        return None
+    name = _normalized(text)
+    return None if _problem(name) else name
 
 
 def name_and_id(peer: str, name: str) -> str:

@@ -9,7 +9,8 @@ holds a private key and a *grant*, the owner's signature for that key. From thes
 certificate that it shows to peers (see `certificate`), so peers never see the invite.
 
 The body may name the relays at which the run's *tunnels* meet, the QUIC endpoints through which
-nodes behind NATs connect. Releases up to 0.5.0 ignore them.
+nodes behind NATs connect. Releases up to 0.5.0 ignore them. It may also name the person that the
+invite is for, which releases up to 0.6.0 ignore.
 """
 
 import re
@@ -20,6 +21,7 @@ from typing import Any
 import msgpack
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.names import valid_name
 from p2pdiloco_bootstrap.membership import tokens
 from p2pdiloco_bootstrap.membership.certificate import (
     NEVER,
@@ -65,6 +67,8 @@ class Invite:
     """The invite's private key, with which a joiner signs its own credential."""
     relays: tuple[str, ...] = ()
     """The relays at which the run's tunnels meet; see `relay_urls`."""
+    invitee: str | None = None
+    """The name that a joining node takes, unless its user chooses another."""
 
     def certificate_for(self, peer: str) -> Certificate | None:
         """Returns a newcomer's certificate for `peer`, or None if the run is open to anybody."""
@@ -87,6 +91,7 @@ def make_invite(
     expires_at: float,
     key: Identity | None = None,
     relays: Sequence[str] = (),
+    invitee: str | None = None,
 ) -> str:
     """Returns an invite to `run_id`, signed by its owner. A members-only run needs a `key`.
 
@@ -103,6 +108,8 @@ def make_invite(
     }
     if relays:
         fields["relays"] = list(relays)
+    if invitee:
+        fields["invitee"] = invitee
     if key:
         grant = make_grant(owner, run_id, key.public_key, int(expires_at))
         fields |= {"secret": key.secret, "grant": grant.signature}
@@ -192,6 +199,7 @@ def _invite_of(body: bytes) -> Invite:
                 bootstraps=tuple(str(address) for address in bootstraps),
                 expires_at=expires_at,
                 relays=known_relay_names(rest.get("relays")),
+                invitee=valid_name(rest.get("invitee")),
             )
             return _with_key(invite, rest) if rest.get("version") == _KEYED_VERSION else invite
     raise _from_another_version("lacks fields that this program needs")

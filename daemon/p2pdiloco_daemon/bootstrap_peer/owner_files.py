@@ -24,6 +24,7 @@ from pydantic import BaseModel
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.protocol.names import DEFAULT_INVITE as DEFAULT_INVITE
+from p2pdiloco.protocol.names import valid_name
 from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -36,6 +37,7 @@ RELAY_INVITE = "relay"
 """The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
 OWNER_INVITE = "owner"
 """The name of the invite with which `train` joins on the owner's machine."""
+_RESERVED_NAMES = (DEFAULT_INVITE, RELAY_INVITE, OWNER_INVITE)
 SHARED_INVITE = (
     "all who share an invite are one member: they have one voice, are left out together for a "
     "fault, and do not check each other's work. Give each person their own with "
@@ -73,6 +75,8 @@ class OwnerFile(BaseModel, frozen=True):
     invites: tuple[InviteEntry, ...] = ()
     began_with_tunnels: bool = False
     """Whether a release with tunnels signed the run. Only then are public relays a default."""
+    shares_names: bool = False
+    """Whether invites carry their names. Up to 0.6.0, owners were told that nobody sees those."""
     relays: tuple[str, ...] = ()
     """The relays that invites name, as chosen at the last start of the bootstrap peer."""
 
@@ -130,9 +134,9 @@ class OwnerFiles:
             self._write(key_path=str(key_path.absolute()))
 
     def note_new_run(self) -> None:
-        """Records that the run was signed by a release with tunnels."""
+        """Records that the run was signed by a release with tunnels and named invites."""
         with self.locked():
-            self._write(began_with_tunnels=True)
+            self._write(began_with_tunnels=True, shares_names=True)
 
     def remember_relays(self, relays: tuple[str, ...]) -> None:
         """Makes later invites name these relays. Nothing is written unless they have changed."""
@@ -150,7 +154,7 @@ class OwnerFiles:
         key = Identity.generate() if self.signed.spec.security.members_only else None
         with self.locked():
             entry = self._record(key, name, expires_at) if key else None
-        return self._signed_invite(owner, addresses, expires_at, key), entry
+        return self._signed_invite(owner, addresses, expires_at, key, name), entry
 
     def default_invite(
         self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str = DEFAULT_INVITE
@@ -161,7 +165,7 @@ class OwnerFiles:
         it gets a new key.
         """
         if not self.signed.spec.security.members_only:
-            return self._signed_invite(owner, addresses, expires_at, None)
+            return self._signed_invite(owner, addresses, expires_at, None, name)
         path = self._key_path(name)
         with self.locked():
             key = Identity.load_or_create(path)
@@ -171,7 +175,7 @@ class OwnerFiles:
                 key = Identity.load_or_create(path)
             with logging_store_errors():  # A full disk must not keep the peer from serving.
                 self._record(key, name, expires_at)
-        return self._signed_invite(owner, addresses, expires_at, key)
+        return self._signed_invite(owner, addresses, expires_at, key, name)
 
     def invite_like(self, printed: str, name: str) -> str:
         """Returns the invite of `name`, with the addresses and expiry of the invite `printed`.
@@ -187,16 +191,23 @@ class OwnerFiles:
     def invitees(self) -> tuple[str, ...]:
         """Returns the names of the people who have a standing invite that is not revoked."""
         orders = self.orders()
-        reserved = (DEFAULT_INVITE, RELAY_INVITE, OWNER_INVITE)
         names = (each.name for each in self.read().invites if not is_closed(orders, each.key))
-        people = (name for name in names if name not in reserved and self._key_path(name).exists())
-        return tuple(dict.fromkeys(people))
+        people = (name for name in names if name not in _RESERVED_NAMES)
+        return tuple(dict.fromkeys(name for name in people if self._key_path(name).exists()))
 
     def _signed_invite(
-        self, owner: Identity, addresses: Sequence[str], expires_at: int, key: Identity | None
+        self,
+        owner: Identity,
+        addresses: Sequence[str],
+        expires_at: int,
+        key: Identity | None,
+        name: str,
     ) -> str:
-        relays = self.read().relays
-        return make_invite(owner, self.signed.run_id, addresses, expires_at, key, relays)
+        stored = self.read()
+        names_invitee = stored.shares_names and name not in _RESERVED_NAMES
+        invitee = valid_name(name) if names_invitee else None
+        run_id = self.signed.run_id
+        return make_invite(owner, run_id, addresses, expires_at, key, stored.relays, invitee)
 
     def _key_path(self, name: str) -> Path:
         """Returns the key file of an invite. A name that is unsafe in a path is hashed."""

@@ -41,7 +41,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--name",
         type=invite_name,
         default="",
-        help="who it is for; only you see it, in `members` and on the bootstrap peer's page",
+        help="who it is for; all members see this name, unless that person chooses another",
     )
     parser.add_argument(
         "--expires",

@@ -139,7 +139,7 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--name",
         help="what the other members see as this node's name; is remembered, and an empty one "
-        "clears it (default: the end of its id)",
+        "clears it (default: the name in the invite, or else the end of its id)",
     )
     # A released abbreviation of --name, which --no-upnp would make ambiguous.
     group.add_argument("--n", dest="name", help=argparse.SUPPRESS)

@@ -296,8 +296,8 @@ def _record_at_join(record: Record, arguments: argparse.Namespace, machine: Mach
     """
     situation = Situation(now=time.time())
     record = after_request(record, "limits", given_limits(arguments), situation, machine)
-    name = record.name
-    if arguments.name is not None:
-        name = arguments.name or None  # An empty name clears the saved one.
+    name = record.name if arguments.name is None else arguments.name
+    if name is None and arguments.invite:
+        name = read_invite(arguments.invite).invitee
     pause_state = replace(record.standing, needed_bytes=0)
     return replace(record, standing=pause_state, name=name, ended=None)

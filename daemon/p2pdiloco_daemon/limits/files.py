@@ -64,6 +64,7 @@ class Record:
     standing: PauseState
     """The user's manual pause and overrides of the limits, which stand until undone or expired."""
     name: str | None
+    """None if the node never had a name, and empty if its user has cleared it."""
     ended: Literal["left", "finished"] | None
     """Why the node must not be started again until the user joins, or None."""
 

@@ -346,7 +346,7 @@ function drawFrame(status) {
   byId("page").classList.toggle("has-tokens", status.tokens?.processed > 0);
   byId("on").hidden = !status.run.name;
   setText("run-name", clean(status.run.name));
-  setText("node-name", clean(status.node_name));
+  setText("node-name", status.overview ? "the owner’s machine" : clean(status.node_name));
   setText("versions", `p2pdiloco ${status.app_version}, protocol ${status.protocol_version}`);
   setText("peer-id", status.peer_id);
   setText("run-id", status.run.id.slice(0, 16));
