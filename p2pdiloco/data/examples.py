@@ -3,7 +3,8 @@
 An *example* is a sequence of tokens, and its *targets* are the tokens that the model learns to
 predict. Each task has an `Encoder`, and this module has two of them. `ChatEncoder` makes one
 example of each conversation, cut to the sequence length, whose targets are the answers.
-`TextEncoder` learns every token, and cuts a long document into several examples.
+`TextEncoder` learns every token, and cuts a long document into several examples. The task
+`chat` uses the subclass in `chat/encoder.py`, which can also split a conversation.
 
 An encoder first divides the records into *pieces*, which is cheap, and then tokenizes those in
 batches. What it skips or cuts off is noted in the `DataReport`.
@@ -12,7 +13,7 @@ batches. What it skips or cuts off is noted in the `DataReport`.
 import json
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, pairwise, repeat
 from operator import itemgetter
@@ -34,7 +35,7 @@ from p2pdiloco.data.chat.rendering import (
 from p2pdiloco.data.classes import count_answer
 from p2pdiloco.data.losses import length_advice
 from p2pdiloco.data.packing import Continued, end_of_document_id
-from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
+from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record, Span
 from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat, load
@@ -169,6 +170,7 @@ class ChatEncoder:
             i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip
         }
         """The added tokens that absorb the white space after them."""
+        self._limit = f"data.sequence_length = {data.sequence_length} tokens"
         self._num_tokens_needed = data.sequence_length + SPARE_TOKENS
         self._character_limits = [self._num_tokens_needed * size for size in CHARACTERS_PER_TOKEN]
 
@@ -179,13 +181,13 @@ class ChatEncoder:
         return num_characters(piece)
 
     def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
-        for batch in _batches(self._rendered(pieces), lambda chat: len(chat.text)):
-            encodings = self._encode(batch, self._character_limits[0])
-            for chat, encoding in zip(batch, encodings, strict=True):
+        for batch in _batches(self._rendered(pieces), lambda pair: len(pair[1].text)):
+            encodings = self._encode([chat for _, chat in batch], self._character_limits[0])
+            for (whole, chat), encoding in zip(batch, encodings, strict=True):
                 try:
-                    yield self._example(chat, encoding)
+                    yield from self._examples_of(whole, chat, self._long_enough(chat, encoding))
                 except UnusableChatError as error:
-                    self._skip(str(error), chat.conversation)
+                    self._skip(str(error), whole)
             del encodings  # Encodings are large, so two batches of them must not coexist.
         self._unknown.require_mostly_known()
 
@@ -194,21 +196,34 @@ class ChatEncoder:
         texts = [chat.text[:cut] for chat in chats]
         return list(self._tokenizer(texts, add_special_tokens=False, verbose=False).encodings)
 
-    def _rendered(self, records: Iterable[Record]) -> Iterator[RenderedChat]:
-        """Renders each conversation with the chat template, and reports the unusable records."""
+    def _long_enough(self, chat: RenderedChat, encoding: Encoding) -> Encoding:
+        """Returns the encoding of a chat's start, or a longer one if that fills no sequence."""
+        for cut, longer in pairwise(self._character_limits):
+            if len(chat.text) > cut and len(encoding) < self._num_tokens_needed:
+                [encoding] = self._encode([chat], longer)
+        return encoding
+
+    def _rendered(self, records: Iterable[Record]) -> Iterator[tuple[Conversation, RenderedChat]]:
+        """Yields each conversation with its rendering, and reports the unusable records."""
         for record in records:
             self._report.num_characters += num_characters(record)
             if record.rejected:
                 self._report.warn(_CHOSEN_ONLY, record.origin)
             if isinstance(record, Conversation):
                 try:
-                    short = shortened(record, self._num_tokens_needed, self._character_limits[-1])
-                    yield self._template.render(short)
+                    yield record, self._template.render(self._shortened(record))
                 except UnusableChatError as error:
                     self._skip(str(error), record)
             else:
                 cause = 'plain text in a chat task (task = "text" learns text and conversations)'
                 self._skip(cause, record)
+
+    def _shortened(self, whole: Conversation) -> Conversation:
+        return shortened(whole, self._num_tokens_needed, self._character_limits[-1])
+
+    def _is_long(self, chat: RenderedChat, encoding: Encoding) -> bool:
+        has_more_tokens = len(encoding) > self._data.sequence_length
+        return has_more_tokens or len(chat.text) > self._character_limits[-1]
 
     def _skip(self, cause: str, record: Record) -> None:
         self._report.num_characters_lost += num_characters(record)
@@ -216,46 +231,49 @@ class ChatEncoder:
         if isinstance(record, Conversation) or record.is_first:
             self._report.skip(cause, record.origin)
 
-    def _example(self, chat: RenderedChat, encoding: Encoding) -> Example:
-        """Returns a chat's example, cut to the sequence length, or raises UnusableChatError.
+    def _examples_of(
+        self, whole: Conversation, chat: RenderedChat, encoding: Encoding
+    ) -> Sequence[Example]:
+        """Returns a chat's one example, cut to the sequence length, or raises UnusableChatError.
 
-        `encoding` may cover only the start of the chat. More is tokenized if that is too short.
+        `chat` and `encoding` may cover only the start of the `whole` conversation.
 
         It also adds the chat's warnings, lost characters and answer to the report.
         """
-        for cut, longer in pairwise(self._character_limits):
-            if len(chat.text) > cut and len(encoding) < self._num_tokens_needed:
-                [encoding] = self._encode([chat], longer)
         ids = encoding.ids
         offsets = encoding.offsets
         length = self._data.sequence_length
-        origin = chat.conversation.origin
-        limit = f"data.sequence_length = {length} tokens"
-        is_long = len(ids) > length or len(chat.text) > self._character_limits[-1]
+        is_long = self._is_long(chat, encoding)
         if is_long:  # Only the chat's start may have been tokenized, so its length is estimated.
             num_tokenized = offsets[-1][1] if offsets else 0
             num_tokens = len(ids) * len(chat.text) // max(1, num_tokenized)
             self._report.note_long(num_tokens, num_characters(chat.conversation))
         if is_long and self._data.long_rows == "skip":
-            raise UnusableChatError(f"longer than {limit}")
+            raise UnusableChatError(f"longer than {self._limit}")
         is_target = self._mask(chat, ids, offsets[:length])
         example = self._new_example(chat, np.array(ids[:length], np.int64), is_target)
         if not example.num_targets:
             raise UnusableChatError(
-                f"no answer within {limit}" if is_long else "no answer to learn"
+                f"no answer within {self._limit}" if is_long else "no answer to learn"
             )
         if is_long:
-            self._report.warn(f"truncated to {limit}", origin)
-            _, num_kept = offsets[:length][-1]
-            share_lost = 1 - num_kept / len(chat.text)
-            num_lost = round(share_lost * num_characters(chat.conversation))
-            self._report.num_characters_lost += num_lost
+            self._note_truncation(chat, offsets, num_characters(chat.conversation))
+        self._count_unknown(example, ids, whole.origin)
+        count_answer(chat.conversation, self._report.answers)
+        return [example]
+
+    def _note_truncation(self, chat: RenderedChat, offsets: list[Span], size: int) -> None:
+        """Warns that a chat is cut, and counts that share of its `size` characters as lost."""
+        self._report.warn(f"truncated to {self._limit}", chat.conversation.origin)
+        _, num_kept = offsets[: self._data.sequence_length][-1]
+        share_lost = 1 - num_kept / len(chat.text)
+        self._report.num_characters_lost += round(share_lost * size)
+
+    def _count_unknown(self, example: Example, ids: list[int], origin: str) -> None:
         # The template's own tokens would dilute the share of unknown ones.
         self._unknown.count(example.tokens[example.is_target][:-1], origin)
         if self._unknown.id in ids:
             self._report.warn(UNKNOWN_TEXT, origin)
-        count_answer(chat.conversation, self._report.answers)
-        return example
 
     def _new_example(
         self, chat: RenderedChat, tokens: Tokens, is_target: npt.NDArray[np.bool_]

@@ -12,7 +12,10 @@ from p2pdiloco.spec.files import listed
 
 HELD_OUT_SHARE = 0.02
 HELD_OUT_MAX = 256
-"""The most held-out examples. Every node downloads them and evaluates on them."""
+"""The most held-out rows, where a split chat is one. Every node downloads and evaluates them."""
+
+HELD_OUT_EXAMPLES_MAX = 16 * HELD_OUT_MAX
+"""The most held-out examples, which matters only if chats are split into very many pieces."""
 
 DISTINCT_MIN = 200
 """The fewest distinct rows from which any are held out. In smaller data every row is meant to be
@@ -82,12 +85,16 @@ class Copies:
 
 
 def hold_out(
-    spool: Spool, tokens_of: Callable[[bytes], bytes], text_width: int | None
+    spool: Spool,
+    tokens_of: Callable[[bytes], bytes],
+    text_width: int | None,
+    num_examples_of: Callable[[bytes], int] = lambda _row: 1,
 ) -> list[bytes]:
     """Returns the rows to hold out, or none if the data cannot spare any.
 
-    Together with their copies, they are at most twice `HELD_OUT_SHARE` of the rows, or a single
-    row. `text_width` is the number of bytes per token if the rows are windows of text, else None.
+    Together with their copies, they are at most twice `HELD_OUT_SHARE` of the examples, or a single
+    one. `text_width` is the number of bytes per token if the rows are windows of text, else None.
+    `num_examples_of` counts the pieces of a row that stands for a split chat.
     """
     rows = distinct(spool, DISTINCT_MIN)
     is_much_text = text_width and sum(map(len, rows)) >= text_width * TEXT_TOKENS_MIN
@@ -97,14 +104,25 @@ def hold_out(
     count = min(HELD_OUT_MAX, max(1, round(spool.num_rows * HELD_OUT_SHARE)))
     candidates = list(dict.fromkeys(spread(spool, count)))
     copies = Copies(candidates, tokens_of)
-    occurrences = Counter(each for row in spool for each in copies.repeated_by(row))
+    occurrences = Counter[bytes]()
+    examples_taken = Counter[bytes]()
+    num_examples = 0
+    for row in spool:
+        size = num_examples_of(row)
+        num_examples += size
+        for candidate in copies.repeated_by(row):
+            occurrences[candidate] += 1
+            examples_taken[candidate] += size
     occurrences_max = REPEATS_MAX * min(occurrences.values())
     chosen: set[bytes] = set()
-    num_left = max(1, 2 * HELD_OUT_SHARE * spool.num_rows)
+    num_left = max(1, 2 * HELD_OUT_SHARE * num_examples)
+    room = HELD_OUT_EXAMPLES_MAX
     for row in sorted(candidates, key=occurrences.__getitem__):
-        if occurrences[row] <= min(num_left, occurrences_max):
+        is_spare = occurrences[row] <= occurrences_max and examples_taken[row] <= num_left
+        if is_spare and num_examples_of(row) <= room:
+            room -= num_examples_of(row)
             chosen.add(row)
-            num_left -= occurrences[row]
+            num_left -= examples_taken[row]
     return [row for row in candidates if row in chosen]
 
 

@@ -8,7 +8,7 @@ from transformers import PreTrainedTokenizerBase
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.classes import classes_among, spelling_warnings
 from p2pdiloco.data.losses import NOTABLE_SHARE, loss_warnings
-from p2pdiloco.data.records import DataReport, Example
+from p2pdiloco.data.records import ChatPiece, DataReport, Example
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.traits import TRAITS
@@ -23,6 +23,7 @@ class Judge:
         id_max = max(tokenizer.get_vocab().values())
         self._num_examples_by_target = np.zeros(id_max + 1, np.int64)
         self._num_examples = 0
+        self._num_rows = 0
         self._num_without_end = 0
         self._has_seen_all = False
         self._has_chats = TRAITS[task].marks_answers
@@ -33,6 +34,8 @@ class Judge:
             targets = example.tokens[1:][example.is_target[1:]]
             self._num_examples_by_target[targets] += 1
             self._num_examples += 1
+            if not isinstance(example, ChatPiece) or example.opening is not None:
+                self._num_rows += 1
             if self._end_ids and targets[-1] not in self._end_ids:
                 self._num_without_end += 1
             yield example
@@ -51,7 +54,7 @@ class Judge:
 
         A chat template without an end token is not among them, since `report` has that warning.
         """
-        yield from loss_warnings(report, self._num_examples, positions)
+        yield from loss_warnings(report, self._num_rows, positions)
         yield from spelling_warnings(classes_among(report.answers))
         if data.max_tokens and not self._has_seen_all:
             yield (

@@ -69,14 +69,17 @@ def length_advice(report: DataReport, positions: int | None = None) -> list[str]
     sizes_that_fit = accumulate(report.lengths[length] for length in lengths)
     fitting = zip(lengths, sizes_that_fit, strict=True)
     length = next(length for length, size in fitting if size >= (1 - NOTABLE_SHARE) * total)
+    # Of a chat with several answers, the length fits each answer with its question, but not all.
+    are_split = report.long_chats.num_answers > report.long_chats.num_chats
+    what = "turns" if are_split else "rows"
     if positions and length > positions:
         return [
             (
-                f"the long rows need up to {length} tokens, and the model takes --max-length "
+                f"the long {what} need up to {length} tokens, and the model takes --max-length "
                 f"{positions} at most; split them, or choose another model"
             )
         ]
-    return [f"--max-length {length} (data.sequence_length = {length}) makes the long rows fit"]
+    return [f"--max-length {length} (data.sequence_length = {length}) makes the long {what} fit"]
 
 
 def unlearnt_labels(data: DataSpec, base: Path) -> Iterator[str]:

@@ -123,6 +123,14 @@ class Example:
 
 
 @dataclass(frozen=True, slots=True)
+class ChatPiece(Example):
+    """One of the examples into which a long chat is split. They follow each other."""
+
+    opening: npt.NDArray[np.int64] | None = None
+    """In a chat's first piece: the whole chat's tokens, cut to the sequence length."""
+
+
+@dataclass(frozen=True, slots=True)
 class PictureExample(Example):
     """A chat whose tokens have slots for its pictures."""
 
@@ -199,6 +207,35 @@ class Answers:
 
 
 @dataclass(slots=True)
+class LongChats:
+    """What splitting has made of the chats that are longer than the sequence length."""
+
+    num_chats: int = 0
+    num_pieces: int = 0
+    num_tokens: int = 0
+    """The tokens of the pieces, including the history that they repeat."""
+    num_answers: int = 0
+    num_answers_cut: int = 0
+    """The answers of which only the beginning fits."""
+    num_answers_lost: int = 0
+    """The answers that are in no piece."""
+
+    def summary(self) -> str:
+        """Says what was split and lost, or returns "" if no chat was too long."""
+        if not self.num_chats:
+            return ""
+        chats = "1 long chat" if self.num_chats == 1 else f"{self.num_chats:,} long chats"
+        pieces = "1 example" if self.num_pieces == 1 else f"{self.num_pieces:,} examples"
+        num_whole = self.num_answers - self.num_answers_cut - self.num_answers_lost
+        parts = [f"{chats} into {pieces}; {num_whole:,} of {self.num_answers:,} answers are whole"]
+        if self.num_answers_cut:
+            parts.append(f"{self.num_answers_cut:,} cut short")
+        if self.num_answers_lost:
+            parts.append(f"{self.num_answers_lost:,} left out")
+        return ", ".join(parts)
+
+
+@dataclass(slots=True)
 class DataReport:
     """A report of what was read, left out or changed. Its size is bounded."""
 
@@ -215,7 +252,8 @@ class DataReport:
     num_characters_lost: int = 0
     """How many of those characters are skipped or cut off."""
     lengths: dict[int, int] = field(default_factory=dict)
-    """The characters in overlong records, by the power of two that would fit their tokens."""
+    """The characters in overlong records, by the power of two that would fit their tokens. Of a
+    split chat, only the pieces that are still too long count."""
     columns: Tally = field(default_factory=Tally)
     """The characters in all rows, and those lost in each unused column."""
     files: Tally = field(default_factory=Tally)
@@ -223,6 +261,7 @@ class DataReport:
     cause."""
     answers: Answers = field(default_factory=Answers)
     """The answers of the conversations that are learnt."""
+    long_chats: LongChats = field(default_factory=LongChats)
 
     def note_long(self, num_tokens: int, num_characters: int) -> None:
         """Counts a record that is longer than the sequence length, in `lengths`."""
@@ -255,11 +294,14 @@ class DataReport:
     def lines(self) -> list[str]:
         """Returns the report as lines for the user."""
         kinds = {"read": self.read, "skipped": self.skipped, "warning": self.warnings}
-        return [
+        lines = [
             f"{kind}: {what}: {_places(note)}"
             for kind, notes in kinds.items()
             for what, note in notes.items()
         ]
+        if self.long_chats.num_chats:
+            lines.append(f"split: {self.long_chats.summary()}")
+        return lines
 
     def columns_with(self, *roles: Role) -> list[str]:
         """Returns the names of the columns with these roles, escaped and cut short for a line."""

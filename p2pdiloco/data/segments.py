@@ -15,10 +15,11 @@ from pathlib import Path
 from zipfile import BadZipFile
 
 import numpy as np
+import numpy.typing as npt
 from pydantic import TypeAdapter
 
 from p2pdiloco.data.packing import Continued
-from p2pdiloco.data.records import DataReport, Example
+from p2pdiloco.data.records import ChatPiece, DataReport, Example
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,8 @@ class SegmentLog:
         self._num_segments += 1
         tokens = np.concatenate([np.empty(0, np.int64), *(each.tokens for each in examples)])
         targets = np.concatenate([np.empty(0, np.bool_), *(each.is_target for each in examples)])
+        pieces = [each for each in examples if isinstance(each, ChatPiece)]
+        openings = [tokens[:0] if each.opening is None else each.opening for each in pieces]
         state = _STATE.dump_json((position, report))
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
@@ -70,6 +73,9 @@ class SegmentLog:
                     targets=np.packbits(targets),
                     lengths=np.array([len(each.tokens) for each in examples], np.uint32),
                     continued=np.array([isinstance(each, Continued) for each in examples]),
+                    is_piece=np.array([isinstance(each, ChatPiece) for each in examples]),
+                    openings=np.concatenate([tokens[:0], *openings]).astype(np.uint32),
+                    opening_lengths=np.array([len(each) for each in openings], np.uint32),
                 )
             os.replace(file.name, path)  # The zip's checksums reveal damage from a power cut.
         except OSError as error:
@@ -88,10 +94,20 @@ def _load(path: Path) -> tuple[Position, DataReport, list[Example]]:
         position, report = _STATE.validate_json(saved["state"].tobytes())
         tokens = saved["tokens"].astype(np.int64)
         targets = np.unpackbits(saved["targets"], count=len(tokens)).astype(np.bool_)
-        spans = pairwise([0, *np.cumsum(saved["lengths"]).tolist()])
+        spans = _spans(saved["lengths"])
         kinds = [Continued if goes_on else Example for goes_on in saved["continued"]]
+        piece_indexes = np.flatnonzero(saved["is_piece"]).tolist()
+        openings = saved["openings"].astype(np.int64)
+        opening_spans = _spans(saved["opening_lengths"])
     examples = [
         kind(tokens[start:end], targets[start:end])
         for kind, (start, end) in zip(kinds, spans, strict=True)
     ]
+    for index, (start, end) in zip(piece_indexes, opening_spans, strict=True):
+        opening = openings[start:end] if end > start else None
+        examples[index] = ChatPiece(examples[index].tokens, examples[index].is_target, opening)
     return position, report, examples
+
+
+def _spans(lengths: npt.NDArray[np.uint32]) -> Iterator[tuple[int, int]]:
+    return pairwise([0, *np.cumsum(lengths).tolist()])

@@ -22,6 +22,7 @@ import os
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
@@ -33,6 +34,7 @@ from p2pdiloco.data.held_out import (
     ALL_TRAINED,
     ALL_TRAINED_FILE,
     DISTINCT_MIN,
+    HELD_OUT_EXAMPLES_MAX,
     HELD_OUT_MAX,
     Copies,
     distinct,
@@ -40,9 +42,10 @@ from p2pdiloco.data.held_out import (
     spread,
 )
 from p2pdiloco.data.packing import pack
-from p2pdiloco.data.records import Example
+from p2pdiloco.data.records import ChatPiece, Example
 from p2pdiloco.data.row_formats import PictureRowFormat, RowFormat
-from p2pdiloco.data.spool import Spool, row_offsets
+from p2pdiloco.data.split_chats import GroupedRows, Row
+from p2pdiloco.data.spool import row_offsets
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import TOKENS_MAX
@@ -96,6 +99,10 @@ class ShardSummary:
     """The examples in the owner's validation files, of which the held-out ones are a sample."""
     num_copies: int = 0
     """The examples that are left out because they repeat a held-out one."""
+    num_rows: int = 0
+    """The training examples, if all pieces of a split chat count as one."""
+    num_held_out_rows: int = 0
+    """The held-out examples, counted in the same way."""
 
 
 class ShardFile(Sequence[E]):
@@ -211,22 +218,21 @@ def write_shards(
     if traits.takes_pictures:
         form = PictureRowFormat(width)
 
-    def rows(source: Iterable[Example]) -> Iterator[bytes]:
+    def rows(source: Iterable[Example]) -> Iterator[Row]:
         if form.has_mask:
-            return map(form.encode, source)
-        return pack(source, tokenizer, sequence_length, form.width)
+            return (_row_of(example, form) for example in source)
+        return map(Row, pack(source, tokenizer, sequence_length, form.width))
 
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with TemporaryFile(dir=folder) as file:
-            sample = None if validation is None else _sample_validation(rows(validation), folder)
-            spool = Spool(file, _within_limit(rows(examples), form, max_tokens))
-            if not spool.num_rows:
+        sample = None if validation is None else _sample_validation(rows(validation), folder)
+        with _spooled(_within_limit(rows(examples), form, max_tokens), folder) as data:
+            if not data.num_examples:
                 advice = "raise data.max_tokens" if max_tokens else "at least 2 tokens are needed"
                 raise UserError(f"there is too little data for one example; {advice}")
             # The shards get their final names only once all of them are written.
             with TemporaryDirectory(dir=folder, prefix=".shards-") as staging:
-                summary = _write_shard_files(spool, form, Path(staging), sample)
+                summary = _write_shard_files(data, form, Path(staging), sample)
                 for path in sorted(Path(staging).iterdir()):
                     path.replace(folder / path.name)
     except OSError as error:
@@ -238,13 +244,28 @@ def write_shards(
     return summary
 
 
-def _within_limit(
-    rows: Iterable[bytes], form: RowFormat, max_tokens: int | None
-) -> Iterator[bytes]:
+def _row_of(example: Example, form: RowFormat) -> Row:
+    content = form.encode(example)
+    if not isinstance(example, ChatPiece):
+        return Row(content)
+    if example.opening is None:
+        return Row(content, is_piece=True)
+    # An opening has no targets, so its row differs from that of any whole chat.
+    opening = Example(example.opening, np.zeros(len(example.opening), np.bool_))
+    return Row(content, is_piece=True, opening=form.encode(opening))
+
+
+@contextmanager
+def _spooled(rows: Iterable[Row], folder: Path) -> Iterator[GroupedRows]:
+    with TemporaryFile(dir=folder) as file, TemporaryFile(dir=folder) as pieces_file:
+        yield GroupedRows(file, pieces_file, rows)
+
+
+def _within_limit(rows: Iterable[Row], form: RowFormat, max_tokens: int | None) -> Iterator[Row]:
     """Yields the rows that fit `max_tokens`. Without that, raises UserError beyond `TOKENS_MAX`."""
     num_left = max_tokens or TOKENS_MAX
     for row in rows:
-        num_left -= form.num_tokens(row)
+        num_left -= form.num_tokens(row.content)
         if num_left < 0 and max_tokens:
             return
         if num_left < 0:
@@ -256,31 +277,33 @@ def _within_limit(
 
 @dataclass(frozen=True, slots=True)
 class _ValidationSample:
-    """The held-out rows from the validation files, and how many rows those files have in all."""
+    """The held-out part of the validation files, and how many examples those have in all."""
 
-    rows: list[bytes]
-    num_rows_in_all: int
+    examples: list[bytes]
+    num_rows: int
+    num_examples_in_all: int
 
 
-def _sample_validation(rows: Iterable[bytes], folder: Path) -> _ValidationSample:
+def _sample_validation(rows: Iterable[Row], folder: Path) -> _ValidationSample:
     """Chooses the held-out rows among those of the validation files."""
-    with TemporaryFile(dir=folder) as file:
-        spool = Spool(file, rows)
+    with _spooled(rows, folder) as data:
+        spool = data.spool
         if not spool.num_rows:
             raise UserError("data.eval_paths (--eval-data): at least 2 tokens of text are needed")
         held_out = spread(spool, min(HELD_OUT_MAX, spool.num_rows))
-        return _ValidationSample(held_out, spool.num_rows)
+        examples = data.examples_of(held_out)[:HELD_OUT_EXAMPLES_MAX]
+        return _ValidationSample(examples, len(held_out), data.num_examples)
 
 
-def _num_shards(spool: Spool, form: RowFormat) -> int:
+def _num_shards(num_bytes: int, form: RowFormat) -> int:
     """Returns how many shards of the intended size the rows fill, rounded up."""
     if isinstance(form, PictureRowFormat):
-        return -(-spool.num_bytes // PICTURE_SHARD_BYTES)
-    return -(-form.tokens_in_bytes(spool.num_bytes) // SHARD_TOKENS)
+        return -(-num_bytes // PICTURE_SHARD_BYTES)
+    return -(-form.tokens_in_bytes(num_bytes) // SHARD_TOKENS)
 
 
 def _write_shard_files(
-    spool: Spool, form: RowFormat, folder: Path, validation: _ValidationSample | None
+    data: GroupedRows, form: RowFormat, folder: Path, validation: _ValidationSample | None
 ) -> ShardSummary:
     """Writes the held-out shard, and divides the other rows among the training shards.
 
@@ -288,22 +311,27 @@ def _write_shard_files(
     gets training rows, and `ALL_TRAINED_FILE` says so.
     """
     if validation:
-        held_out = validation.rows
+        held_out = validation.examples
+        num_held_out_rows = validation.num_rows
         copies = Copies((), form.tokens_of)  # Copies of these were left out during reading.
     else:
         text_width = None if form.has_mask else form.width
-        held_out = hold_out(spool, form.tokens_of, text_width)
-        copies = Copies(held_out, form.tokens_of)
-    evaluation_rows = held_out or distinct(spool, DISTINCT_MIN)
-    Shard.write(folder / HELD_OUT_SHARD, form.header, evaluation_rows)
+        chosen = hold_out(data.spool, form.tokens_of, text_width, data.num_examples_of)
+        held_out = data.examples_of(chosen)
+        num_held_out_rows = len(chosen)
+        copies = Copies(chosen, form.tokens_of)
+    evaluation_rows = held_out
     if not held_out:
+        evaluation_rows = data.examples_of(distinct(data.spool, DISTINCT_MIN))[:DISTINCT_MIN]
         (folder / ALL_TRAINED_FILE).write_text(ALL_TRAINED)
-    num_samples = min(SHARDS_MAX, _num_shards(spool, form))
+    Shard.write(folder / HELD_OUT_SHARD, form.header, evaluation_rows)
+    num_samples = min(SHARDS_MAX, _num_shards(data.num_bytes, form))
     # Each entry holds the examples, tokens and targets of one shard.
     counts = list[tuple[int, int, int]]()
     tokens_max = max(map(form.num_tokens, evaluation_rows))
-    for index in range(num_samples):
-        rows = [row for row in spool.sample(index, num_samples) if not copies.repeated_by(row)]
+    num_rows = 0
+    for rows, num_sample_rows in data.samples(num_samples, copies.repeated_by):
+        num_rows += num_sample_rows
         if rows:
             Shard.write(folder / shard_name(len(counts)), form.header, rows)
             counts.append((len(rows), *form.count(rows)))
@@ -316,6 +344,8 @@ def _write_shard_files(
         num_tokens=num_tokens,
         num_targets=num_targets,
         example_tokens_max=tokens_max,
-        num_validation=validation.num_rows_in_all if validation else 0,
-        num_copies=0 if validation else spool.num_rows - num_examples - len(held_out),
+        num_validation=validation.num_examples_in_all if validation else 0,
+        num_copies=0 if validation else data.num_examples - num_examples - len(held_out),
+        num_rows=num_rows,
+        num_held_out_rows=num_held_out_rows,
     )

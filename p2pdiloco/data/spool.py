@@ -47,16 +47,24 @@ class Spool:
         self._blocks: list[_Block] = []
         self.num_rows = 0
         self.num_bytes = 0
-        block: list[bytes] = []
-        size = 0
+        self._pending: list[bytes] = []
+        self._pending_bytes = 0
         for row in rows:
-            block.append(row)
-            size += len(row)
-            if size >= BLOCK_BYTES:
-                self._append(block)
-                block = []
-                size = 0
-        self._append(block)
+            self.add(row)
+        self.flush()
+
+    def add(self, row: bytes) -> None:
+        """Adds a further row. All rows must be added and flushed before any is read."""
+        self._pending.append(row)
+        self._pending_bytes += len(row)
+        if self._pending_bytes >= BLOCK_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Writes the rows that have been added as a block."""
+        self._append(self._pending)
+        self._pending = []
+        self._pending_bytes = 0
 
     def __iter__(self) -> Iterator[bytes]:
         for block in self._blocks:

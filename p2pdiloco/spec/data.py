@@ -104,8 +104,10 @@ class DataSpec(Section):
     """A Jinja file, for a tokenizer that has no chat template or in place of its own."""
     sequence_length: int = Field(default=128, ge=8, le=1 << 20)
     """Tokens per sequence of text; the maximum length of a conversation or an RL trajectory."""
-    long_rows: Literal["truncate", "skip"] = added("truncate")
-    """The treatment of a conversation that is longer than sequence_length."""
+    long_rows: Literal["truncate", "skip", "split"] = added("truncate")
+    """The treatment of a conversation that is longer than sequence_length. `split` divides it at
+    its turns, so that each answer is learnt once; new runs of chats get this. Preference pairs and
+    chats with pictures cannot be split, and are truncated instead."""
     image_column: str | None = added(None)
     """The column of a table that holds images, where it has several."""
     question: str | None = added(None, min_length=1)

@@ -100,6 +100,11 @@ def end_of_turn_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
     return ChatTemplate(tokenizer, DataReport()).end_ids() if tokenizer.chat_template else []
 
 
+def is_empty(message: Message) -> bool:
+    """Returns whether a message has neither text nor a tool call."""
+    return not _content(message).strip() and not _calls(message)
+
+
 class ChatTemplate:
     """Renders chats with a tokenizer's template or named templates, and finds the answers."""
 
@@ -152,7 +157,7 @@ class ChatTemplate:
         for index, message in enumerate(conversation.messages):
             if message["role"] != "assistant" or index in conversation.context_turns:
                 continue
-            if not _content(message).strip() and not _calls(message):
+            if is_empty(message):
                 self._report.warn("an empty answer is not learnt", conversation.origin)
                 continue
             start = _usual_start(chat, index, frame)
