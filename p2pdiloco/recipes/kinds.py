@@ -35,11 +35,14 @@ SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum":
 def recipe_for(draft: RunSpec) -> Recipe:
     """Returns the recipe of the newest `defaults` for a draft.
 
-    The choice depends only on `model`, `adapter`, `task`, `rl`, `sync.strategy` and `sync.pacing`.
+    The choice depends only on `model`, `adapter`, `task`, `rl`, `sync.strategy` and `sync.pacing`,
+    and on whether the data is the built-in text.
     """
     recipe = recipe_of_0_6(draft)
     if draft.rl:
         return recipe  # A step of RL needs every learner, and later rules wait for no slow one.
+    if _may_split_chats(draft):
+        recipe |= {"data.long_rows": "split"}
     return recipe | {"sync.rules": "0.7"}
 
 
@@ -368,6 +371,13 @@ def diloco(base: Recipe) -> Recipe:
     """
     fixed = {"inner.autoscale": False, "inner.schedule": "constant", "sync.num_fragments": 1}
     return _without_merges(base) | fixed
+
+
+def _may_split_chats(draft: RunSpec) -> bool:
+    """Returns whether the draft's task splits chats, or is left to data that may hold chats."""
+    if draft.task or draft.model.module:
+        return draft.traits.splits_chats
+    return draft.data.source != "kjv"
 
 
 def _without_merges(base: Recipe) -> Recipe:

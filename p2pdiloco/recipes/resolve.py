@@ -12,7 +12,10 @@ from p2pdiloco.spec.section import Section
 from p2pdiloco.spec.toml import describe_errors
 
 _TABLES = ("inner", "outer", "sync", "rl", "security")
-"""The tables in which recipes set keys."""
+"""The tables in which recipes may set any key."""
+
+_DATA_KEYS = ("long_rows",)
+"""The keys of [data] that recipes may set. The others describe the owner's files."""
 
 _ONLY_WITH = {
     "inner.muon_learning_rate": ("inner.optimizer", "muon"),
@@ -82,12 +85,14 @@ def upgraded(draft: RunSpec) -> RunSpec:
 
 def settings_of(spec: RunSpec) -> dict[str, Any]:
     """Returns every key that a recipe could set, as `table.key`, with its value in the spec."""
-    return {f"{name}.{key}": value for name, table in _tables(spec) for key, value in table}
+    settings = {f"{name}.{key}": value for name, table in _tables(spec) for key, value in table}
+    return settings | {f"data.{key}": getattr(spec.data, key) for key in _DATA_KEYS}
 
 
 def given_in(draft: RunSpec) -> dict[str, Any]:
     """Returns the entries of `settings_of` that the draft sets explicitly."""
-    given = {f"{name}.{key}" for name, table in _tables(draft) for key in table.model_fields_set}
+    tables = [*_tables(draft), ("data", draft.data)]
+    given = {f"{name}.{key}" for name, table in tables for key in table.model_fields_set}
     return {key: value for key, value in settings_of(draft).items() if key in given}
 
 

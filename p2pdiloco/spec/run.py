@@ -95,6 +95,9 @@ COMMON_START_PROTOCOL_VERSION = 8
 """The protocol of a run whose members wait for each other before their first step, or that has
 outer.trend_decay, adapter.start or the rules of 0.4."""
 
+_SPLIT_CHATS_PROTOCOL_VERSION = 11
+"""For `data.long_rows = "split"`."""
+
 RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 10, "0.7": 11}
 """The protocol that each value of `sync.rules` needs."""
 
@@ -575,6 +578,8 @@ class RunSpec(Section):
             version = DATA_KEYS_PROTOCOL_VERSION
         if genesis.manifest and genesis.manifest.has_default_system:
             version = DEFAULT_SYSTEM_PROTOCOL_VERSION
+        if data.long_rows == "split":
+            version = _SPLIT_CHATS_PROTOCOL_VERSION
         return max(version, self.rounds_protocol_version)
 
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":

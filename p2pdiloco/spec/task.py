@@ -78,6 +78,8 @@ class TaskTraits:
     """The shortest time for which a round waits for stragglers."""
     why_not_evaluated: str | None = None
     """The reason why no bootstrap peer can evaluate the model, or None if it can."""
+    splits_chats: bool = False
+    """Whether its encoder can split a long chat, as `data.long_rows = "split"` asks."""
 
     @property
     def has_held_out(self) -> bool:

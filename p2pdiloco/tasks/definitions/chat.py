@@ -6,6 +6,8 @@ from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 CHAT = TaskDefinition(
     task_class="tasks.chat:ChatTask",
     rows="chats",
-    traits=TaskTraits(encoder="data.chat.encoder:SplittingEncoder", marks_answers=True),
+    traits=TaskTraits(
+        encoder="data.chat.encoder:SplittingEncoder", marks_answers=True, splits_chats=True
+    ),
     least_protocol=PROTOCOL_VERSION,
 )

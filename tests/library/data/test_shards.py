@@ -54,7 +54,7 @@ def test_every_chat_comes_back_once_with_its_mask(tmp_path: Path) -> None:
         assert np.array_equal(example.tokens, original.tokens)
         assert np.array_equal(example.is_target, original.is_target)
     totals = sum(len(e.tokens) for e in examples), sum(e.num_targets for e in examples)
-    assert summary == ShardSummary(4, 980, 20, *totals, 18)
+    assert summary == ShardSummary(4, 980, 20, *totals, 18, num_rows=980, num_held_out_rows=20)
 
 
 def test_shards_and_held_out_prefixes_are_spread_over_sorted_data(tmp_path: Path) -> None:

@@ -19,7 +19,8 @@ from p2pdiloco.data.losses import length_advice
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Conversation, DataReport, Example, Message
 from p2pdiloco.data.shards import Shard, write_shards
-from p2pdiloco.spec import DataSpec
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import DEFAULTS, DataSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD
 
 TOKENIZER = small_tokenizer("{{ 'TOOLS' if tools }}" + chatml("{{ m.content }}" + CALLS))
@@ -284,3 +285,16 @@ def test_saved_segments_keep_the_pieces(tmp_path: Path, monkeypatch: pytest.Monk
     first = prepared()
     assert len(list((tmp_path / "saved").iterdir())) == 2
     assert prepared() == first
+
+
+@pytest.mark.parametrize("strategy", ["quorum", "diloco", "gossip", "factored"])
+def test_only_new_runs_split_by_default(strategy: str) -> None:
+    def long_rows(defaults: str | None, data: DataSpec) -> str:
+        sync = SyncSpec.model_validate({"strategy": strategy, "num_fragments": 1})
+        draft = RunSpec(name="run", defaults=defaults, data=data, sync=sync)
+        return with_defaults(draft).data.long_rows
+
+    own = DataSpec(source="own")
+    assert long_rows(DEFAULTS, own) == "split"
+    assert {long_rows(earlier, own) for earlier in (None, "0.2", "0.5", "0.6")} == {"truncate"}
+    assert long_rows(DEFAULTS, DataSpec(source="own", long_rows="truncate")) == "truncate"
