@@ -1,15 +1,22 @@
-"""Decides from evaluations when a run should stop, and whether an earlier model was better."""
+"""Decides from evaluations when a run should stop, and whether an earlier model was better.
+
+Both go by the paired differences of the examples' losses. Those are missing for RL, for a task that
+reports only a mean, and in what earlier releases have stored, where only the means are compared.
+"""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import Protocol
 
+from p2pdiloco.learn.paired_losses import ExampleLoss, paired_difference
+
+ERROR_RATE = 0.05
+"""How often the luck of the sample may make a model look worse than one that is no better."""
+NEGLIGIBLE_NATS = 0.005
+"""A smaller difference does not matter, however certain it is: half a percent of perplexity."""
 CLEAR_SHARE = 0.02
-"""The relative margin by which an earlier model's loss must be lower than the last model's.
-
-The margin must outweigh the further training, whose gain a small sample may miss.
-"""
 CLEAR_NATS = 0.02
-"""The absolute margin, which applies where it is larger than the relative one."""
+"""Without the examples' losses, a mean must be lower by this share and by this many nats."""
 MISTAKE_NATS = 2.0
 """About how much the loss of one example rises when a right answer turns into a wrong one."""
 PATIENCE_SHARE = 0.05
@@ -21,6 +28,19 @@ COUNTED_MAX = round(1 / PATIENCE_SHARE) - 1
 """The most evaluations that count before a run's end."""
 
 
+class Evaluated(Protocol):
+    """The result of one model on a held-out sample."""
+
+    @property
+    def loss(self) -> float: ...
+    @property
+    def accuracy(self) -> float | None: ...
+    @property
+    def num_examples(self) -> int: ...
+    @property
+    def examples(self) -> Sequence[ExampleLoss]: ...
+
+
 def swing_of_one_example(num_examples: int) -> float:
     """Returns how far a single mistake moves the mean loss of a sample, in nats.
 
@@ -30,24 +50,37 @@ def swing_of_one_example(num_examples: int) -> float:
     return MISTAKE_NATS / num_examples if num_examples else 0.0
 
 
-def is_clearly_better(
-    loss: float,
-    accuracy: float | None,
-    last_loss: float,
-    last_accuracy: float | None,
-    num_examples: int = 0,
-) -> bool:
-    """Returns whether a model is clearly better than the last one, on `num_examples` examples.
+def is_clearly_better(best: Evaluated, last: Evaluated, num_candidates: int = 1) -> bool:
+    """Returns whether the best of `num_candidates` earlier models is clearly better than the last.
 
-    A model with a lower accuracy never is, since a classifier's loss often rises while its accuracy
-    still improves.
+    The lowest of many losses is partly luck, so the candidates divide the error rate (Bonferroni).
+    Neighbours on a dense curve are nearly one model, so no more than `COUNTED_MAX` count.
+
+    A model with a lower accuracy never wins, since a classifier's loss often rises while its
+    accuracy still improves.
     """
-    if not math.isfinite(last_loss):
+    if not math.isfinite(last.loss):
         return True
-    if accuracy is not None and last_accuracy is not None and last_accuracy > accuracy:
+    if best.accuracy is not None and last.accuracy is not None and last.accuracy > best.accuracy:
         return False
-    margin = max(CLEAR_NATS, CLEAR_SHARE * loss, swing_of_one_example(num_examples))
-    return last_loss > loss + margin
+    rise = paired_difference(last.examples, best.examples)
+    if rise is None:
+        margin = max(CLEAR_NATS, CLEAR_SHARE * best.loss, swing_of_one_example(last.num_examples))
+        return last.loss > best.loss + margin
+    error_rate = ERROR_RATE / min(max(1, num_candidates), COUNTED_MAX)
+    return rise.mean > NEGLIGIBLE_NATS and rise.lower_bound(error_rate) > 0
+
+
+def may_have_improved(best: Evaluated, last: Evaluated) -> bool:
+    """Returns whether the sample leaves open that the last model is better than the best.
+
+    Such an evaluation uses up no patience. One on a plateau does, since it rules out all but a
+    negligible gain.
+    """
+    if last.loss < best.loss:
+        return True
+    rise = paired_difference(last.examples, best.examples)
+    return rise is not None and rise.lower_bound(ERROR_RATE) < -NEGLIGIBLE_NATS
 
 
 def evaluations_since(best_tokens: int, evaluated_at: Iterable[int], end_tokens: int | None) -> int:

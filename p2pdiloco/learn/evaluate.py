@@ -19,6 +19,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.inner_loop import next_token_loss
 from p2pdiloco.learn.loss import target_loss
+from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.learn.text import Text, Tokenizer
 from p2pdiloco.models.accelerators import is_out_of_memory
 from p2pdiloco.models.fragment_tensors import is_sharded
@@ -69,13 +70,20 @@ def in_pieces(
     return results
 
 
-def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
-    """Returns the summed loss of all target tokens, in nats.
+def example_losses(model: torch.nn.Module, examples: Iterable[Example]) -> list[ExampleLoss]:
+    """Returns each example's loss per target token.
 
     It evaluates one example at a time, which needs less memory than any training step.
     """
     with evaluating(model):
-        return sum(target_loss(model, [each]).item() * each.num_targets for each in examples)
+        return [
+            ExampleLoss(target_loss(model, [each]).item(), each.num_targets) for each in examples
+        ]
+
+
+def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
+    """Returns the summed loss of all target tokens, in nats."""
+    return sum(each.loss * each.weight for each in example_losses(model, examples))
 
 
 def held_out_loss(

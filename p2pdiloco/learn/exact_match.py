@@ -6,7 +6,7 @@ before it, so nothing needs to be generated.
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from transformers import PreTrainedModel
@@ -16,8 +16,9 @@ from p2pdiloco.learn.cpu_attention import CpuAttention
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.layout import branches_of, fill
-from p2pdiloco.learn.loss import batch_loss
+from p2pdiloco.learn.loss import mean_losses
 from p2pdiloco.learn.packing import Batch, Row, collate
+from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.learn.prefix_tree import Tree, nodes_max
 from p2pdiloco.learn.shortcuts import objection_to_trees
 
@@ -28,10 +29,16 @@ TREE_TOKENS = 512
 _Collate = Callable[[Sequence[Row]], Batch]
 
 
+class _Outcome(NamedTuple):
+    example: Example
+    loss: float
+    is_match: bool
+
+
 def loss_and_matches(
-    model: PreTrainedModel, examples: Sequence[Example], pass_tokens: int
-) -> tuple[float, int]:
-    """Returns the summed nats of all targets, and the number of examples that match exactly.
+    model: PreTrainedModel, examples: list[Example], pass_tokens: int
+) -> tuple[list[ExampleLoss], int]:
+    """Returns the loss of each example, in order, and the number of those that match exactly.
 
     Short examples share a pass of at most `pass_tokens`, which computes their common prefix once.
     """
@@ -40,26 +47,29 @@ def loss_and_matches(
         return padded_loss_and_matches(model, examples, pass_tokens, make_batch)
     longest = max(len(each.tokens) for each in examples)
     width = min(pass_tokens, longest + TREE_TOKENS, nodes_max(model))
-    passes = []
+    outcomes = []
     with CpuAttention().applied():
         for tree, _ in fill(branches_of(examples), width):
-            passes += _in_passes(model, tree, len(tree), _as_one_tree, make_batch)
-    return _totals(passes)
+            outcomes += _in_passes(model, tree, len(tree), _as_one_tree, make_batch)
+    return _in_order(examples, outcomes)
 
 
 def padded_loss_and_matches(
-    model: PreTrainedModel, examples: Sequence[Example], pass_tokens: int, make_batch: _Collate
-) -> tuple[float, int]:
+    model: PreTrainedModel, examples: list[Example], pass_tokens: int, make_batch: _Collate
+) -> tuple[list[ExampleLoss], int]:
     """Works like `loss_and_matches`, but `make_batch` collates each example in a row of its own."""
     ordered = sorted(examples, key=lambda each: len(each.tokens))
     size = max(1, pass_tokens // len(ordered[-1].tokens))
-    return _totals(_in_passes(model, ordered, size, _as_separate_rows, make_batch))
+    return _in_order(examples, _in_passes(model, ordered, size, _as_separate_rows, make_batch))
 
 
-def _totals(passes: Sequence[tuple[float, int]]) -> tuple[float, int]:
-    total_nats = sum(nats for nats, _ in passes)
-    num_matches = sum(matches for _, matches in passes)
-    return total_nats, num_matches
+def _in_order(
+    examples: Sequence[Example], outcomes: Sequence[_Outcome]
+) -> tuple[list[ExampleLoss], int]:
+    """Undoes the sorting of the passes, so that losses pair up however they were computed."""
+    by_identity = {id(each.example): each.loss for each in outcomes}
+    losses = [ExampleLoss(by_identity[id(each)], each.num_targets) for each in examples]
+    return losses, sum(each.is_match for each in outcomes)
 
 
 def _as_separate_rows(examples: Sequence[Example]) -> list[Row]:
@@ -76,18 +86,20 @@ def _in_passes(
     size: int,
     as_rows: Callable[[Sequence[Example]], Sequence[Row]],
     make_batch: _Collate,
-) -> list[tuple[float, int]]:
-    """Evaluates the examples `size` at a time, and returns the nats and matches of each pass."""
+) -> list[_Outcome]:
+    """Evaluates the examples `size` at a time."""
 
-    def evaluate(piece: slice) -> tuple[float, int]:
+    def evaluate(piece: slice) -> list[_Outcome]:
         rows = as_rows(examples[piece])
         return _one_pass(model, rows, make_batch(rows))
 
-    return in_pieces(model, evaluate, len(examples), size)
+    return [each for piece in in_pieces(model, evaluate, len(examples), size) for each in piece]
 
 
-def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> tuple[float, int]:
-    """Returns the summed nats of one batch, and the number of its examples that match exactly."""
+def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> list[_Outcome]:
+    """Returns the outcome of each example of one batch."""
+    examples = [each for row in rows for each in row]
+    counts = [each.num_targets for each in examples]
     head = head_of(model)
     num_targets = len(batch.targets_n)
     likeliest: list[torch.Tensor] = []
@@ -100,8 +112,8 @@ def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> tupl
 
     hooked = head.layer if head else model
     with hooked.register_forward_hook(record):
-        nats = batch_loss(model, batch).item() * num_targets
+        losses, _ = mean_losses(model, batch, counts)
     # A chunked head first sees one position that is not part of the loss.
     is_right = (torch.cat(likeliest)[-num_targets:] == batch.targets_n).cpu()
-    answers = is_right.split_with_sizes([each.num_targets for row in rows for each in row])
-    return nats, sum(bool(answer.all()) for answer in answers)
+    matches = [bool(answer.all()) for answer in is_right.split_with_sizes(counts)]
+    return list(map(_Outcome, examples, torch.stack(losses).tolist(), matches))

@@ -14,6 +14,7 @@ from p2pdiloco.data.records import ImageExample
 from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.inner_loop import MicroBatchLoop
+from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.image_processing import ImageProcessing
 from p2pdiloco.optim.fragments import Fragment
@@ -100,17 +101,25 @@ def loss_and_accuracy(
     model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
 ) -> tuple[float, float]:
     """Evaluates the examples, and returns the nats per image and the share classified correctly."""
+    losses, accuracy = image_losses(model, processing, examples)
+    return mean_loss(losses), accuracy
 
-    def evaluate(piece: slice) -> tuple[float, int]:
+
+def image_losses(
+    model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
+) -> tuple[list[ExampleLoss], float]:
+    """Returns the loss of each image, and the share that is classified correctly."""
+
+    def evaluate(piece: slice) -> tuple[list[float], int]:
         logits, labels = _logits_and_labels(model, processing, examples[piece])
-        nats = cross_entropy(logits, labels, reduction="sum").item()
+        nats = cross_entropy(logits, labels, reduction="none").tolist()
         num_right = int((logits.argmax(1) == labels).sum())
         return nats, num_right
 
     size = max(1, SCORE_PIXELS // (processing.size[0] * processing.size[1]))
     results = in_pieces(model, evaluate, len(examples), size)
     nats, num_right = zip(*results, strict=True)
-    return sum(nats) / len(examples), sum(num_right) / len(examples)
+    return [ExampleLoss(each) for piece in nats for each in piece], sum(num_right) / len(examples)
 
 
 def _logits_and_labels(

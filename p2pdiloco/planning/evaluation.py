@@ -1,13 +1,16 @@
-"""Decides which evaluation comes next, and on how much of the held-out sample.
+"""Decides which evaluation comes next, and on how many of the held-out examples.
 
 A learner stops training while it evaluates, so its evaluations share a *budget*, which is a share
 of the time since its first step. An evaluation that can wait starts only once the budget covers it,
 so the share is kept whenever the run ends.
 
 The evaluations of the merged model during a run are the *points* of its *curve*, and the *base* is
-the model before training. A run that is too short for a curve on the full sample gets its curve on
-a part of the sample. The final result always uses the full sample. A *check* evaluates unwitnessed
-work, which is merges that no second member has signed, before the node accepts it.
+the model before training. A *check* evaluates unwitnessed work, which is merges that no second
+member has signed, before the node accepts it.
+
+A sample is always the first of the held-out examples. Checks and members use the task's standard
+sample, which costs a few steps and is the same in every release. Any other sample is given as a
+`sample_share` of that one, which may be above 1. `curve_share` and `result_share` choose it.
 
 The bootstrap peer asks `next_evaluation` about the merged model, and each member asks
 `next_local_evaluation` about its own model. The bootstrap peer has no learner. It borrows that of
@@ -44,14 +47,31 @@ PLANNED_EVALUATIONS = 8
 
 If the run is a third shorter than expected, that still leaves the base and four points.
 """
-FULL_SAMPLE = 1.0
+AMPLE_EVALUATIONS = 20
+"""A curve with enough examples for a result gets more of them only if this many evaluations remain.
+
+That is as many as early stopping can count.
+"""
+PAUSE_S_MAX = 60.0
+"""A sample grows only until it pauses a learner this long, since merges and checks wait for it."""
+RESULT_EXAMPLES_MIN = 16
+"""A result uses at least this many examples if the run has them, however long that takes."""
+RESULT_SHARE_MIN = 0.01
+RESULT_SHARE_MAX = 1 / 8
+UNATTENDED_RUN_S = 3600.0
+"""Each model of the result may take a share of the run's time, which grows up to this length.
+
+Somebody is waiting for a short run. An hour allows 450 s, which covers 100 chats of 8,000 tokens
+on a machine that trains 900 tokens a second.
+"""
+STANDARD_SAMPLE = 1.0
 SAMPLE_SHARE_MIN = 1 / 16
-"""The smallest part of the sample: about 200 tokens, or four short chats.
+"""The smallest part of the standard sample: about 200 tokens, or four short chats.
 
 The loss on fewer tokens says too little about the rest.
 """
 SAMPLE_SHARE_MAX = 7 / 8
-"""A larger part is rounded up to the full sample, so that the final result can reuse its losses."""
+"""A curve with this much of a result's sample gets all of it, so that the result can reuse it."""
 CORRECTION_RATIO = 1.5
 """The base is evaluated again if its time shows that the sample's size is off by this factor."""
 GROWTH_RATIO = 4.0
@@ -91,12 +111,55 @@ class Job(enum.Enum):
 
 
 class Decision(NamedTuple):
-    """Which evaluation to run now, why, and on what share of the held-out sample."""
+    """Which evaluation to run now, why, and on what sample."""
 
     job: Job | None
     """None if nothing is to be evaluated now."""
     reason: str
-    sample_share: float = FULL_SAMPLE
+    sample_share: float = STANDARD_SAMPLE
+
+
+class EvaluationTimes(NamedTuple):
+    """The expected time that the owner's learner spends on held-out losses."""
+
+    during_s: float
+    """The pauses in training, for the base and the curve."""
+    after_s: float
+    """The time after the last step, if the final model is the best one."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeldOutSize:
+    """The numbers of examples in the standard sample, and in all held-out data."""
+
+    num_standard: int
+    num_examples: int
+    can_cut: bool = False
+    """Whether a part of the standard sample may end within an example, as in plain text."""
+
+    @property
+    def whole_share(self) -> float:
+        """The sample with all examples."""
+        return self.num_examples / self.num_standard
+
+    @property
+    def least_result_share(self) -> float:
+        """The smallest sample on which a result may rest."""
+        return self.rounded(max(STANDARD_SAMPLE, RESULT_EXAMPLES_MIN / self.num_standard))
+
+    def count(self, sample_share: float) -> int:
+        """Returns the number of examples in a sample, which is at least one."""
+        return max(1, round(min(self.num_examples, sample_share * self.num_standard)))
+
+    def rounded(self, sample_share: float) -> float:
+        """Returns the nearest sample that exists."""
+        if self.can_cut and sample_share < STANDARD_SAMPLE:
+            return sample_share
+        return self.count(sample_share) / self.num_standard
+
+
+UNKNOWN_SIZE = HeldOutSize(1, 1, can_cut=True)
+"""Stands for held-out data of which only the standard sample and its parts can be evaluated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +169,8 @@ class Costs:
     elapsed_s: float
     """The time since the learner's first step, from which the budget follows."""
     spent_s: float
-    full_sample_s: float
-    """The expected time of an evaluation on the full sample.
+    standard_sample_s: float
+    """The expected time of an evaluation on the standard sample.
 
     It is 0 if the time is unknown, or if no learner has to stop for the evaluation. Such an
     evaluation is charged to the budget afterwards.
@@ -115,7 +178,7 @@ class Costs:
 
     def affords(self, sample_share: float, share_of_time: float = LONG_RUN_SHARE) -> bool:
         """Returns whether one more evaluation keeps the total within this share of the time."""
-        needed_s = self.spent_s + sample_share * self.full_sample_s
+        needed_s = self.spent_s + sample_share * self.standard_sample_s
         return self.elapsed_s > 0 and needed_s <= share_of_time * self.elapsed_s
 
 
@@ -125,6 +188,11 @@ class Facts:
 
     costs: Costs | None
     """None while the learner that will evaluate is starting."""
+    held_out: HeldOutSize = UNKNOWN_SIZE
+    child_sample_s: float = 0.0
+    """The time of the standard sample in a child that has loaded the model, or 0 if unknown."""
+    result_share: float = STANDARD_SAMPLE
+    """The sample of the final result. It matters only once the run has ended."""
     is_check_waiting: bool = False
     lacks_result: bool = False
     """Whether the run has finished, and its final model has yet to be evaluated."""
@@ -137,8 +205,8 @@ class Facts:
     """Whether the owner has ordered a rollback since the last point."""
     left_s: float | None = math.inf
     """The expected time until the run ends; None until the members' speeds are known."""
-    sample_share: float = FULL_SAMPLE
-    """The share of the sample that the evaluations so far have used."""
+    sample_share: float = STANDARD_SAMPLE
+    """The sample that the evaluations so far have used."""
     has_base: bool = False
     num_base_tries: int = 0
     """How often an evaluation of the base has been tried."""
@@ -155,6 +223,7 @@ class LocalFacts:
     """What a member knows when it decides about its own model."""
 
     costs: Costs
+    held_out: HeldOutSize = UNKNOWN_SIZE
     lacks_base: bool = False
     """Whether nobody else can evaluate the base, because the member has its own data."""
     is_lent: bool = False
@@ -171,13 +240,15 @@ class TimeAccount:
 
     def __init__(self) -> None:
         self.sample_tokens = 0
-        """The size of the full sample, with tokens counted in the same way as a step's."""
+        """The size of the standard sample, with tokens counted in the same way as a step's."""
         self._first_step_at = math.inf
         """When the first step began. Until then it is infinite, so that no time has elapsed."""
         self._trained_s = 0.0
         self._trained_tokens = 0
         self._spent_s = 0.0
-        self._full_sample_s: float | None = None
+        self._standard_sample_s: float | None = None
+        self._timed_share = 0.0
+        """The sample from whose time `_standard_sample_s` follows."""
 
     def add_steps(self, now: float, seconds: float, tokens: int) -> None:
         """Counts steps that have just ended."""
@@ -192,16 +263,19 @@ class TimeAccount:
         predicts nothing.
         """
         self._spent_s += seconds
-        if sample_share is not None:
-            self._full_sample_s = seconds / sample_share
+        # The few examples of a check may be untypical of the curve's larger sample.
+        is_less_telling = sample_share == STANDARD_SAMPLE and self._timed_share > STANDARD_SAMPLE
+        if sample_share is not None and not is_less_telling:
+            self._timed_share = sample_share
+            self._standard_sample_s = seconds / sample_share
 
     def costs(self, now: float) -> Costs:
         """Returns the time used so far, and the expected time of the next evaluation."""
-        full_sample_s = self._full_sample_s
-        if full_sample_s is None:
+        standard_sample_s = self._standard_sample_s
+        if standard_sample_s is None:
             token_s = self._trained_s / max(1, self._trained_tokens)
-            full_sample_s = FORWARD_SHARE * self.sample_tokens * token_s
-        return Costs(max(0.0, now - self._first_step_at), self._spent_s, full_sample_s)
+            standard_sample_s = FORWARD_SHARE * self.sample_tokens * token_s
+        return Costs(max(0.0, now - self._first_step_at), self._spent_s, standard_sample_s)
 
 
 def next_evaluation(facts: Facts, now: float) -> Decision:
@@ -214,7 +288,7 @@ def next_evaluation(facts: Facts, now: float) -> Decision:
         return Decision(Job.CHECK, "unwitnessed work waits for its check")
     if facts.lacks_result:
         # This share is only for the curve's last point, which must match the earlier ones.
-        last_point = facts.sample_share if facts.has_curve else FULL_SAMPLE
+        last_point = facts.sample_share if facts.has_curve else facts.result_share
         return Decision(Job.FINAL, "the run has ended", last_point)
     if facts.costs is None:
         return Decision(None, "this machine's learner is starting")
@@ -231,16 +305,17 @@ def next_evaluation(facts: Facts, now: float) -> Decision:
 def next_local_evaluation(facts: LocalFacts, now: float) -> Decision:
     """Returns whether a member evaluates its own model now.
 
-    A member uses the full sample, so that the members' losses can be compared. It takes no more
-    than a long run's share of the time.
+    A member uses the standard sample, so that the members' losses can be compared. It takes no
+    more than a long run's share of the time.
     """
     if facts.lacks_base:
         return Decision(Job.BASE, "nobody else can evaluate the base on this member's data")
     if not facts.has_stepped_enough and now < facts.last_point_at + LOCAL_PERIOD_S:
         return Decision(None, "the last evaluation is recent")
     # A lent learner reserves time for the bootstrap peer's curve, which picks the best model.
-    num_reserved = 1 if facts.is_lent else 0
-    if not facts.costs.affords((1 + num_reserved) * FULL_SAMPLE):
+    largest_point = curve_share(math.inf, facts.costs.standard_sample_s, facts.held_out)
+    reserved = largest_point if facts.is_lent else 0.0
+    if not facts.costs.affords(STANDARD_SAMPLE + reserved):
         return Decision(None, "the next evaluation waits for its share of the training time")
     return Decision(Job.CURVE, "the model has changed")
 
@@ -252,12 +327,49 @@ def time_share(run_s: float) -> float:
     return LONG_RUN_SHARE + shortness * (SHORT_RUN_SHARE - LONG_RUN_SHARE)
 
 
-def affordable_share(run_s: float, full_sample_s: float) -> float:
-    """Returns the part of the sample on which a run of this length gets its planned evaluations."""
-    each_s = time_share(run_s) * run_s / PLANNED_EVALUATIONS
-    if each_s >= SAMPLE_SHARE_MAX * full_sample_s:
-        return FULL_SAMPLE
-    return max(SAMPLE_SHARE_MIN, each_s / full_sample_s)
+def curve_share(run_s: float, standard_sample_s: float, held_out: HeldOutSize) -> float:
+    """Returns the sample for the curve of a run of this length.
+
+    The budget goes first to a few points, then to enough examples, then to more points, and then to
+    more examples.
+    """
+    if not standard_sample_s:
+        return STANDARD_SAMPLE
+    budget = time_share(run_s) * run_s / standard_sample_s  # in standard samples
+    share = max(
+        SAMPLE_SHARE_MIN,
+        _up_to(held_out.least_result_share, budget / PLANNED_EVALUATIONS),
+        _up_to(held_out.whole_share, budget / AMPLE_EVALUATIONS),
+    )
+    return held_out.rounded(min(share, longest_pause_share(standard_sample_s)))
+
+
+def result_share(run_s: float, standard_sample_s: float, held_out: HeldOutSize) -> float:
+    """Returns the sample for the final result of a run of this length."""
+    if not standard_sample_s:
+        return held_out.least_result_share
+    share_of_time = max(RESULT_SHARE_MIN, RESULT_SHARE_MAX * min(1.0, run_s / UNATTENDED_RUN_S))
+    affordable = held_out.rounded(share_of_time * run_s / standard_sample_s)
+    return max(held_out.least_result_share, affordable)
+
+
+def longest_pause_share(standard_sample_s: float) -> float:
+    """Returns the largest sample that may be evaluated before the run has finished."""
+    return max(STANDARD_SAMPLE, PAUSE_S_MAX / standard_sample_s if standard_sample_s else 0.0)
+
+
+def forecast_evaluations(
+    run_s: float, standard_sample_s: float, held_out: HeldOutSize
+) -> EvaluationTimes:
+    """Forecasts the time for the curve and the result of a run that trains for `run_s`."""
+    point_s = standard_sample_s * curve_share(run_s, standard_sample_s, held_out)
+    result_s = standard_sample_s * result_share(run_s, standard_sample_s, held_out)
+    num_points = expected_points(run_s, point_s)
+    if not num_points:
+        return EvaluationTimes(during_s=0.0, after_s=2 * result_s)
+    # The final model is the curve's last point. A larger sample needs it and the base again.
+    again_s = 2 * result_s if result_s > point_s else 0.0
+    return EvaluationTimes(during_s=(1 + num_points) * point_s, after_s=point_s + again_s)
 
 
 def expected_points(run_s: float, evaluation_s: float) -> int:
@@ -279,6 +391,11 @@ def check_period_s(check_s: float, learner_period_s: float) -> float:
     `learner_period_s` is 0 unless a learner does the evaluating.
     """
     return max(CHECK_PERIOD_MIN_S, learner_period_s or check_s / CHECK_SHARE_OF_CHILD)
+
+
+def _up_to(limit: float, sample_share: float) -> float:
+    """Returns the sample, or the limit if the sample is above it or nearly reaches it."""
+    return limit if sample_share >= SAMPLE_SHARE_MAX * limit else sample_share
 
 
 def _wanted_evaluation(facts: Facts, costs: Costs, now: float) -> Decision:
@@ -305,14 +422,17 @@ def _is_paid_for(wanted: Decision, facts: Facts, costs: Costs) -> bool:
 
 
 def _sample_share(facts: Facts, costs: Costs) -> float:
-    """Returns the share of the sample for the next evaluation.
+    """Returns the sample for the next evaluation.
 
     It rarely changes, because only losses on the same sample can be compared.
     """
     present = facts.sample_share
-    if facts.left_s is None or not costs.full_sample_s:
+    standard_sample_s = costs.standard_sample_s or facts.child_sample_s
+    if facts.left_s is None or not standard_sample_s:
         return present
-    affordable = affordable_share(costs.elapsed_s + facts.left_s, costs.full_sample_s)
+    affordable = curve_share(costs.elapsed_s + facts.left_s, standard_sample_s, facts.held_out)
+    if not costs.standard_sample_s:  # A child loads the model each time, so less would save little.
+        affordable = max(affordable, min(present, STANDARD_SAMPLE))
     if facts.has_curve:
         return affordable if affordable >= GROWTH_RATIO * present else present
     if not facts.has_base:

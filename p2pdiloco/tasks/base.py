@@ -30,6 +30,7 @@ from p2pdiloco.export.streaming import trained_model
 from p2pdiloco.export.weights import write_beside_adapter, write_model, write_run_adapter
 from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.fit import Fit, Precision, product_type
@@ -37,8 +38,12 @@ from p2pdiloco.models.presets import cast
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import rebuild_model
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
+
+REPORTED_EXAMPLES_MAX = 10_000
+"""The losses of this many examples take 200 kB, so those of several models fit one message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +57,25 @@ class Score:
     accuracy: float = math.nan
     """The share of examples that the model gets right; `TaskTraits.accuracy_name` names it."""
     num_examples: int = 0
-    """The number of examples behind `accuracy`, which is reported with it."""
+    """The number of examples that were evaluated, or 0 if that is not known."""
+    examples: Sequence[ExampleLoss] = ()
+    """The loss of each example, in a fixed order. Their weighted mean is `nats_per_token`."""
+
+    def reported_examples(self) -> tuple[ExampleLoss, ...]:
+        """Returns `examples` in the compact form in which they are sent and stored.
+
+        There are none if they are not finite or do not add up to the loss, as when a subclass has
+        replaced only that. Models are then compared by their means.
+        """
+        if not (
+            0 < len(self.examples) <= REPORTED_EXAMPLES_MAX and math.isfinite(self.nats_per_token)
+        ):
+            return ()
+        if not math.isclose(mean_loss(self.examples), self.nats_per_token, rel_tol=1e-4):
+            return ()
+        return tuple(
+            ExampleLoss(round(float(loss), 5), int(weight)) for loss, weight in self.examples
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +91,10 @@ class Task(ABC):
     """One run's task on one peer. The defaults are those of a causal language model."""
 
     sample_share = 1.0
-    """The share of the held-out sample that `score` evaluates. A task may ignore it, and then only
-    takes longer."""
+    """The share of the standard sample that `score` evaluates, at most 1. A task may ignore it, and
+    then only takes longer."""
+    _wanted_share = STANDARD_SAMPLE
+    """Like `sample_share`, but it may be above 1."""
 
     def __init__(self, spec: RunSpec, files: RunFiles) -> None:
         self.spec = files.localized(spec)
@@ -99,19 +124,31 @@ class Task(ABC):
         """
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score | None:
-        """Evaluates a fixed sample of the held-out data, or all of it if `thorough`.
+        """Evaluates the standard sample of the held-out data, or all of it if `thorough`.
 
         Returns None if the task has no held-out data.
         """
         return None
 
     def score_part(self, model: PreTrainedModel, sample_share: float) -> Score | None:
-        """Evaluates a fixed part of the held-out sample, for a run without time for all of it."""
-        self.sample_share = sample_share
+        """Evaluates a fixed sample that is `sample_share` times as large as the standard one."""
+        if sample_share > STANDARD_SAMPLE and sample_share >= self.held_out_size().whole_share:
+            return self.score(model, thorough=True)
+        self._wanted_share = sample_share
+        self.sample_share = min(STANDARD_SAMPLE, sample_share)
         try:
             return self.score(model)
         finally:
-            self.sample_share = 1.0
+            self._wanted_share = STANDARD_SAMPLE
+            self.sample_share = STANDARD_SAMPLE
+
+    def held_out_size(self) -> HeldOutSize:
+        """Counts the held-out examples. Without this, no sample exceeds the standard one."""
+        return UNKNOWN_SIZE
+
+    def num_to_score(self) -> int:
+        """Returns how many held-out examples `score` evaluates, in a task that counts them."""
+        return self.held_out_size().count(self._wanted_share)
 
     def part_of(self, count: int) -> int:
         """Returns how many of the sample's `count` items `score` evaluates; at least one."""
@@ -122,7 +159,7 @@ class Task(ABC):
         return 0
 
     def score_tokens(self) -> int:
-        """Returns the size of the full held-out sample, counted like a step's tokens, or 0 if
+        """Returns the expected size of the standard sample, counted like a step's tokens, or 0 if
         unknown."""
         return 0
 

@@ -5,7 +5,7 @@ steps and evaluations are those of text with fewer targets.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import cached_property
 from statistics import median
 
@@ -15,6 +15,7 @@ from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.exact_match import loss_and_matches
 from p2pdiloco.learn.layout import usual_prefix
+from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.text import TextTask
 
@@ -53,15 +54,15 @@ class ChatTask(TextTask):
             yield Prompt(tuple(start), text, min(ANSWER_TOKENS, room))
 
     def _loss_and_accuracy(
-        self, model: PreTrainedModel, examples: Sequence[Example]
-    ) -> tuple[float, float]:
-        nats, matches = self._loss_and_matches(model, examples)
+        self, model: PreTrainedModel, examples: list[Example]
+    ) -> tuple[list[ExampleLoss], float]:
+        losses, matches = self._loss_and_matches(model, examples)
         are_short = median(each.num_targets for each in examples) <= SHORT_ANSWER_TOKENS
-        return nats, matches / len(examples) if are_short else math.nan
+        return losses, matches / len(examples) if are_short else math.nan
 
     def _loss_and_matches(
-        self, model: PreTrainedModel, examples: Sequence[Example]
-    ) -> tuple[float, int]:
+        self, model: PreTrainedModel, examples: list[Example]
+    ) -> tuple[list[ExampleLoss], int]:
         return loss_and_matches(model, examples, self.spec.data.sequence_length)
 
     @cached_property

@@ -21,15 +21,16 @@ from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.evaluate import evaluating
 from p2pdiloco.learn.loss import Objective, mean_losses
 from p2pdiloco.learn.packing import Row
+from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.learn.prefix_tree import Tree, nodes_max
 from p2pdiloco.learn.shortcuts import objection_to_trees
 from p2pdiloco.models.reference import Reference
+from p2pdiloco.planning.evaluation import HeldOutSize
 from p2pdiloco.tasks.base import Score
 from p2pdiloco.tasks.chat import ChatTask
 
 SCORE_PAIRS = 32
-"""The number of held-out pairs that a learner evaluates between two steps. They cost about as much
-as five batches."""
+"""The number of pairs in the standard sample. They cost about as much as five batches."""
 
 
 class Preference(Objective):
@@ -92,7 +93,7 @@ class DpoTask(ChatTask):
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
         """Evaluates held-out pairs. The accuracy is the share of positive margins; a tie counts
         half."""
-        count = self.part_of(min(len(self.held_out), SCORE_PAIRS))
+        count = self.num_to_score()
         pairs = self.held_out if thorough else self.held_out[:count]
         objective = self.objective(model)
         takes_trees = objection_to_trees(model) is None
@@ -101,10 +102,11 @@ class DpoTask(ChatTask):
         with evaluating(model), CpuAttention().applied() if takes_trees else nullcontext():
             margins_p = torch.cat([objective.margins([row])[0] for row in rows])
         accuracy = (1 + margins_p.sign().mean().item()) / 2
-        return Score(-logsigmoid(margins_p).mean().item(), math.nan, accuracy, len(pairs))
+        losses = [ExampleLoss(-each) for each in logsigmoid(margins_p).tolist()]
+        return Score(mean_loss(losses), math.nan, accuracy, len(pairs), losses)
 
-    def score_tokens(self) -> int:
-        return sum(pair.num_targets for pair in self.held_out[:SCORE_PAIRS])
+    def held_out_size(self) -> HeldOutSize:
+        return HeldOutSize(min(len(self.held_out), SCORE_PAIRS), len(self.held_out))
 
     def stored_examples(self) -> Sequence[Example]:
         return [pair.sequences(2)[0] for pair in super().stored_examples()]

@@ -20,6 +20,7 @@ from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.exact_match import padded_loss_and_matches
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.packing import Batch, Row
+from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.picture_tower import split_off_tower, tower_of
@@ -80,8 +81,8 @@ class PictureTask(ChatTask):
         return b""  # A probe of tokens alone would leave the pictures' slots empty.
 
     def _loss_and_matches(
-        self, model: PreTrainedModel, examples: Sequence[Example]
-    ) -> tuple[float, int]:
+        self, model: PreTrainedModel, examples: list[Example]
+    ) -> tuple[list[ExampleLoss], int]:
         collate = self.objective(model).collate
         return padded_loss_and_matches(model, examples, self.spec.data.sequence_length, collate)
 

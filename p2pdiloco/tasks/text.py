@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
+from statistics import fmean
 
 import numpy as np
 import torch
@@ -14,19 +15,20 @@ from p2pdiloco.data.shards import Shard
 from p2pdiloco.data.stream import ShardStream
 from p2pdiloco.export.lessons import examples_in
 from p2pdiloco.learn.disagreement import output_distributions, probe_batch
-from p2pdiloco.learn.evaluate import held_out_loss, total_loss
+from p2pdiloco.learn.evaluate import example_losses, held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
 from p2pdiloco.learn.loss import Objective
+from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
 from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Prompt, Score, Task
 
 SCORE_TOKENS = 3072
-"""The number of held-out tokens that a learner evaluates between two steps. They cost about as much
-as two steps."""
+"""The standard sample ends with the example that reaches this many tokens: about two steps."""
 SCORE_WINDOWS = 4
 """The size of the held-out sample in a run of protocol 1, in windows for each held-out block."""
 OPENING_TOKENS = 32
@@ -69,18 +71,25 @@ class TextTask(Task):
         examples = list(self.held_out if thorough else self._held_out_sample())
         targets = [example.tokens[1:][example.is_target[1:]].tolist() for example in examples]
         num_bytes = sum(len(self.tokenizer.decode(tokens).encode()) for tokens in targets)
-        nats, accuracy = self._loss_and_accuracy(model, examples)
-        per_token = nats / sum(map(len, targets))
-        per_byte = nats / max(1, num_bytes)
-        return Score(per_token, per_byte, accuracy, len(examples))
+        losses, accuracy = self._loss_and_accuracy(model, examples)
+        per_token = mean_loss(losses)
+        per_byte = per_token * sum(map(len, targets)) / max(1, num_bytes)
+        return Score(per_token, per_byte, accuracy, len(examples), losses)
+
+    def held_out_size(self) -> HeldOutSize:
+        num_standard = len(_first_examples(self.held_out, SCORE_TOKENS))
+        can_cut = not self.spec.traits.marks_answers
+        return HeldOutSize(num_standard, len(self.held_out), can_cut)
 
     def score_tokens(self) -> int:
-        return sum(example.num_targets for example in self._held_out_sample())
+        # Larger samples are predicted from this one, whose few examples may not be typical.
+        mean_targets = fmean(example.num_targets for example in self.held_out)
+        return round(self.held_out_size().num_standard * mean_targets)
 
     def _loss_and_accuracy(
-        self, model: PreTrainedModel, examples: Sequence[Example]
-    ) -> tuple[float, float]:
-        return total_loss(model, examples), math.nan
+        self, model: PreTrainedModel, examples: list[Example]
+    ) -> tuple[list[ExampleLoss], float]:
+        return example_losses(model, examples), math.nan
 
     def prompts(self) -> Iterator[Prompt]:
         return (self._opening(example.tokens) for example in self.held_out)
@@ -107,13 +116,13 @@ class TextTask(Task):
         return Shard(self.files.data / HELD_OUT_SHARD)
 
     def _held_out_sample(self) -> list[Example]:
-        """Returns the first `sample_share` of the held-out sample.
+        """Returns the examples that `score` evaluates.
 
-        The last window of text may be cut short, since the whole sample is only a few long windows.
+        The standard sample of text is only a few long windows, so a part of it cuts the last one.
         """
+        if self.spec.traits.marks_answers or self.sample_share == STANDARD_SAMPLE:
+            return list(self.held_out[: self.num_to_score()])
         sample = _first_examples(self.held_out, SCORE_TOKENS)
-        if self.spec.traits.marks_answers:
-            return sample[: self.part_of(len(sample))]
         num_tokens = self.part_of(sum(len(example.tokens) for example in sample))
         *others, last = _first_examples(sample, num_tokens)
         length = max(2, num_tokens - sum(len(example.tokens) for example in others))
@@ -136,7 +145,11 @@ class LocalTextTask(TextTask):
         num_sampled = self.part_of(SCORE_WINDOWS)
         windows_per_block = max(1, BLOCK_BYTES // length) if thorough else num_sampled
         per_byte = held_out_loss(model, self.text, length, windows_per_block)
-        return Score(per_byte * self.text.held_out_bytes_per_token, per_byte)
+        per_token = per_byte * self.text.held_out_bytes_per_token
+        return Score(per_token, per_byte, num_examples=windows_per_block * len(self.text.held_out))
+
+    def held_out_size(self) -> HeldOutSize:
+        return UNKNOWN_SIZE
 
     def score_tokens(self) -> int:
         return SCORE_WINDOWS * len(self.text.held_out) * self.spec.data.sequence_length

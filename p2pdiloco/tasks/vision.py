@@ -15,7 +15,8 @@ from p2pdiloco.data.records import ImageExample
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, set_classes
 from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model, write_run_adapter
-from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, loss_and_accuracy
+from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, image_losses
+from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.image_processing import ImageProcessing
 from p2pdiloco.models.probes import probe_image_logits
@@ -23,12 +24,12 @@ from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.models.vision import rebuild_classifier
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import HeldOutSize
 from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Score, Task
 
 SCORE_BATCHES = 8
-"""The number of held-out batches that a learner evaluates between two steps. They cost about as
-much as three steps."""
+"""The number of batches in the standard sample. They cost about as much as three steps."""
 
 
 class VisionTask(Task):
@@ -65,10 +66,13 @@ class VisionTask(Task):
         return self._stream.wanted_shard(turns) if self._stream else None
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
-        count = self.part_of(self.score_tokens())
+        count = self.num_to_score()
         examples = self.held_out if thorough else self.held_out[:count]
-        loss, accuracy = loss_and_accuracy(model, self.processing, examples)
-        return Score(loss, math.nan, accuracy)
+        losses, accuracy = image_losses(model, self.processing, examples)
+        return Score(mean_loss(losses), math.nan, accuracy, len(losses), losses)
+
+    def held_out_size(self) -> HeldOutSize:
+        return HeldOutSize(self.score_tokens(), len(self.held_out))
 
     def score_tokens(self) -> int:
         return min(len(self.held_out), SCORE_BATCHES * self.spec.inner.batch_size)

@@ -14,13 +14,15 @@ from pydantic import BaseModel
 
 from p2pdiloco.data.held_out import scored_on
 from p2pdiloco.errors import StoreError
+from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.optim.fragment_state import payload_digest
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import pieces
-from p2pdiloco.planning.evaluation import FULL_SAMPLE
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.bootstrap_peer.directory import FOLDER
 from p2pdiloco_daemon.learner.messages import HeldOutScore
+from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.files import (
     disk_access,
     logging_store_errors,
@@ -43,19 +45,25 @@ class ScoredModel(BaseModel, frozen=True):
     accuracy: float | None = None
     """The kind of accuracy that the task's traits name, if the task has one."""
     num_examples: int = 0
-    """The number of examples behind `accuracy`, or 0 if that is not known."""
+    """The number of examples that were evaluated, or 0 if that is not known."""
+    examples: tuple[ExampleLoss, ...] = ()
+    """The loss of each example, if the task reports them."""
     precision: str = "float32"
     """The precision in which the model was evaluated."""
     is_average: bool = False
     """Whether this is the average of recent models, of which `versions` names the newest."""
     epoch: int = 0
     """The number of the last rollback order before this model."""
-    sample_share: float = FULL_SAMPLE
-    """The part of the held-out sample on which the model was evaluated."""
+    sample_share: float = STANDARD_SAMPLE
+    """The size of the sample, relative to the standard one."""
 
     def with_score(self, score: HeldOutScore, sample_share: float) -> "ScoredModel":
         """Returns the same model with the result of another evaluation."""
         return self.model_copy(update={**score._asdict(), "sample_share": sample_share})
+
+    @property
+    def sample_words(self) -> str:
+        return on_sample(self.num_examples, self.sample_share)
 
     def has_weights_of(self, other: "ScoredModel") -> bool:
         return self.digests == other.digests and self.is_average == other.is_average
@@ -101,9 +109,11 @@ class Scale(NamedTuple):
         return "" if accuracy is None else f", {self.accuracy_name} {accuracy:.1%}"
 
 
-def on_sample(sample_share: float) -> str:
-    """Returns the suffix for a result on a part of the sample, or "" for the full sample."""
-    return "" if sample_share == FULL_SAMPLE else f", on {sample_share:.0%} of the sample"
+def on_sample(num_examples: int, sample_share: float = STANDARD_SAMPLE) -> str:
+    """Returns the suffix that says what a result is of. A task need not count its examples."""
+    if num_examples:
+        return f", on {plural(num_examples, 'example')}"
+    return f", on {sample_share:.0%} of the sample" if sample_share < STANDARD_SAMPLE else ""
 
 
 def best_path(directory: Path) -> Path:

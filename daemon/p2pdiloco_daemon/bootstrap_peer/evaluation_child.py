@@ -12,6 +12,7 @@ import asyncio
 import math
 import mmap
 import sys
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
@@ -24,7 +25,7 @@ from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import pieces
-from p2pdiloco.planning.evaluation import FULL_SAMPLE
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.learner.lending import mapped_anchors
@@ -91,8 +92,8 @@ class EvaluationOptions(NamedTuple):
     """Whether the child runs at normal priority, instead of in the background."""
     is_final: bool = False
     """Whether the run has ended, so that no later evaluation makes up for a failure."""
-    sample_share: float = FULL_SAMPLE
-    """The part of the held-out sample to evaluate on."""
+    sample_share: float = STANDARD_SAMPLE
+    """The size of the sample, relative to the standard one."""
 
 
 class Findings(NamedTuple):
@@ -104,8 +105,11 @@ class Findings(NamedTuple):
     samples: tuple[Sample, ...] = ()
     problem: str | None = None
     """Why the evaluation ended before it had everything that was wanted."""
-    sample_share: float = FULL_SAMPLE
-    """The part of the held-out sample on which the results were computed."""
+    sample_share: float = STANDARD_SAMPLE
+    """The sample on which the results were computed."""
+    held_out: HeldOutSize = UNKNOWN_SIZE
+    standard_sample_s: float = 0.0
+    """The time of a loss on the standard sample. Only a child reports this and `held_out`."""
 
 
 class EvaluationRequest(NamedTuple):
@@ -275,6 +279,7 @@ def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None
     report(found)
     # The findings so far are sent again as heartbeats, which the parent's watchdog waits for.
     with heartbeats(lambda: report(found)):
+        began_at = time.monotonic()
         if request.has_anchors:
             sizes = [fragment.size for fragment in fragments_of(signed.spec)]
             anchors = mapped_anchors(sys.stdin.fileno(), sizes)
@@ -283,6 +288,12 @@ def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None
         if request.wanted.base:
             found = found._replace(base=score_of(base_anchors(request.directory, signed.spec)))
             report(found)
+        num_losses = request.has_anchors + request.wanted.base
+        if num_losses and model is not None:
+            each_s = (time.monotonic() - began_at) / num_losses
+            found = found._replace(
+                held_out=task.held_out_size(), standard_sample_s=each_s / found.sample_share
+            )
         if request.wanted.samples and request.has_anchors and model is not None:
             set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
             before = answers_of(task, model)
@@ -308,7 +319,12 @@ def _evaluate_loss(task: "Task", model: "PreTrainedModel", sample_share: float) 
     if score is None:
         raise UserError("the run's task has no held-out evaluation")
     accuracy = None if math.isnan(score.accuracy) else score.accuracy
-    return HeldOutScore(score.nats_per_token, accuracy, num_examples=score.num_examples)
+    return HeldOutScore(
+        score.nats_per_token,
+        accuracy,
+        num_examples=score.num_examples,
+        examples=score.reported_examples(),
+    )
 
 
 def _evaluate_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> HeldOutScore:
@@ -324,7 +340,7 @@ def _evaluate_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> H
         policy = task.policy(room.precision, room.device)
     set_weights(policy, task.spec, anchors)
     reward = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS).reward
-    return HeldOutScore(-reward, precision=room.precision)
+    return HeldOutScore(-reward, precision=room.precision, num_examples=HELD_OUT_TASKS)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,16 @@ from typing import NamedTuple, Protocol
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.evaluation import FULL_SAMPLE, Costs, Decision, Facts, Job, next_evaluation
+from p2pdiloco.planning.evaluation import (
+    Costs,
+    Decision,
+    Facts,
+    HeldOutSize,
+    Job,
+    longest_pause_share,
+    next_evaluation,
+    result_share,
+)
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.bootstrap_peer.evaluation_child import (
     EvaluationHangs,
@@ -42,6 +51,9 @@ logger = logging.getLogger(__name__)
 
 class Executors(Protocol):
     """The two places where evaluations run: the owner's learner, or else a child process."""
+
+    held_out: HeldOutSize
+    child_sample_s: float
 
     @property
     def uses_child(self) -> bool:
@@ -87,6 +99,9 @@ class EvaluationLoop:
         """The time in which a child was the executor. Its evaluations may take a share of that."""
         self._child_spent_s = 0.0
         self._was_interrupted = False
+        self._last_costs = Costs(elapsed_s=0.0, spent_s=0.0, standard_sample_s=0.0)
+        self._result_shares: dict[HeldOutSize, float] = {}
+        """The last choice of the result's sample, by the size of the data that was known then."""
 
     async def check(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates unwitnessed work ahead of all other jobs. Returns None if this machine
@@ -112,7 +127,9 @@ class EvaluationLoop:
             self._note_speed()
             self._count_time_of_child(_now() - polled_at)
             polled_at = _now()
-            decision = next_evaluation(self._facts(await self._costs()), _now())
+            costs = await self._costs()
+            self._last_costs = costs or self._last_costs
+            decision = next_evaluation(self._facts(costs), _now())
             self.reason = decision.reason
             try:
                 await self._carry_out(decision)
@@ -138,7 +155,7 @@ class EvaluationLoop:
         """Returns the executor's use of its time budget, or None if the learner is not ready."""
         if self._executors.uses_child:
             # A child stops no training, so its time is charged afterwards and not predicted.
-            return Costs(self._child_elapsed_s, self._child_spent_s, full_sample_s=0.0)
+            return Costs(self._child_elapsed_s, self._child_spent_s, standard_sample_s=0.0)
         return await self._executors.learner_costs()
 
     def _facts(self, costs: Costs | None) -> Facts:
@@ -147,6 +164,9 @@ class EvaluationLoop:
         new_tokens = node.strategy.tokens_merged - self._last_point_tokens
         return Facts(
             costs=costs,
+            held_out=self._executors.held_out,
+            child_sample_s=self._executors.child_sample_s,
+            result_share=self._result_share(),
             is_check_waiting=bool(self._checks),
             lacks_result=node.condition is Condition.FINISHED and not evaluator.is_up_to_date,
             may_prepare=bool(self._preparations()),
@@ -163,6 +183,22 @@ class EvaluationLoop:
             progress=new_tokens / (node.state.end_tokens or math.inf),
         )
 
+    def _result_share(self) -> float:
+        """Returns the sample of the result, which is never smaller than that of the curve.
+
+        The choice is kept while the run ends, so that the base can be evaluated in advance.
+        """
+        node = self._node
+        held_out = self._executors.held_out
+        is_ending = node.state.end.is_drained or node.condition is Condition.FINISHED
+        if not is_ending or held_out not in self._result_shares:
+            # The elapsed time begins anew at a restart, while the merged tokens do not.
+            merged_s = node.strategy.tokens_merged / fmean(self._speeds) if self._speeds else 0.0
+            run_s = max(self._last_costs.elapsed_s, merged_s)
+            sample_s = self._last_costs.standard_sample_s or self._executors.child_sample_s
+            self._result_shares = {held_out: result_share(run_s, sample_s, held_out)}
+        return max(self._result_shares[held_out], self._evaluator.scores.sample_share)
+
     def _preparations(self) -> list[EvaluationOptions]:
         """Returns the work on the base that an idle learner can do ahead of the final result.
 
@@ -177,8 +213,10 @@ class EvaluationLoop:
         if state.awaits_start or state.end.is_drained:
             wanted.append(EvaluationOptions(samples=True))
         # A drained run has merged its last work, so its learner has nothing left to train.
-        if state.end.is_drained and scores.on_sample(FULL_SAMPLE).base is None:
-            wanted.append(EvaluationOptions(base=True))
+        share = self._result_share()
+        is_brief = share <= longest_pause_share(self._last_costs.standard_sample_s)
+        if state.end.is_drained and is_brief and scores.on_sample(share).base is None:
+            wanted.append(EvaluationOptions(base=True, sample_share=share))
         return [each for each in wanted if each not in self._tried_preparations]
 
     def _is_training(self) -> bool:
@@ -217,7 +255,7 @@ class EvaluationLoop:
                 await self._answer(self._checks.popleft())
             case Job.FINAL:
                 await self._evaluator.evaluate_final(
-                    self._evaluate_interruptibly, decision.sample_share
+                    self._evaluate_interruptibly, decision.sample_share, self._result_share
                 )
             case Job.BASE:
                 await self._add_base(decision.sample_share)

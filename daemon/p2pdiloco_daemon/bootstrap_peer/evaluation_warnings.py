@@ -4,7 +4,7 @@ from p2pdiloco.data.held_out import is_all_trained
 from p2pdiloco.learn.early_stopping import COUNTED_MAX
 from p2pdiloco.planning.evaluation import (
     CHILD_START_S,
-    affordable_share,
+    curve_share,
     expected_points,
 )
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
@@ -65,7 +65,7 @@ def _without_time(options: BootstrapPeerOptions) -> str | None:
     forecast = read_forecast(options.directory)
     if forecast is None:
         return None
-    sample_share = affordable_share(forecast.run_s, forecast.full_sample_s)
+    sample_share = curve_share(forecast.run_s, forecast.full_sample_s, forecast.held_out)
     num_points = expected_points(forecast.run_s, sample_share * forecast.full_sample_s)
     if num_points <= patience:  # One evaluation finds the best model, and `patience` must follow.
         return _too_short(patience, num_points, "train for longer")

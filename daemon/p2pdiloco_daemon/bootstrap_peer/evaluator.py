@@ -5,8 +5,8 @@ The *best model* is the one with the lowest held-out loss so far. If it is clear
 final model, the scores file tells `export` to use it instead. Evaluated models are also offered to
 `retention.py` as *kept states*, to which the owner can roll the run back.
 
-Results are compared only if they have the same precision and the same part of the held-out sample,
-so a change of either has the best model evaluated again.
+Results are compared only if they have the same precision and the same held-out sample, so a
+change of either has the best model evaluated again.
 
 In this package a *score* is the result of an evaluation, the *base* is the model before training,
 and `samples` are the answers to held-out prompts before and after training. The *comparison* is the
@@ -26,12 +26,13 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.early_stopping import (
     evaluations_since,
     is_clearly_better,
+    may_have_improved,
     swing_of_one_example,
 )
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.evaluation import FULL_SAMPLE
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.bootstrap_peer.best_keeper import BestKeeper, is_void
 from p2pdiloco_daemon.bootstrap_peer.best_model import Scale, ScoredModel, on_sample
@@ -103,6 +104,8 @@ class Evaluator:
         """The digests of the final model whose answers this process has already tried to
         generate."""
         self._comparison_problem: str | None = None
+        self._is_concluding = False
+        """Whether the final result is being computed, which may take several evaluations."""
 
     @property
     def best(self) -> ScoredModel | None:
@@ -126,6 +129,8 @@ class Evaluator:
     @property
     def is_up_to_date(self) -> bool:
         """Whether the held model has been evaluated, or its evaluation has failed."""
+        if self._is_concluding:
+            return False
         states = self._unevaluated_states()
         return not states or _digests(states) == self._failed_digests
 
@@ -134,12 +139,14 @@ class Evaluator:
         """The number of evaluations since the best model that count towards early stopping."""
         if not self.best:
             return 0
-        evaluated_at = (tokens for tokens, _ in self._scores.curve)
+        inconclusive = set(self._scores.inconclusive)
+        evaluated_at = (tokens for tokens, _ in self._scores.curve if tokens not in inconclusive)
         return evaluations_since(self.best.tokens, evaluated_at, self._node.state.end_tokens)
 
     def status(self) -> Evaluation:
         """Returns the results so far, for the status page and the final message."""
-        is_final = self._is_finished and self._is_evaluated(self._held_states())
+        is_concluded = self._is_finished and not self._is_concluding
+        is_final = is_concluded and self._is_evaluated(self._held_states())
         return replace(
             self._scores.status(self.best, self._scale, is_final),
             problem=self.problem,
@@ -165,14 +172,14 @@ class Evaluator:
         """Returns the sentence that says that an earlier model beats the final one, if one does."""
         best = self.best
         scale = self._scale
-        if not (best and self._is_finished):
+        if not (best and self._is_finished) or self._is_concluding:
             return None
         # `beaten` names the model that lost to the best one, which may not be the final model.
         if self._scores.beaten != self._position_of(self._held_states()):
             return None
         best = self._scores.fullest_score(best)
         score = scale.words(best.loss) + scale.and_accuracy(best.accuracy)
-        score += on_sample(best.sample_share)
+        score += best.sample_words
         share = best.tokens / max(1, self._node.strategy.tokens_merged)
         return f"the model at {share:.0%} of the run was clearly better ({score}), and is exported"
 
@@ -191,9 +198,8 @@ class Evaluator:
         state = self._node.state
         if not (best and best.epoch == state.epoch and state.config.features.exports_best):
             return
-        if not self._scale.is_reward and is_clearly_better(
-            best.loss, best.accuracy, last.loss, last.accuracy, last.num_examples
-        ):
+        num_candidates = len(self._scores.curve) - 1
+        if not self._scale.is_reward and is_clearly_better(best, last, num_candidates):
             self._scores = self._scores.model_copy(update={"beaten": self._position_of(states)})
             self._storage.disk.save("scores", write_model, self._path, self._scores)
 
@@ -204,7 +210,8 @@ class Evaluator:
         if kept is None or kept.loss is None or self._scale.is_reward:
             return None
         epoch = self._node.state.epoch
-        noise_factor = 1 / math.sqrt(self._scores.sample_share)  # a smaller sample is noisier
+        # A part of the standard sample is noisier.
+        noise_factor = 1 / math.sqrt(min(STANDARD_SAMPLE, self._scores.sample_share))
         margin = noise_factor * max(JUMP_MIN, JUMP_SHARE * kept.loss)
         jump = partial(LossJump, kept_version=kept.version, kept_loss=kept.loss)
         if self._diverged_epoch == epoch:
@@ -238,21 +245,26 @@ class Evaluator:
         """Evaluates the held model, and adds the result to the curve."""
         await self._evaluate(evaluate, self._options(sample_share))
 
-    async def evaluate_final(self, evaluate: EvaluationFunction, sample_share: float) -> None:
-        """Adds the final model to the curve, and computes the run's result on the full sample.
+    async def evaluate_final(
+        self, evaluate: EvaluationFunction, sample_share: float, result_share: Callable[[], float]
+    ) -> None:
+        """Adds the final model to the curve on `sample_share`, and computes the run's result.
 
-        `sample_share` is the curve's part of the sample. If it is the full sample, one evaluation
-        serves both purposes.
+        One evaluation serves both purposes unless `result_share` gives a larger sample. It is asked
+        again afterwards, since a peer's first evaluation tells it how many examples there are.
         """
-        is_full = sample_share == FULL_SAMPLE
-        await self._evaluate(evaluate, self._options(sample_share)._replace(samples=is_full))
-        states = self._held_states()
-        if is_full or not self._is_evaluated(states):
-            return
+        self._is_concluding = True
         try:
-            await self._evaluate_result(states, evaluate)
-        except Expected as error:
-            self._record_failure(states, error)
+            is_result = sample_share >= result_share()
+            await self._evaluate(evaluate, self._options(sample_share)._replace(samples=is_result))
+            states = self._held_states()
+            if sample_share < result_share() and self._is_evaluated(states):
+                try:
+                    await self._evaluate_result(states, evaluate, result_share())
+                except Expected as error:
+                    self._record_failure(states, error)
+        finally:
+            self._is_concluding = False
 
     @property
     def _is_finished(self) -> bool:
@@ -298,7 +310,7 @@ class Evaluator:
             self._report_comparison_failure(f"its loss is {base.loss}")
             return
         self._record(self._scores.model_copy(update={"base": base}), 0, base)
-        sample = on_sample(self._scores.sample_share)
+        sample = on_sample(base.num_examples, self._scores.sample_share)
         logger.info("%s before training%s", self._scale.words(base.loss), sample)
 
     def _report_comparison_failure(self, reason: str) -> None:
@@ -351,15 +363,16 @@ class Evaluator:
         except Expected as error:
             self._record_failure(states, error)
             return
-        scores = self._scores.followed_by(scored)
+        assert self.best
+        scores = self._scores.followed_by(scored, may_have_improved(self.best, scored))
         if wanted.samples and not findings.problem:
             scores = scores.model_copy(update={"samples": findings.samples})
         self._diverged_epoch = None
         self.problem = None
         self._compared_digests = scored.digests if wanted.samples else ()
         self._record(scores, tokens, score)
-        # A part of the sample is too little evidence for exporting another model.
-        if scored.sample_share == FULL_SAMPLE:
+        # A part of the standard sample is too little evidence for exporting another model.
+        if scored.sample_share >= STANDARD_SAMPLE:
             self._compare_with_best(states, self.best, score)
         self._log(scored)
 
@@ -375,33 +388,33 @@ class Evaluator:
         assert self.best
         words = self._scale.words(scored.loss) + self._scale.and_accuracy(scored.accuracy)
         best = self._scale.of(self.best.loss)
-        sample = on_sample(scored.sample_share)
+        sample = scored.sample_words
         logger.info("%s at %d tokens; best %.4f%s", words, scored.tokens, best, sample)
         if self._jump():
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
     async def _evaluate_result(
-        self, states: Sequence[FragmentState], evaluate: EvaluationFunction
+        self, states: Sequence[FragmentState], evaluate: EvaluationFunction, sample_share: float
     ) -> None:
-        """Evaluates the base, the final model and the curve's best model on the full sample.
+        """Evaluates the base, the final model and the curve's best model on a larger sample.
 
         It stores the results and the final model's answers as the run's result. The final model
-        becomes the best one unless the earlier best also beats it on the full sample.
+        becomes the best one unless the earlier best also beats it on that sample.
         """
         newest = self._scores.newest
         assert newest
         anchors, _ = await self._anchors_of(states)
-        wanted = self._options(FULL_SAMPLE)._replace(base=True, samples=True)
+        wanted = self._options(sample_share)._replace(base=True, samples=True)
         findings = await evaluate(anchors, wanted)
         score = findings.merged
         assert score
         if not math.isfinite(score.loss):
             self._compare_with_best(states, self.best, score)
-            raise UserError(f"the final model's loss on the full sample is {score.loss}")
-        final = newest.with_score(score, FULL_SAMPLE)
+            raise UserError(f"the final model's loss on the larger sample is {score.loss}")
+        final = newest.with_score(score, findings.sample_share)
         best = final
         if self.best and not self.best.has_weights_of(final):
-            earlier, _ = await self._reevaluate_best(evaluate, score.precision, FULL_SAMPLE)
+            earlier, _ = await self._reevaluate_best(evaluate, score.precision, final.sample_share)
             if earlier and earlier.loss < final.loss:
                 best = earlier
             else:  # The curve's smaller sample was misleading: the final model is the best.
@@ -414,7 +427,9 @@ class Evaluator:
             self._report_comparison_failure(findings.problem)
         result = Result(base=base, final=final, best=best)
         samples = None if findings.problem else findings.samples
-        self._scores = self._scores.model_copy(update={"result": result, "samples": samples})
+        self._scores = self._scores.model_copy(
+            update={"result": result, "samples": samples, "beaten": None}
+        )
         self._compared_digests = final.digests
         self._storage.disk.save("scores", write_model, self._path, self._scores)
         self._compare_with_best(states, best, score)
@@ -440,7 +455,7 @@ class Evaluator:
     async def _make_comparable(self, precision: str, evaluate: EvaluationFunction) -> None:
         """Evaluates the best model and the base again, where their results are not comparable.
 
-        A result is comparable if it has this precision, and the curve's part of the sample.
+        A result is comparable if it has this precision, and the curve's sample.
         """
         sample_share = self._scores.sample_share
         earlier = [each for each in (self.best, self._scores.newest) if each]
@@ -448,8 +463,9 @@ class Evaluator:
             each.precision == precision and each.sample_share == sample_share for each in earlier
         )
         if not is_comparable:
-            basis = precision + on_sample(sample_share)
-            logger.warning("results are in %s now, so the best model is evaluated again", basis)
+            is_same_sample = all(each.sample_share == sample_share for each in earlier)
+            basis = f"in {precision}" if is_same_sample else "of another sample"
+            logger.warning("results are %s now, so the best model is evaluated again", basis)
             best, anchors = await self._reevaluate_best(evaluate, precision, sample_share)
             self._scores = self._scores.model_copy(update={"newest": None})
             if self._retention:
@@ -487,7 +503,7 @@ class Evaluator:
     ) -> Findings:
         """Evaluates the anchors, and records any result or problem that concerns the base.
 
-        A result on another part of the sample begins a new curve.
+        A result on another sample begins a new curve.
         """
         findings = await evaluate(anchors, wanted)
         self._comparison_problem = None

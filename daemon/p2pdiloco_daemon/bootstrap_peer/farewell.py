@@ -7,7 +7,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from p2pdiloco.display import escaped, printable
-from p2pdiloco_daemon.bootstrap_peer.best_model import Scale
+from p2pdiloco_daemon.bootstrap_peer.best_model import Scale, on_sample
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, Sample
 
@@ -87,15 +87,16 @@ def _models(options: BootstrapPeerOptions, scores: Evaluation) -> list[str]:
     scale = Scale.of_run(options.signed.spec)
     final_value = scores.reward if scale.is_reward else scores.loss
     best_value = scores.best_reward if scale.is_reward else scores.best_loss
+    sample = on_sample(scores.num_examples or 0)
     score = ""
     if final_value is not None and not scores.problem:
-        score = f" ({scale.title} {final_value:.4f}{scale.and_accuracy(scores.accuracy)})"
+        score = f" ({scale.title} {final_value:.4f}{scale.and_accuracy(scores.accuracy)}{sample})"
     lines = [] if options.exports else [f"the final model{score}: {command}"]
     if scores.earlier_model:
         how = "" if options.exports else f": {command}"
         lines = [f"{scores.earlier_model}{how}", f"the final model{score}: {command} --newest"]
     elif best_value is not None and best_value != final_value:
-        best = f"{best_value:.4f}, at {scores.best_tokens:,} {unit}s"
+        best = f"{best_value:.4f}{sample}, at {scores.best_tokens:,} {unit}s"
         lines.append(f"the best model ({best}): {command} --best")
     if not options.exports:
         lines.append("this peer serves late members until you press Ctrl-C")

@@ -23,7 +23,13 @@ from typing import TypeVar
 
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.evaluation import FULL_SAMPLE, Costs, learner_check_period_s
+from p2pdiloco.planning.evaluation import (
+    STANDARD_SAMPLE,
+    UNKNOWN_SIZE,
+    Costs,
+    HeldOutSize,
+    learner_check_period_s,
+)
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.bootstrap_peer import evaluation_child
@@ -43,7 +49,7 @@ from p2pdiloco_daemon.learner.lending import (
     Request,
     Stopping,
 )
-from p2pdiloco_daemon.learner.messages import Answers, HeldOutScore, IncomingScored
+from p2pdiloco_daemon.learner.messages import Answers, ExamplesScored, HeldOutScore, IncomingScored
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 
@@ -95,6 +101,10 @@ class OwnLearner:
         device: str = "auto",
     ) -> None:
         self.presence = Presence.ABSENT
+        self.held_out = UNKNOWN_SIZE
+        """The size of the held-out data, as the learner or a child has last reported it."""
+        self.child_sample_s = 0.0
+        """The time that the last child would have taken for the standard sample."""
         self._spec = spec
         self._directory = directory
         self._threads = threads
@@ -103,11 +113,14 @@ class OwnLearner:
         self._rests_until = 0.0
         """No child is started before this time; see `REST_S`."""
         self._is_busy = False
-        """Whether the learner's time budget is too low for an evaluation on the full sample."""
+        """Whether the learner's time budget is too low for the standard sample."""
         self._check_s = 0.0
         self._supports_parts = True
         """Whether the node can evaluate a part of the sample. Nodes of 0.5.0 or earlier cannot."""
-        self._full_base_score: HeldOutScore | None = None
+        self._supports_examples = True
+        """Whether the node knows `Request.EVALUATE_EXAMPLES`. Nodes of 0.6.0 or earlier do not."""
+        self._base_scores: dict[float, HeldOutScore] = {}
+        """The last result of the base, by its sample."""
         self._base_answers: Answers | None = None
 
     @property
@@ -121,13 +134,19 @@ class OwnLearner:
         try:
             async with asyncio.timeout(COSTS_S):
                 costs = await self._reply_to(Request.COSTS, [Costs])
+                await self._ask_for_size()
         except OSError:  # `watch` will find out whether the node hangs or has gone.
             return None
         self._supports_parts = costs is not None
         if costs is None:
             # A node of 0.5.0 or earlier keeps its own budget, and says BUSY while that is spent.
-            return Costs(0.0 if self._is_busy else math.inf, spent_s=0.0, full_sample_s=0.0)
+            return Costs(0.0 if self._is_busy else math.inf, spent_s=0.0, standard_sample_s=0.0)
         return costs
+
+    async def _ask_for_size(self) -> None:
+        held_out = await self._reply_to(Request.SIZE, [HeldOutSize])
+        self._supports_examples = held_out is not None
+        self.held_out = held_out or UNKNOWN_SIZE
 
     def check_interval_s(self) -> float:
         """Returns the time between trials of unwitnessed work that the learner can afford.
@@ -217,7 +236,7 @@ class OwnLearner:
         if now() >= self._rests_until:
             for patience in (1, 2):
                 with suppress(EvaluationHangs):  # The log has the hang, with the child's stack.
-                    return await evaluation_child.evaluate(
+                    found = await evaluation_child.evaluate(
                         self._spec,
                         self._directory,
                         anchors,
@@ -226,13 +245,17 @@ class OwnLearner:
                         patience,
                         self._device,
                     )
+                    self.held_out = found.held_out
+                    self.child_sample_s = found.standard_sample_s
+                    return found
             self._rests_until = now() + REST_S
             logger.warning("for %.0f s nothing is evaluated, not even unwitnessed work", REST_S)
         raise EvaluationHangs("the evaluation process has hung twice")
 
     async def _in_learner(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         """Evaluates in the learner. A failure with the base or the answers becomes a `problem`."""
-        found = Findings(sample_share=wanted.sample_share if self._supports_parts else FULL_SAMPLE)
+        await self._ask_for_size()
+        found = Findings(sample_share=self._supported_share(wanted.sample_share))
         if anchors:
             found = found._replace(merged=await self._score_of(anchors, found.sample_share))
         try:
@@ -252,17 +275,18 @@ class OwnLearner:
             return found._replace(problem=str(error))
         return found
 
-    async def _evaluate_base(self, found: Findings) -> HeldOutScore:
-        """Evaluates the base on the same part of the sample as `found`.
+    def _supported_share(self, sample_share: float) -> float:
+        """Returns the nearest sample that the node's release can evaluate."""
+        if self._supports_examples:
+            return sample_share
+        return min(sample_share, STANDARD_SAMPLE) if self._supports_parts else STANDARD_SAMPLE
 
-        A result on the full sample is cached, and is reused if `found` has the same precision.
-        """
-        if found.sample_share < FULL_SAMPLE:
-            return await self._score_of(await self._base_anchors(), found.sample_share)
-        score = self._full_base_score
+    async def _evaluate_base(self, found: Findings) -> HeldOutScore:
+        """Evaluates the base on the sample of `found`, unless the last result is comparable."""
+        score = self._base_scores.get(found.sample_share)
         if not (score and found.merged and score.precision == found.merged.precision):
-            score = await self._score_of(await self._base_anchors(), FULL_SAMPLE)
-            self._full_base_score = score
+            score = await self._score_of(await self._base_anchors(), found.sample_share)
+            self._base_scores = {found.sample_share: score}
         return score
 
     async def _base_anchors(self) -> list[Vector]:
@@ -273,18 +297,26 @@ class OwnLearner:
         return answers
 
     async def _score_of(self, anchors: Sequence[Vector], sample_share: float) -> HeldOutScore:
-        """Has the learner compute a loss. On the full sample, it also notes the time taken."""
-        if sample_share < FULL_SAMPLE:
+        """Has the learner compute a loss, and notes how long a check takes."""
+        request: bytes = Request.EVALUATE
+        if self._supports_examples:
+            request = Request.EVALUATE_EXAMPLES + SAMPLE_SHARE.pack(sample_share)
+        elif sample_share < STANDARD_SAMPLE:
             request = Request.EVALUATE_PART + SAMPLE_SHARE.pack(sample_share)
-            return (await self._ask(request, anchors)).score
-        reply = await self._ask(Request.EVALUATE, anchors)
-        self._check_s = reply.seconds  # A check also uses the full sample, so it takes as long.
+        reply = await self._ask(request, anchors)
+        if sample_share >= STANDARD_SAMPLE:
+            self._check_s = reply.seconds / sample_share
         return reply.score
 
     async def _ask(self, request: bytes, anchors: Sequence[Vector]) -> IncomingScored:
         """Sends the learner a request with these weights. Raises ConnectionError if it has no
         result."""
-        kinds: list[type[IncomingScored | Refused | Stopping]] = [IncomingScored, Refused, Stopping]
+        kinds: list[type[IncomingScored | Refused | Stopping]] = [
+            IncomingScored,
+            ExamplesScored,
+            Refused,
+            Stopping,
+        ]
         async with evaluation_child.weights_file(self._directory, anchors) as weights:
             reply = await self._reply_to(request, kinds, weights.fileno())
         if reply is None:

@@ -5,11 +5,10 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from p2pdiloco.planning.evaluation import FULL_SAMPLE
-from p2pdiloco_daemon.bootstrap_peer.best_model import Scale, ScoredModel, on_sample
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
+from p2pdiloco_daemon.bootstrap_peer.best_model import Scale, ScoredModel
 from p2pdiloco_daemon.bootstrap_peer.directory import SCORES_FILE, read_model
 from p2pdiloco_daemon.learner.messages import HeldOutScore
-from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation, Sample
 
@@ -18,7 +17,7 @@ _Curve = tuple[tuple[int, float], ...]
 
 
 class Result(BaseModel, frozen=True):
-    """The final results on the full sample, for a run whose curve used only a part of it."""
+    """The final results of a run whose curve used a smaller sample."""
 
     base: HeldOutScore | None
     final: ScoredModel
@@ -42,33 +41,38 @@ class Scores(BaseModel, frozen=True):
     """The precisions of all evaluations so far, in the order of their first use."""
     beaten: tuple[int, int] | None = None
     """The epoch and merge count of the model evaluated last, if the best model is to replace it."""
-    sample_share: float = FULL_SAMPLE
-    """The part of the held-out sample on which `newest`, `base` and the curves were evaluated."""
+    sample_share: float = STANDARD_SAMPLE
+    """The sample on which `newest`, `base` and the curves were evaluated."""
     result: Result | None = None
-    """The result on the full sample, if `newest` was final and was evaluated on only a part."""
+    """The result on a larger sample, if `newest` was final and the run had time for one."""
+    inconclusive: tuple[int, ...] = ()
+    """The tokens of the curve's points that may be better than the best model before them."""
 
     def on_sample(self, sample_share: float) -> "Scores":
-        """Returns these results if they are of this part of the sample, and otherwise empty
-        ones."""
+        """Returns these results if they are of this sample, and otherwise empty ones."""
         if sample_share == self.sample_share:
             return self
         return Scores(sample_share=sample_share)
 
     def fullest_score(self, scored: ScoredModel) -> ScoredModel:
-        """Returns the model with its result on the full sample if known, and otherwise
-        unchanged."""
+        """Returns the model with its result on the largest sample that is known."""
         known = (self.result.final, self.result.best) if self.result else ()
         return next((each for each in known if each and each.has_weights_of(scored)), scored)
 
-    def followed_by(self, scored: ScoredModel) -> "Scores":
+    def followed_by(self, scored: ScoredModel, is_inconclusive: bool = False) -> "Scores":
         """Returns the results with a new model added, and without what described the previous
         one."""
+        curve = _extended(self.curve, scored.tokens, scored.loss)
+        inconclusive = [tokens for tokens, _ in curve[:-1] if tokens in self.inconclusive]
+        if is_inconclusive:
+            inconclusive.append(scored.tokens)
         return Scores(
             newest=scored,
             base=self.base,
             sample_share=self.sample_share,
             precisions=self.precisions,
-            curve=_extended(self.curve, scored.tokens, scored.loss),
+            curve=curve,
+            inconclusive=tuple(inconclusive),
             accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
         )
 
@@ -85,10 +89,10 @@ class Scores(BaseModel, frozen=True):
         return self.model_copy(update={"precisions": precisions})
 
     def scalars(self, score: HeldOutScore, scale: Scale) -> dict[str, float]:
-        """Returns a result by TensorBoard tag. Each precision and sample has its own curve."""
+        """Returns a result by TensorBoard tag. Each precision and partial sample has its own."""
         is_first = score.precision == self.precisions[0]
         name = "held_out" if is_first else f"held_out_{score.precision}"
-        if self.sample_share < FULL_SAMPLE:
+        if self.sample_share < STANDARD_SAMPLE:
             name += f"_on_{100 * self.sample_share:.0f}_percent"
         accuracies = {} if score.accuracy is None else {f"accuracy/{name}": score.accuracy}
         return {f"{scale.name}/{name}": scale.of(score.loss)} | accuracies
@@ -102,6 +106,7 @@ class Scores(BaseModel, frozen=True):
         last_precision = newest.precision if newest else None
         start = ((0, base.loss),) if base else ()
         accuracy_start = ((0, base.accuracy),) if base and base.accuracy is not None else ()
+        curve_num_examples = _num_examples(newest or base)
         if is_final and self.result:
             base = self.result.base
             newest = self.result.final
@@ -116,7 +121,9 @@ class Scores(BaseModel, frozen=True):
             best_loss=best.loss if best else None,
             best_tokens=best.tokens if best else None,
             curve=(*start, *self.curve),
-            curve_sample_share=self.sample_share,
+            curve_sample_share=min(STANDARD_SAMPLE, self.sample_share),
+            curve_num_examples=curve_num_examples,
+            num_examples=_num_examples(newest or base),
             precisions=sorted(self.precisions, key=lambda each: each == last_precision),
             comparison=_comparison(base, newest, scale) if is_final and newest else None,
             samples=(self.samples or ()) if is_final else (),
@@ -126,6 +133,10 @@ class Scores(BaseModel, frozen=True):
 
 def read_scores(directory: Path) -> Scores:
     return read_model(directory / SCORES_FILE, Scores) or Scores()
+
+
+def _num_examples(score: ScoredModel | HeldOutScore | None) -> int | None:
+    return score.num_examples if score and score.num_examples else None
 
 
 def _as_rewards(losses: Evaluation) -> Evaluation:
@@ -148,14 +159,12 @@ def _as_rewards(losses: Evaluation) -> Evaluation:
 def _comparison(base: HeldOutScore | None, final: ScoredModel, scale: Scale) -> str:
     """Returns the sentence that compares the final model with the base."""
     what = scale.title if final.precision == "float32" else f"{scale.title} in {final.precision}"
-    what += on_sample(final.sample_share)
     if base is None:
-        return f"{what}: {scale.of(final.loss):.4f} after training"
+        return f"{what}: {scale.of(final.loss):.4f} after training{final.sample_words}"
     words = f"{what}: {scale.of(base.loss):.4f} before training, {scale.of(final.loss):.4f} after"
     if base.accuracy is not None and final.accuracy is not None:
         words += f"; {scale.accuracy_name}: {base.accuracy:.1%} before, {final.accuracy:.1%} after"
-        if final.num_examples:
-            words += f", on {plural(final.num_examples, 'example')}"
+    words += final.sample_words
     if final.loss > base.loss:
         words += f"; training has made the {scale.name} worse"
     return words

@@ -139,8 +139,8 @@ def _add_run_options(parser: argparse._ActionsContainer) -> None:
         type=count_of("evaluations"),
         metavar="N",
         help="early stopping: end the run for good after N evaluations without a new best; "
-        "evaluations count only if they are at least 5%% of the run apart, so that brief noise "
-        "cannot end it (default: train to the end)",
+        "evaluations count only if they are at least 5%% of the run apart and have enough "
+        "examples to rule out a gain, so that noise cannot end it (default: train to the end)",
     )
     parser.add_argument(
         "--dir",

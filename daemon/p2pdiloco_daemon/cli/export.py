@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.bootstrap_peer.best_model import best_path, on_sample
+from p2pdiloco_daemon.bootstrap_peer.best_model import best_path
 from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
 from p2pdiloco_daemon.cli.runs.freshness import newest_peer, saved_progress, why_not_final
 from p2pdiloco_daemon.cli.runs.local_runs import (
@@ -234,7 +234,7 @@ def _tell_evaluation(
         when = f"at {evaluation.tokens:,} {saved_progress(source, local).unit}s"
         result = scale.with_unit(evaluation.loss) + scale.and_accuracy(evaluation.accuracy)
         # The scale names what the run is measured by, such as a loss or a reward.
-        print(f"{scale.title}: {result}{on_sample(evaluation.sample_share)}, {when}")
+        print(f"{scale.title}: {result}{evaluation.sample_words}, {when}")
         if evaluation.is_average:
             print("it is an average of the merged models up to then")
     elif not is_brief():  # With brief output, `train` has just shown this model's result.

@@ -412,8 +412,7 @@ def _stored_evaluation(
     if known is None:
         return None
     known = scores.fullest_score(known)
-    words = _describe_evaluation(exported.scale, known.loss, known.accuracy)
-    words += on_sample(known.sample_share)
+    words = _describe_evaluation(exported.scale, known.loss, known.accuracy, known.sample_words)
     return words if known.precision == "float32" else f"{words}, in {known.precision}"
 
 
@@ -447,11 +446,11 @@ def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device
 
 
 def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:
-    """Evaluates the model as the bootstrap peer does, and returns the result in words."""
+    """Evaluates the model on the smallest sample for a result, and returns that in words."""
     try:
         model = load_to_evaluate(task, room_to_evaluate(task.spec, device))
         set_weights(model, task.spec, anchors)
-        evaluation = task.score(model)
+        evaluation = task.score_part(model, task.held_out_size().least_result_share)
     except (NoRoom, MemoryError, RuntimeError) as error:
         if not (isinstance(error, NoRoom) or is_out_of_memory(error)):
             raise
@@ -459,8 +458,11 @@ def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto
     if evaluation is None:
         return "none, since the run's task has no evaluation"
     accuracy = None if math.isnan(evaluation.accuracy) else evaluation.accuracy
-    return _describe_evaluation(Scale.of_run(task.spec), evaluation.nats_per_token, accuracy)
+    sample = on_sample(evaluation.num_examples)
+    return _describe_evaluation(
+        Scale.of_run(task.spec), evaluation.nats_per_token, accuracy, sample
+    )
 
 
-def _describe_evaluation(scale: Scale, loss: float, accuracy: float | None) -> str:
-    return f"{scale.with_unit(loss)}{scale.and_accuracy(accuracy)}, on a fixed sample"
+def _describe_evaluation(scale: Scale, loss: float, accuracy: float | None, sample: str) -> str:
+    return f"{scale.with_unit(loss)}{scale.and_accuracy(accuracy)}{sample or ', on a fixed sample'}"

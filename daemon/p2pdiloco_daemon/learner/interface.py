@@ -51,7 +51,7 @@ class Evaluator(Protocol):
     """Evaluates the model between steps."""
 
     def score(self, sample_share: float = 1.0) -> "Score | None":
-        """Evaluates this fraction of the held-out sample. Returns None if there is no result."""
+        """Evaluates this multiple of the standard sample. Returns None if there is no result."""
 
     def answers(self) -> Answers | None:
         """Returns answers to held-out prompts, or None if this learner cannot generate them."""

@@ -25,7 +25,7 @@ import numpy as np
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.planning.evaluation import FULL_SAMPLE
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
@@ -378,7 +378,7 @@ class Learner(Supervisor[Command, Message]):
         return reply.score
 
     async def evaluate_anchors(
-        self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float = FULL_SAMPLE
+        self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float = STANDARD_SAMPLE
     ) -> IncomingScored:
         """Has the learner evaluate these anchors, or answer held-out prompts with them.
 

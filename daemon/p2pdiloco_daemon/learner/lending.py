@@ -6,6 +6,7 @@ request, as the descriptor of a file of float32 values.
 """
 
 import asyncio
+import math
 import mmap
 import os
 import socket
@@ -19,10 +20,11 @@ from pathlib import Path
 import numpy as np
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.planning.evaluation import FULL_SAMPLE, Costs
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, Costs
 from p2pdiloco_daemon.learner.handshake import Refused
 from p2pdiloco_daemon.learner.learner import Learner, StoppedError
 from p2pdiloco_daemon.learner.listener import listening
+from p2pdiloco_daemon.learner.messages import ExamplesScored
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
@@ -32,7 +34,7 @@ STARTING = b"0"
 READY = b"1"
 FAILING = b"2"
 BUSY = b"3"
-"""The learner is running, but its time budget does not cover an evaluation on the full sample."""
+"""The learner is running, but its time budget does not cover the standard sample."""
 
 BEAT_S = 0.5
 UNUSED_S = 600.0
@@ -52,10 +54,15 @@ class Request(bytes, Enum):
     also `ANSWERS`."""
     ANSWERS = b"a"
     EVALUATE_PART = b"p"
-    """Like `EVALUATE`, but followed by the fraction of the sample, packed as `SAMPLE_SHARE`."""
+    """Like `EVALUATE`, but followed by the size of the sample, packed as `SAMPLE_SHARE`."""
     COSTS = b"c"
     """Asks for the learner's `Costs`. A node of 0.5.0 or earlier disconnects instead, and does not
     know `EVALUATE_PART` either."""
+    EVALUATE_EXAMPLES = b"e"
+    """Like `EVALUATE_PART`, but `ExamplesScored` answers."""
+    SIZE = b"n"
+    """Asks for the `HeldOutSize`. A node of 0.6.0 or earlier disconnects instead. It knows neither
+    `EVALUATE_EXAMPLES` nor samples above the standard one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +106,9 @@ class Lender:
                 await send(connection, reply)
             if request == Request.COSTS:
                 await send(connection, pack(self._costs()))
+            if request == Request.SIZE:
+                held_out = self.learner.evaluations.held_out if self.learner else UNKNOWN_SIZE
+                await send(connection, pack(held_out))
             if request == Request.WATCH:
                 await self._send_beats(connection)
 
@@ -118,7 +128,7 @@ class Lender:
 
     def _costs(self) -> Costs:
         if self.learner is None:
-            return Costs(elapsed_s=0.0, spent_s=0.0, full_sample_s=0.0)
+            return Costs(elapsed_s=0.0, spent_s=0.0, standard_sample_s=0.0)
         return self.learner.evaluations.account.costs(asyncio.get_running_loop().time())
 
     def _health(self) -> bytes:
@@ -126,7 +136,7 @@ class Lender:
             return FAILING
         if not (self.learner and self.learner.is_up):
             return STARTING
-        return READY if self._costs().affords(FULL_SAMPLE) else BUSY
+        return READY if self._costs().affords(STANDARD_SAMPLE) else BUSY
 
     async def _reply(self, request: bytes, fd: int) -> bytes:
         """Evaluates the weights in the file `fd`, closes it, and returns the packed reply."""
@@ -139,6 +149,8 @@ class Lender:
             result = await self.learner.evaluate_anchors(
                 anchors, wants_answers, _sample_share(request)
             )
+            if isinstance(result, ExamplesScored) and request[:1] != Request.EVALUATE_EXAMPLES:
+                result = result.without_examples()
             return pack(result)
         except StoppedError:
             return pack(Stopping())
@@ -164,10 +176,10 @@ def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
 
 
 def _sample_share(request: bytes) -> float:
-    """Returns the requested fraction of the sample. Raises ValueError or struct.error."""
-    if request[:1] != Request.EVALUATE_PART:
-        return FULL_SAMPLE
+    """Returns the requested size of the sample. Raises ValueError or struct.error."""
+    if request[:1] not in (Request.EVALUATE_PART, Request.EVALUATE_EXAMPLES):
+        return STANDARD_SAMPLE
     sample_share: float = SAMPLE_SHARE.unpack(request[1:])[0]
-    if not 0 < sample_share <= FULL_SAMPLE:
-        raise ValueError(f"a part of the sample is above 0 and at most 1, got {sample_share}")
+    if not 0 < sample_share < math.inf:
+        raise ValueError(f"the size of a sample is positive and finite, got {sample_share}")
     return sample_share

@@ -6,7 +6,9 @@ The decision itself is made by `p2pdiloco.planning.evaluation`.
 import math
 
 from p2pdiloco.planning.evaluation import (
-    FULL_SAMPLE,
+    STANDARD_SAMPLE,
+    UNKNOWN_SIZE,
+    HeldOutSize,
     LocalFacts,
     TimeAccount,
     next_local_evaluation,
@@ -19,6 +21,7 @@ class LocalEvaluations:
 
     def __init__(self, every_steps: int, has_own_data: bool) -> None:
         self.account = TimeAccount()
+        self.held_out = UNKNOWN_SIZE
         self.is_lent = False
         """Whether the learner also evaluates for a bootstrap peer."""
         self._every_steps = every_steps
@@ -43,8 +46,9 @@ class LocalEvaluations:
                 return self._decide(now, lacks_base=False)
             case messages.SampleCounted():
                 self.account.sample_tokens = message.num_tokens
+                self.held_out = HeldOutSize(*message.held_out)
             case messages.Evaluated():
-                self.account.charge(message.seconds, FULL_SAMPLE)
+                self.account.charge(message.seconds, STANDARD_SAMPLE)
                 self._begin_period(now)
         return False
 
@@ -52,6 +56,7 @@ class LocalEvaluations:
         """Returns whether an evaluation should start now, and if so, begins a new period."""
         facts = LocalFacts(
             costs=self.account.costs(now),
+            held_out=self.held_out,
             lacks_base=lacks_base,
             is_lent=self.is_lent,
             has_stepped_enough=self._num_steps >= self._every_steps,

@@ -202,6 +202,7 @@ class LearnerProcess:
             predictions=self._evaluator.predictions(),
             loss_per_token=score.nats_per_token,
             accuracy=score.accuracy,
+            num_examples=score.num_examples,
         )
 
     def _evaluate_incoming(self, command: messages.ScoreIncoming) -> messages.IncomingScored:
@@ -215,11 +216,12 @@ class LearnerProcess:
             return messages.IncomingScored(math.nan, was_scored=True, answers=json.dumps(answers))
         if score is None:
             return messages.IncomingScored(math.nan, was_scored=False)
-        return messages.IncomingScored(
+        return messages.ExamplesScored(
             score.nats_per_token,
             was_scored=True,
             accuracy=score.accuracy,
             num_examples=score.num_examples,
+            examples=json.dumps(score.reported_examples()),
         )
 
     def _step(self) -> None:

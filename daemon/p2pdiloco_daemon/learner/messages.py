@@ -15,14 +15,17 @@ Some messages serve one kind of run. `EndRound` and `Blend` are for gossip. `Lea
 own training loop in place of the learner process.
 """
 
+import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, astuple, dataclass
 from itertools import accumulate, starmap
 from typing import NamedTuple
 
 import msgpack
 
+from p2pdiloco.learn.paired_losses import ExampleLoss
+from p2pdiloco.planning.evaluation import UNKNOWN_SIZE
 from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 
@@ -50,6 +53,8 @@ class HeldOutScore(NamedTuple):
     accuracy: float | None = None
     precision: str = "float32"
     num_examples: int = 0
+    examples: tuple[ExampleLoss, ...] = ()
+    """The loss of each example, if the task reports them."""
 
 
 # Commands, from the daemon to the learner.
@@ -211,7 +216,7 @@ class ScoreIncoming:
     wants_answers: bool = False
     """Whether to answer held-out prompts instead of computing the loss."""
     sample_share: float = 1.0
-    """The fraction of the held-out sample to evaluate."""
+    """The size of the sample, relative to the standard one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -364,9 +369,12 @@ class SnapshotRefused:
 
 @dataclass(frozen=True, slots=True)
 class SampleCounted:
-    """Reports the tokens in the full held-out sample, counted as in a step. It follows `Ready`."""
+    """Reports the size of the held-out data. It follows `Ready`."""
 
     num_tokens: int
+    """The tokens in the standard sample, counted as in a step."""
+    held_out: tuple[int, int, bool] = astuple(UNKNOWN_SIZE)
+    """The fields of a `HeldOutSize`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,6 +391,7 @@ class Evaluated:
     """The loss in nats per predicted token, which is the unit of the training loss."""
     accuracy: float = math.nan
     """The share of held-out examples that a classifier gets right."""
+    num_examples: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,6 +414,24 @@ class IncomingScored:
     def score(self) -> HeldOutScore:
         accuracy = None if math.isnan(self.accuracy) else self.accuracy
         return HeldOutScore(self.loss, accuracy, self.precision, self.num_examples)
+
+
+@dataclass(frozen=True, slots=True)
+class ExamplesScored(IncomingScored):
+    """An `IncomingScored` with each example's loss, which releases before 0.7.0 cannot read."""
+
+    examples: str = "[]"
+    """A list of `ExampleLoss` as JSON."""
+
+    @property
+    def score(self) -> HeldOutScore:
+        examples = tuple(ExampleLoss(*each) for each in json.loads(self.examples))
+        return self.without_examples().score._replace(examples=examples)
+
+    def without_examples(self) -> IncomingScored:
+        values = asdict(self)
+        del values["examples"]
+        return IncomingScored(**values)
 
 
 @dataclass(frozen=True, slots=True)
@@ -539,6 +566,7 @@ Notice = (
     | SampleCounted
     | Evaluated
     | IncomingScored
+    | ExamplesScored
     | ShardOpened
     | Fitted
     | Remarked

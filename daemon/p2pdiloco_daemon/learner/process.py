@@ -18,7 +18,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -257,7 +257,8 @@ def _lead(
     control.post(
         messages.Ready(size, _describe_devices(start), trainer.num_steps, local.overhead_s)
     )
-    control.post(messages.SampleCounted(local.task.score_tokens()))
+    held_out = astuple(local.task.held_out_size())
+    control.post(messages.SampleCounted(local.task.score_tokens(), held_out))
     changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)
     changes.report()
     process = LearnerProcess(

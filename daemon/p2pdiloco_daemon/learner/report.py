@@ -213,6 +213,7 @@ class LearnerReport(view.Learner):
         match event:
             case messages.Evaluated():
                 self.held_out_loss = event.loss
+                self.held_out_examples = event.num_examples or None
                 self.evaluation_s += event.seconds
                 self.held_out.add(event.step, event.loss)
                 self.held_out_loss_per_token = event.loss_per_token

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
-from p2pdiloco.planning.evaluation import FORWARD_SHARE
+from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.storage.files import read_small, warn_skipped, write_whole
 
@@ -20,15 +20,23 @@ class EvaluationForecast(BaseModel, frozen=True):
     run_s: float
     """The duration of the run, if the members that it waits for are as fast as this machine."""
     full_sample_s: float
-    """The time that this machine takes to evaluate the model on the whole held-out sample."""
+    """The time that this machine takes to evaluate the model on the standard sample."""
+    held_out: HeldOutSize = UNKNOWN_SIZE
 
 
-def keep_forecast(spec: RunSpec, directory: Path, token_s: float, sample_tokens: int) -> None:
+def keep_forecast(
+    spec: RunSpec,
+    directory: Path,
+    token_s: float,
+    sample_tokens: int,
+    held_out: HeldOutSize = UNKNOWN_SIZE,
+) -> None:
     """Writes the forecast for a run with an end. `token_s` is the training time per token."""
     assert spec.end_tokens
     forecast = EvaluationForecast(
         run_s=spec.end_tokens * token_s / max(1, spec.sync.wait_for),
         full_sample_s=FORWARD_SHARE * sample_tokens * token_s,
+        held_out=held_out,
     )
     write_whole(directory / _FILE, forecast.model_dump_json().encode(), ())
 

@@ -59,6 +59,8 @@ class Figure:
     """A section of the status whose presence hides this figure."""
     optional: bool | Literal["for scripts"] = False
     """Whether the figure is left out while it has no value, because it may never get one."""
+    sample: str = ""
+    """The name of a field with the number of examples behind the value, which ends the note."""
 
 
 def in_unit(text: str, unit: str) -> str:
@@ -152,6 +154,9 @@ def _row(figure: Figure, name: str, values: JsonObject, unit: str) -> JsonObject
     """Returns the label, text, note and tone with which the field `name` is shown."""
     level = values[name] if isinstance(values[name], int | float) else -inf
     note = _UnitFormatter().fill(in_unit(figure.note, unit), values)
+    num_examples = values.get(figure.sample)
+    if note and num_examples and values[name] is not None:
+        note += f", on {plural(num_examples, 'example')}"
     bound = figure.warn_above
     warn_above = values[bound] if isinstance(bound, str) else bound
     tone = ""

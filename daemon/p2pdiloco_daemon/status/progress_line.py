@@ -201,14 +201,19 @@ def losses_of(status: Status) -> Iterator[str]:
     """
     if status.overview:
         evaluation = status.overview.evaluation
+        count = evaluation.num_examples
+        sample = f" on {plural(count, 'example')}" if count else ""
         if evaluation.curve:
             tokens, loss = evaluation.curve[-1]
-            yield f"{status.run.scored_on} loss {loss:.3f}{'' if tokens else ' at the start'}"
+            if evaluation.loss is not None:  # The final result may be of more examples.
+                loss = evaluation.loss
+            when = "" if tokens else " at the start"
+            yield f"{status.run.scored_on} loss {loss:.3f}{sample}{when}"
         if evaluation.accuracy is not None:
             yield f"{status.run.accuracy_name} {evaluation.accuracy:.0%}"
         if evaluation.reward_curve:
             tokens, reward = evaluation.reward_curve[-1]
-            yield f"held-out reward {reward:.3f}{'' if tokens else ' at the start'}"
+            yield f"held-out reward {reward:.3f}{sample}{'' if tokens else ' at the start'}"
     elif status.learning:
         if status.learning.reward is not None:
             yield f"reward {status.learning.reward:.3f}"

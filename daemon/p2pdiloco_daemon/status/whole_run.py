@@ -154,6 +154,7 @@ class Evaluation:
             "headline",
             "at {curve:last_step} tokens",
             "not measured",
+            sample="num_examples",
             unless="learning",
             optional="for scripts",
         ),
@@ -166,13 +167,21 @@ class Evaluation:
             "percent",
             "headline",
             "at {accuracy_curve:last_step} tokens",
+            sample="num_examples",
             optional=True,
         ),
     ] = None
     base_loss: Annotated[
         float | None,
         Metric("run_base_held_out_loss_per_token", "Held-out loss before training."),
-        Figure("Before training", ".3f", "headline", "held-out loss", optional=True),
+        Figure(
+            "Before training",
+            ".3f",
+            "headline",
+            "held-out loss",
+            optional=True,
+            sample="num_examples",
+        ),
     ] = None
     best_loss: Annotated[
         float | None,
@@ -183,6 +192,7 @@ class Evaluation:
             "headline",
             "at {best_tokens:count} tokens",
             "none kept",
+            sample="num_examples",
             unless="learning",
             optional="for scripts",
         ),
@@ -195,6 +205,7 @@ class Evaluation:
             ".3f",
             "headline",
             "at {reward_curve:last_step} tokens",
+            sample="num_examples",
             optional=True,
         ),
     ] = None
@@ -202,7 +213,14 @@ class Evaluation:
     best_reward: Annotated[
         float | None,
         Metric("run_best_held_out_reward", "Held-out reward of the best model kept."),
-        Figure("Best reward", ".3f", "headline", "at {best_tokens:count} tokens", optional=True),
+        Figure(
+            "Best reward",
+            ".3f",
+            "headline",
+            "at {best_tokens:count} tokens",
+            optional=True,
+            sample="num_examples",
+        ),
     ] = None
     reward_curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, reward), from the model before training on."""
@@ -211,9 +229,13 @@ class Evaluation:
     """(tokens merged, loss)."""
     accuracy_curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, accuracy)."""
+    num_examples: int | None = None
+    """The number of examples behind the losses and the accuracy, if the task counts them. They are
+    those of the curves, until the final result replaces them."""
+    curve_num_examples: int | None = None
+    """The number of examples behind each point of the curves."""
     curve_sample_share: float = 1.0
-    """The share of the held-out sample on which the curves are evaluated, which is below 1 in a
-    short run. The losses above use that share too, until the final result replaces them."""
+    """The share of the standard sample that the curves cover, which is below 1 in a short run."""
     schedule: str | None = None
     """Why an evaluation is running now, or why none is."""
     problem: str | None = None

@@ -53,6 +53,7 @@ class Learner:
             "headline",
             note="nats per token, at step {held_out_per_token_curve:last_step}",
             fallback="nats per token",
+            sample="held_out_examples",
             unless="learning",
             optional="for scripts",
         ),
@@ -65,6 +66,7 @@ class Learner:
             "percent",
             "headline",
             note="at step {held_out_accuracy_curve:last_step}",
+            sample="held_out_examples",
             optional=True,
         ),
     ] = None
@@ -93,6 +95,8 @@ class Learner:
         Figure("Training loss", ".3f", optional="for scripts"),
     ] = None
     held_out_loss: Annotated[float | None, Metric("held_out_loss", "Nats per byte.")] = None
+    held_out_examples: int | None = None
+    """The number of examples on which this node evaluates its own model."""
     learning_rate: Annotated[
         float | None, Metric("step_learning_rate", "AdamW's rate in the last inner step.")
     ] = None

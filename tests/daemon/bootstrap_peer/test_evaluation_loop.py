@@ -12,8 +12,15 @@ import numpy as np
 import pytest
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.evaluation import FORWARD_SHARE, Costs, TimeAccount
+from p2pdiloco.planning.evaluation import (
+    FORWARD_SHARE,
+    UNKNOWN_SIZE,
+    Costs,
+    HeldOutSize,
+    TimeAccount,
+)
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.bootstrap_peer.best_model import best_path, read_best
 from p2pdiloco_daemon.bootstrap_peer.curves import CurveWriter
@@ -25,13 +32,13 @@ from p2pdiloco_daemon.bootstrap_peer.evaluation_child import (
 )
 from p2pdiloco_daemon.bootstrap_peer.evaluation_loop import EvaluationLoop
 from p2pdiloco_daemon.bootstrap_peer.evaluator import Evaluator
-from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
+from p2pdiloco_daemon.bootstrap_peer.scores import Scores, read_scores
 from p2pdiloco_daemon.learner.messages import HeldOutScore
 from tests.daemon.bootstrap_peer.test_evaluator import BASE_LOSS, SAMPLES, Run
 
 STEP_S = 2.0
 STEP_TOKENS = 100
-FULL_SAMPLE_S = 13.0
+STANDARD_SAMPLE_S = 13.0
 """About what SmolLM2-135M takes on one core."""
 PART_BIAS = 0.5
 """A part of the sample has a higher loss, so that a comparison across samples would show."""
@@ -46,7 +53,7 @@ class TrainingRun(Run):
     def __init__(self, directory: Path, curves: CurveWriter) -> None:
         super().__init__(directory, curves)
         self.uses_child = False
-        self.full_sample_s = FULL_SAMPLE_S
+        self.standard_sample_s = STANDARD_SAMPLE_S
         self.misjudged_by = 1.0
         """The time that the steps predict for an evaluation, over its true time."""
         self.loss_on_part: Callable[[float], float] = lambda loss: loss + PART_BIAS
@@ -59,7 +66,7 @@ class TrainingRun(Run):
         self._random = Random(0)
 
     def train(self, losses: Sequence[float], num_planned: int = 0, ends: bool = True) -> Evaluator:
-        predicted_s = self.misjudged_by * self.full_sample_s
+        predicted_s = self.misjudged_by * self.standard_sample_s
         self.account = TimeAccount()
         self.account.sample_tokens = round(predicted_s / FORWARD_SHARE / STEP_S * STEP_TOKENS)
         self.node.condition = Condition.FOLLOWING
@@ -73,7 +80,9 @@ class TrainingRun(Run):
             self.ended_at = asyncio.get_running_loop().time()
             async with self._learner:
                 self.node.condition = Condition.FINISHED if ends else Condition.FOLLOWING
-            await asyncio.sleep(20 * self.full_sample_s if ends else 0)
+            await asyncio.sleep(
+                20 * self.held_out.whole_share * self.standard_sample_s + 60 if ends else 0
+            )
 
         return self.play(scene)
 
@@ -98,7 +107,7 @@ class TrainingRun(Run):
         )
 
     async def _evaluate_loss(self, loss: float, wanted: EvaluationOptions) -> HeldOutScore:
-        seconds = wanted.sample_share * self.full_sample_s * self._random.uniform(0.9, 1.1)
+        seconds = wanted.sample_share * self.standard_sample_s * self._random.uniform(0.9, 1.1)
         async with self._learner:
             await asyncio.sleep(seconds)
         self.account.charge(seconds, wanted.sample_share)
@@ -126,14 +135,14 @@ def overfitting(num_steps: int) -> list[float]:
 
 
 @pytest.mark.parametrize(
-    ("full_sample_s", "misjudged_by"),
-    [*product([0.5, 5, FULL_SAMPLE_S], [0.8, 1, 3]), (22, 1)],
+    ("standard_sample_s", "misjudged_by"),
+    [*product([0.5, 5, STANDARD_SAMPLE_S], [0.8, 1, 3]), (22, 1)],
 )
 @pytest.mark.parametrize("run_s", [120, 300, 480, 540, 620, 1800])
 def test_a_run_of_two_minutes_or_more_gets_the_base_early_and_four_points_within_its_budget(
-    run: TrainingRun, run_s: float, full_sample_s: float, misjudged_by: float
+    run: TrainingRun, run_s: float, standard_sample_s: float, misjudged_by: float
 ) -> None:
-    run.full_sample_s = full_sample_s
+    run.standard_sample_s = standard_sample_s
     run.misjudged_by = misjudged_by
     curve = run.train(falling(round(run_s / STEP_S)), ends=False).status().curve
     assert curve[0][0] == 0 and len(curve) >= 1 + 4
@@ -193,7 +202,7 @@ def test_a_model_that_is_better_only_on_a_part_of_the_sample_replaces_nothing(
     assert read_best(run.directory, [1])[1][0][0] == status.best_loss == 2
 
 
-def test_a_result_that_lacks_the_full_sample_says_so(
+def test_a_result_that_lacks_the_standard_sample_says_so(
     run: TrainingRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def evaluate(anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
@@ -204,7 +213,7 @@ def test_a_result_that_lacks_the_full_sample_says_so(
     monkeypatch.setattr(run, "evaluate", evaluate)
     evaluator = run.train(overfitting(60))
     status = evaluator.status()
-    assert "% of the sample: 9.5000 before training, 6.5000 after" in status.comparison
+    assert "9.5000 before training, 6.5000 after, on 9% of the sample" in status.comparison
     assert "no memory" in status.comparison_problem
     assert evaluator.is_up_to_date and not status.earlier_model
 
@@ -239,6 +248,67 @@ def test_a_single_mistake_among_few_examples_is_no_jump(
     evaluator._scores = evaluator._scores.model_copy(update={"newest": newest})
     evaluator._retention = SimpleNamespace(best=SimpleNamespace(version=1, loss=0.15))
     assert bool(evaluator.status().jump) == has_jumped
+
+
+class LongChats(TrainingRun):
+    """Has 100 held-out chats, of which two are the standard sample."""
+
+    SIZE = HeldOutSize(2, 100)
+    spread = 0.1
+    """A loss above 1 is this much higher on half of the chats, and lower on the rest."""
+
+    async def _evaluate_loss(self, loss: float, wanted: EvaluationOptions) -> HeldOutScore:
+        await super()._evaluate_loss(loss, wanted)
+        self.held_out = self.SIZE
+        count = self.SIZE.count(wanted.sample_share)
+        spread = self.spread if loss > 1 else 0
+        examples = tuple(ExampleLoss(loss + spread * (-1) ** n, 1500) for n in range(count))
+        return HeldOutScore(loss, num_examples=count, examples=examples)
+
+
+@pytest.fixture
+def chats(run: TrainingRun) -> LongChats:
+    chats = LongChats(run.directory, run.curves)
+    chats.held_out = chats.SIZE
+    chats.standard_sample_s = 4.0
+    return chats
+
+
+@pytest.mark.parametrize(("run_s", "num_examples"), [(300, 16), (3600, 100)])
+def test_long_chats_are_judged_on_as_many_as_the_run_affords(
+    chats: LongChats, run_s: int, num_examples: int
+) -> None:
+    half = round(run_s / STEP_S / 2)
+    chats.train([1.0] * half + [1.3] * half)
+    status = chats.follow([None]).status()  # as after a restart
+    assert status.curve_num_examples < status.num_examples == num_examples
+    assert status.comparison.endswith(f"1.3000 after, on {num_examples} examples")
+    assert f"(held-out loss 1.0000, on {num_examples} examples)" in status.earlier_model
+    assert chats.shares_of_time[-1][1] <= (0.10 if run_s < 600 else 0.05)
+
+
+def test_a_peer_whose_first_evaluation_is_the_last_still_uses_enough_examples(
+    chats: LongChats,
+) -> None:
+    chats.held_out = UNKNOWN_SIZE
+    assert chats.train([1.0]).status().num_examples == 16
+
+
+@pytest.mark.parametrize(("spread", "is_counted"), [(0.01, True), (1.0, False)])
+def test_a_rise_within_the_noise_uses_up_no_patience(
+    chats: LongChats, spread: float, is_counted: bool
+) -> None:
+    chats.standard_sample_s = 0.1
+    chats.spread = spread
+    chats.train([*np.linspace(1.0, 0.99, 50), *[1.05] * 100], ends=False)
+    assert bool(chats.follow([]).num_evaluations_since_best) == is_counted
+
+
+def test_scores_of_0_6_open() -> None:
+    stored = """{"base": [9.0, null, "float32", 4], "curve": [[100, 2.0]], "sample_share": 0.5,
+        "newest": {"versions": [1], "digests": ["a"], "tokens": 100, "loss": 2.0}}"""
+    scores = Scores.model_validate_json(stored)
+    assert scores.base == HeldOutScore(9.0, num_examples=4) and scores.newest.examples == ()
 
 
 class Children(Run):

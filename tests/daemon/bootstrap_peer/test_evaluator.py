@@ -19,7 +19,13 @@ from p2pdiloco.features import features_of
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.evaluation import LONG_RUN_SHARE, POINT_PERIOD_S, Costs, TimeAccount
+from p2pdiloco.planning.evaluation import (
+    LONG_RUN_SHARE,
+    POINT_PERIOD_S,
+    UNKNOWN_SIZE,
+    Costs,
+    TimeAccount,
+)
 from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
@@ -70,6 +76,8 @@ class Run:
         self.members: list[tuple[None, SimpleNamespace]] = []
         self.num_base_scores = 0
         self.uses_child = True
+        self.held_out = UNKNOWN_SIZE
+        self.child_sample_s = 0.0
         self.fails_at: str | None = None
         self.precision, self.is_learner_starting = "float32", False
         self.account = TimeAccount()
@@ -352,7 +360,7 @@ def test_a_learner_that_starts_does_not_pay_for_the_scores_of_the_child(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def learner_costs() -> Costs:
-        return Costs(elapsed_s=1000, spent_s=0, full_sample_s=SCORE_S)
+        return Costs(elapsed_s=1000, spent_s=0, standard_sample_s=SCORE_S)
 
     def merge(loss: float) -> None:
         run.uses_child = loss == 4

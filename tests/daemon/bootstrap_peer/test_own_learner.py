@@ -15,6 +15,9 @@ import numpy as np
 import pytest
 
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import (
+    HeldOutSize,
+)
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_daemon.bootstrap_peer import evaluation_child, own_learner
 from p2pdiloco_daemon.bootstrap_peer.evaluation_child import EvaluationOptions, Findings
@@ -23,7 +26,7 @@ from p2pdiloco_daemon.learner import lending
 from p2pdiloco_daemon.learner.learner import StoppedError
 from p2pdiloco_daemon.learner.lending import SAMPLE_SHARE, Lender, Request
 from p2pdiloco_daemon.learner.local_evaluations import LocalEvaluations
-from p2pdiloco_daemon.learner.messages import HeldOutScore, IncomingScored
+from p2pdiloco_daemon.learner.messages import ExamplesScored, HeldOutScore, IncomingScored
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 
 pytestmark = pytest.mark.loopback
@@ -42,6 +45,7 @@ class Machine:
         self.may_end.set()
         self.num_children = self.num_asked = 0
         self.precision = "4bit"
+        self.examples = "[]"
         self.sample_shares: list[float] = []
 
     async def child(self, *_: object) -> Findings:
@@ -57,7 +61,14 @@ class Machine:
         await self.may_end.wait()
         loss = float(anchors[1][-1])
         answers = json.dumps([("?", str(loss), False)]) if wants_answers else ""
-        return IncomingScored(loss, True, answers=answers, precision=self.precision, seconds=3.0)
+        return ExamplesScored(
+            loss,
+            True,
+            examples=self.examples,
+            answers=answers,
+            precision=self.precision,
+            seconds=3.0,
+        )
 
     @asynccontextmanager
     async def node(self, is_up: bool = True) -> AsyncIterator[Lender]:
@@ -161,7 +172,7 @@ def test_the_node_tells_its_costs_and_evaluates_the_part_that_is_asked_for(play:
             assert lender.learner.evaluations.is_lent
             lender.learner.evaluations.account.charge(3.0, sample_share=0.25)
             costs = await machine.own.learner_costs()
-            assert (costs.spent_s, costs.full_sample_s) == (3, 12) and not costs.affords(0.25)
+            assert (costs.spent_s, costs.standard_sample_s) == (3, 12) and not costs.affords(0.25)
             found = await machine.own.evaluate(
                 MODEL, EvaluationOptions(base=True, sample_share=0.25)
             )
@@ -204,7 +215,35 @@ def test_a_released_node_evaluates_the_full_sample_when_its_beats_allow(
             found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=0.25))
             assert found.sample_share == 1 and machine.sample_shares == [1]
 
-    released = Stub(WATCH=b"w", EVALUATE=b"s", ANSWERS=b"a", COSTS=b"?")  # a node hangs up on this
+    # A node hangs up on a request that it does not know.
+    released = Stub(WATCH=b"w", EVALUATE=b"s", ANSWERS=b"a", COSTS=b"?", SIZE=b"?")
+    monkeypatch.setattr(own_learner, "Request", released)
+    play(scene)
+
+
+def test_the_examples_losses_go_only_to_a_peer_that_asks_for_them(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        machine.examples = "[[2.0, 7]]"
+        async with machine.node() as lender:
+            lender.learner.evaluations.held_out = HeldOutSize(2, 20)
+            found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=8.0))
+            assert found.merged.examples == ((2.0, 7),) and machine.sample_shares == [8]
+            assert machine.own.held_out == HeldOutSize(2, 20)
+            assert type(await machine.own._ask(Request.EVALUATE, MODEL)) is IncomingScored
+
+    play(scene)
+
+
+def test_a_node_of_0_6_is_asked_for_no_more_than_the_standard_sample(
+    play: Play, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node():
+            for wanted, given in ((0.25, 0.25), (8.0, 1.0)):
+                found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=wanted))
+                assert found.sample_share == machine.sample_shares[-1] == given
+
+    released = Stub(WATCH=b"w", EVALUATE=b"s", EVALUATE_PART=b"p", SIZE=b"?")
     monkeypatch.setattr(own_learner, "Request", released)
     play(scene)
 

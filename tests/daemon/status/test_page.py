@@ -433,6 +433,9 @@ def test_a_page_without_an_evaluation_says_what_it_waits_for(page: Page, node: S
     expect(page.locator(why)).not_to_contain_text("of the sample")
     shows(page, node, owner(curve=[(0, 5.0)], curve_sample_share=0.25))
     expect(page.locator(why)).to_contain_text("measured on 25 % of the sample")
+    shows(page, node, owner(curve=[(0, 5.0)], loss=1.0, curve_num_examples=4, num_examples=16))
+    expect(page.locator(why)).to_contain_text("on 4 examples, and the final result on 16.")
+    expect(page.locator("body")).to_contain_text("tokens, on 16 examples")
 
 
 def say(page: Page, text: str) -> None:

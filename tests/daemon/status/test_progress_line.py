@@ -85,6 +85,13 @@ def test_the_bootstrap_peer_shows_the_held_out_loss_and_the_speed() -> None:
     assert " left, 200 target tokens/s, held-out loss 2.500, 2 members: " in line
 
 
+def test_the_line_shows_the_final_result_and_counts_its_examples() -> None:
+    status = bootstrap_peer().reporter.status()
+    result = replace(status.overview.evaluation, loss=2.75, num_examples=16, curve_num_examples=2)
+    status = replace(status, overview=replace(status.overview, evaluation=result))
+    assert "held-out loss 2.750 on 16 examples, " in line_of(status)
+
+
 def test_the_bootstrap_peer_of_train_shows_the_loss_of_its_own_node_too() -> None:
     reporter = bootstrap_peer().reporter
     reporter.owner_view.own.take(NodeNews(is_training=True), 0)

@@ -45,7 +45,8 @@ learning.drift learning.dropped learning.episodes learning.learnt_from learning.
 learning.step learning.alike_share learning.answer_tokens learning.curves learning.cut_share
 learning.scores learning.steps_unlearnt
 learner.compute_queued_s learner.compute_s
-learner.device learner.evaluation_s learner.held_out_loss learner.last_error learner.loss
+learner.device learner.evaluation_s
+learner.held_out_examples learner.held_out_loss learner.last_error learner.loss
 learner.learning_rate
 learner.fit.gradient_checkpointing learner.fit.micro_batch_size learner.fit.precision
 learner.fit.reason learner.fit.words learner.held_out_loss_per_token learner.num_parameters
@@ -107,6 +108,7 @@ members[].invite_name orders[].issued_at orders[].kind orders[].number orders[].
 """
 OVERVIEW_KEYS = """
 evaluation.scorer evaluation.reward evaluation.best_reward evaluation.reward_curve[]
+evaluation.num_examples evaluation.curve_num_examples
 evaluation.curve_sample_share evaluation.schedule processed_tokens_per_s
 accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].name accounts[].peer
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]

@@ -19,16 +19,15 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.tasks import open_task
-from p2pdiloco.tasks.base import Task
+from p2pdiloco.tasks.base import Score, Task
+from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.bootstrap_peer import evaluation_child
 from p2pdiloco_daemon.bootstrap_peer.evaluation_child import (
     EvaluationOptions,
     EvaluationRequest,
-    Findings,
     evaluate,
 )
-from p2pdiloco_daemon.learner.messages import HeldOutScore
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
@@ -105,9 +104,35 @@ def test_the_base_is_scored_without_a_merged_model(chat: Run) -> None:
     request = EvaluationRequest(chat.directory, EvaluationOptions(base=True, is_urgent=True))
     loss = chat.task.score(chat.model(chat.base)).nats_per_token
     found = evaluation_child._evaluate_here(request, lambda _: None)
-    assert found == Findings(
-        base=HeldOutScore(pytest.approx(loss), 0.0, num_examples=len(chat.task.held_out))
-    )
+    assert found.base[:4] == (pytest.approx(loss), 0.0, "float32", len(chat.task.held_out))
+    assert len(found.base.examples) == found.held_out.num_examples == len(chat.task.held_out)
+    assert found.standard_sample_s and not (found.merged or found.samples or found.problem)
+
+
+@pytest.mark.parametrize("kind", ["chat", "text"])
+def test_a_larger_sample_begins_with_the_standard_one(
+    tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pdiloco.tasks.text.SCORE_TOKENS", 2)
+    run = Run(tmp_path, kind)
+    model = run.model(run.trained)
+    whole = run.task.score_part(model, run.task.held_out_size().whole_share)
+    assert len(whole.reported_examples()) == len(run.task.held_out)
+    for count in (1, 3):
+        expected = [pytest.approx(each, rel=1e-5) for each in whole.examples[:count]]
+        assert run.task.score_part(model, count).examples == expected
+
+
+def test_a_task_with_a_loss_of_its_own_sees_no_share_above_one_and_is_not_paired(
+    chat: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Packaged(ChatTask):
+        def score(self, model: torch.nn.Module, *, thorough: bool = False) -> Score:
+            return replace(super().score(model), nats_per_token=float(self.part_of(100)))
+
+    monkeypatch.setattr("p2pdiloco.tasks.text.SCORE_TOKENS", 2)
+    score = Packaged(chat.spec, chat.task.files).score_part(chat.model(chat.base), 3)
+    assert score.nats_per_token == 100 and score.reported_examples() == ()
 
 
 @pytest.mark.parametrize("kind", ["chat", "text"])

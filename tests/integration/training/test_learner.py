@@ -258,7 +258,7 @@ def test_it_scores_another_model_and_keeps_its_own(play: Play) -> None:
             stage.values, wants_answers=False, sample_share=0.25
         )
         costs = stage.learner.evaluations.account.costs(now=0.0)
-        assert part.loss != scores[1].loss and costs.full_sample_s == 4 * part.seconds
+        assert part.loss != scores[1].loss and costs.standard_sample_s == 4 * part.seconds
         assert costs.spent_s > part.seconds and stage.learner.evaluations.account.sample_tokens
 
     play(scene)

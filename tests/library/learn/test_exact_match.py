@@ -7,7 +7,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import cross_entropy
-from p2pdiloco.learn.evaluate import greedy_tokens, total_loss
+from p2pdiloco.learn.evaluate import example_losses, greedy_tokens
 from p2pdiloco.learn.exact_match import loss_and_matches
 
 VOCABULARY = 50
@@ -35,6 +35,9 @@ def test_only_what_greedy_decoding_writes_is_a_match(
         wrong += [
             Example((tokens + (places == at)) % VOCABULARY, is_target) for at in places[is_target]
         ]
-    nats, matches = loss_and_matches(model, wrong + right, pass_tokens)
-    assert matches == 3 and nats == pytest.approx(total_loss(model, wrong + right))
+    losses, matches = loss_and_matches(model, wrong + right, pass_tokens)
+    assert matches == 3
+    assert losses == [
+        pytest.approx(each, rel=1e-5) for each in example_losses(model, wrong + right)
+    ]
     assert loss_and_matches(model, wrong, pass_tokens)[1] == 0

@@ -29,6 +29,7 @@ from p2pdiloco.learn.exact_match import loss_and_matches
 from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.fused_lora import find_groups
 from p2pdiloco.learn.loss import Objective
+from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
 from p2pdiloco.models.adapters import without_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
@@ -133,10 +134,10 @@ def test_routers_count_a_shared_token_for_each_example() -> None:
 @pytest.mark.parametrize("pass_tokens", [50, 64, 1024])
 def test_an_evaluation_shares_the_prefix_too(pass_tokens: int) -> None:
     model, widths = tiny_model().eval(), []
-    expected = transformers_loss(model, SHORT).item() * sum(each.num_targets for each in SHORT)
+    expected = transformers_loss(model, SHORT).item()
     loss_and_matches(model, SHORT[:1], pass_tokens)  # makes the probes
     model.get_input_embeddings().register_forward_hook(lambda *c: widths.append(c[2].shape[1]))
-    assert loss_and_matches(model, SHORT, pass_tokens)[0] == pytest.approx(expected)
+    assert mean_loss(loss_and_matches(model, SHORT, pass_tokens)[0]) == pytest.approx(expected)
     assert max(widths) <= pass_tokens and len(widths) < len(SHORT)
 
 

@@ -6,19 +6,23 @@ import pytest
 
 from p2pdiloco.planning.evaluation import (
     SAMPLE_SHARE_MIN,
+    UNKNOWN_SIZE,
     Costs,
     Facts,
+    HeldOutSize,
     Job,
     TimeAccount,
-    affordable_share,
+    curve_share,
     expected_points,
+    forecast_evaluations,
     next_evaluation,
+    result_share,
 )
 
 NOW = 100.0
-AMPLE = Costs(elapsed_s=100, spent_s=0, full_sample_s=1)
+AMPLE = Costs(elapsed_s=100, spent_s=0, standard_sample_s=1)
 SPENT = replace(AMPLE, spent_s=100)
-SHORT_RUN = Facts(costs=Costs(elapsed_s=50, spent_s=0, full_sample_s=16), left_s=150)
+SHORT_RUN = Facts(costs=Costs(elapsed_s=50, spent_s=0, standard_sample_s=16), left_s=150)
 """Its budget of 16 s pays for eight evaluations on an eighth of the sample."""
 
 
@@ -72,21 +76,21 @@ def test_the_sample_is_corrected_once_and_only_before_the_curve_begins() -> None
 
 
 def test_a_curve_keeps_its_sample_while_the_members_speeds_are_unknown() -> None:
-    costs = Costs(elapsed_s=500, spent_s=0, full_sample_s=16)
+    costs = Costs(elapsed_s=500, spent_s=0, standard_sample_s=16)
     facts = Facts(costs=costs, left_s=None, has_base=True, has_curve=True, sample_share=1 / 8)
     assert next_evaluation(facts, NOW).sample_share == 1 / 8
 
 
 def test_the_sample_is_neither_tiny_nor_nearly_whole() -> None:
-    assert affordable_share(120, full_sample_s=1000) == SAMPLE_SHARE_MIN
-    assert affordable_share(120, full_sample_s=1.3) == 1
+    assert curve_share(120, 1000, UNKNOWN_SIZE) == SAMPLE_SHARE_MIN
+    assert curve_share(120, 1.3, UNKNOWN_SIZE) == 1
 
 
 @pytest.mark.parametrize(("left_s", "job"), [(20, Job.CURVE), (200, None), (None, None)])
 def test_only_a_run_that_is_expected_to_be_short_gets_the_larger_share(
     left_s: float | None, job: Job | None
 ) -> None:
-    costs = Costs(elapsed_s=400, spent_s=20, full_sample_s=4)
+    costs = Costs(elapsed_s=400, spent_s=20, standard_sample_s=4)
     facts = Facts(costs=costs, left_s=left_s, has_base=True, has_curve=True)
     assert next_evaluation(facts, NOW).job is job
 
@@ -99,3 +103,30 @@ def test_the_forecast_counts_the_points_that_are_both_due_and_paid_for(
     run_s: float, evaluation_s: float, num_points: int
 ) -> None:
     assert expected_points(run_s, evaluation_s) == num_points
+
+
+LONG_CHATS = HeldOutSize(num_standard=1, num_examples=100)
+CHAT_S = 4.0
+"""The evaluation of 8,000 tokens, on a GPU that trains 1,000 in a second."""
+
+
+@pytest.mark.parametrize(
+    ("run_s", "on_curve", "on_result"), [(60, 1, 16), (3600, 4, 100), (8 * 3600, 15, 100)]
+)
+def test_the_samples_grow_with_the_run(run_s: float, on_curve: int, on_result: int) -> None:
+    assert curve_share(run_s, CHAT_S, LONG_CHATS) == on_curve
+    assert result_share(run_s, CHAT_S, LONG_CHATS) == on_result
+
+
+@pytest.mark.parametrize("standard_sample_s", [0, 1000])
+@pytest.mark.parametrize("num_examples", [3, 15, 16, 256])
+def test_a_result_has_16_examples_or_all(num_examples: int, standard_sample_s: float) -> None:
+    held_out = HeldOutSize(3, num_examples)
+    assert held_out.count(result_share(1, standard_sample_s, held_out)) == min(16, num_examples)
+
+
+def test_a_short_run_on_short_examples_keeps_to_the_standard_sample() -> None:
+    held_out = HeldOutSize(62, 256)
+    assert result_share(480, 13, held_out) == 1
+    times = forecast_evaluations(300, 13, held_out)
+    assert 0 < times.during_s < 0.08 * 300 and 2 * 13 < times.after_s < 3 * 13

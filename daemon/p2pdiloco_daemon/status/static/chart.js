@@ -44,7 +44,11 @@ const TRAIN_WORDS = { title: "Loss", training: "training, on this machine", empt
 const SCRIPT_WORDS = { why: "The training loss that the script reports.", heldOut: null, unit: "loss" };
 const AWAITS_SCORE = "There is no evaluation yet: it waits until it fits into its share of the training time.";
 
-function sampleNote(share) {
+function sampleNote({ curve_sample_share: share, curve_num_examples: onCurve, num_examples: onResult }) {
+  if (onCurve) {
+    const result = onResult > onCurve ? `, and the final result on ${whole.format(onResult)}` : "";
+    return `The curve is measured on ${whole.format(onCurve)} example${onCurve === 1 ? "" : "s"}${result}.`;
+  }
   return share < 1 && `The run is short, so this curve is measured on ${Math.round(100 * share)} % of the sample. The final result uses all of it.`;
 }
 
@@ -73,7 +77,7 @@ export const chart = {
     this.training = status.learning ? [] : known(status.overview?.training_curve ?? status.loss_curve);
     this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
     const wait = this.words.heldOut && !this.heldOut.length && learnerScores(status) && AWAITS_SCORE;
-    setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, wait, sampleNote(evaluation?.curve_sample_share), precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
+    setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, wait, sampleNote(evaluation ?? {}), precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
     const mayStayEmpty = status.run.is_script || status.learner?.is_script || onlyServes(status);
     byId("chart-card").hidden = Boolean(mayStayEmpty) && !this.training.length && !this.heldOut.length;
     byId("members-card").className = byId("chart-card").hidden ? "card full" : "card side";
