@@ -11,7 +11,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector, norm_of_parts
 from p2pdiloco.protocol.spans import Span
-from p2pdiloco.recipes.legacy import (
+from p2pdiloco.recipes.releases.legacy import (
     ADAPTIVE,
     ERROR_FEEDBACK,
     SCALED,

@@ -3,10 +3,9 @@
 The defaults of the spec itself never change, since signed runs rely on them. Better settings go
 into *recipes* instead.
 
-`kinds.py` has a recipe for each kind of run, from which `resolve.py` fills in the keys that a draft
-leaves out. `earlier.py` has the recipes of older values of `defaults`, and `legacy.py` resolves
-drafts without that key, as 0.3.0 did. `sameness.py` decides whether a draft describes an existing
-run.
+`current.py` has a recipe for each kind of run, from which `resolve.py` fills in the keys that a
+draft leaves out. `releases/` has the recipes of older values of `defaults`. `sameness.py` decides
+whether a draft describes an existing run.
 """
 
 from p2pdiloco.recipes.advice import (

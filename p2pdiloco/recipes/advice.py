@@ -2,8 +2,8 @@
 
 import json
 
-from p2pdiloco.recipes import legacy, release_0_2
 from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
+from p2pdiloco.recipes.releases import legacy, release_0_2
 from p2pdiloco.recipes.resolve import given_in, recipe_for, settings_of, with_defaults
 from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import DEFAULTS, RunSpec, SyncSpec

@@ -5,8 +5,9 @@ from typing import Any
 from pydantic import ValidationError
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import earlier, kinds, legacy, release_0_2
-from p2pdiloco.recipes.kinds import Recipe
+from p2pdiloco.recipes import current
+from p2pdiloco.recipes.current import Recipe
+from p2pdiloco.recipes.releases import earlier, legacy, release_0_2
 from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco.spec.section import Section
 from p2pdiloco.spec.toml import describe_errors
@@ -63,11 +64,11 @@ def recipe_for(draft: RunSpec) -> Recipe:
         case "0.4":
             return earlier.recipe_of_0_4(draft)
         case "0.5":
-            return kinds.recipe_of_0_5(draft)
+            return earlier.recipe_of_0_5(draft)
         case "0.6":
-            return kinds.recipe_of_0_6(draft)
+            return earlier.recipe_of_0_6(draft)
         case _:
-            return kinds.recipe_for(draft)
+            return current.recipe_for(draft)
 
 
 def upgraded(draft: RunSpec) -> RunSpec:
@@ -125,7 +126,7 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
         settings["inner.critical_batch_size"] = without_recipe["inner.critical_batch_size"]
     settings = _with_fitting_period(settings, given)
     if "sync.slack_steps" in recipe and "sync.slack_steps" not in given:
-        settings |= kinds.widest_window(settings["sync.inner_steps"])
+        settings |= current.widest_window(settings["sync.inner_steps"])
     return settings
 
 

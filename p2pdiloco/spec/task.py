@@ -134,7 +134,7 @@ class TaskDefinition:
     `RunSpec.options_as` reads them."""
     recipe: Callable[[_RunSpec], Mapping[str, Any]] = lambda _draft: {}
     """Returns defaults for a draft, as `table.key`. They replace those of the model's recipe, but
-    not what `recipes/kinds.py` then sets for an adapter or a strategy."""
+    not what `recipes/current.py` then sets for an adapter or a strategy."""
     validate: Callable[[_RunSpec], None] = lambda _spec: None
     """Raises ValueError, with a message for the owner, if the task cannot train a spec."""
     least_protocol: int = PACKAGE_TASKS_PROTOCOL_VERSION

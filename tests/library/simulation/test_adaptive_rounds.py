@@ -8,7 +8,7 @@ from seeds import seeds
 
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.register import Offer
-from p2pdiloco.recipes import kinds
+from p2pdiloco.recipes import current
 from p2pdiloco.simulation.network import Link
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.trial import simulate_adaptive_rounds
@@ -105,7 +105,7 @@ def test_large_merges_have_several_synchronizers_and_are_passed_on() -> None:
 
 
 def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypatch) -> None:
-    monkeypatch.setattr(kinds, "NEW_MODEL_STEPS", 4)
+    monkeypatch.setattr(current, "NEW_MODEL_STEPS", 4)
     world = trained(135, [1] * 6, [5] * 6, seconds=200)
     assert median(world.errands.copies.values()) <= 3  # of five
 

@@ -4,7 +4,7 @@ Existing files rely on this behaviour, so it must not change.
 """
 
 from p2pdiloco.recipes.inner import width_of
-from p2pdiloco.recipes.legacy import (
+from p2pdiloco.recipes.releases.legacy import (
     ADAPTIVE,
     ROUND_KEYS,
     Keys,

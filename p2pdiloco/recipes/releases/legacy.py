@@ -16,8 +16,8 @@ of the run that was already made from the draft, if there is one.
 from collections.abc import Mapping
 from typing import Any
 
-from p2pdiloco.recipes import kinds
 from p2pdiloco.recipes.inner import best_optimizer, optimizer_settings, width_of
+from p2pdiloco.recipes.releases import kinds
 from p2pdiloco.spec import RunSpec
 
 Keys = Mapping[str, Any]

@@ -1,17 +1,6 @@
-"""The recipes of new runs, for each kind of run.
+"""The parts of the recipes of 0.3.0 to 0.6.0, for each kind of run.
 
-A *draft* is a run spec that is not signed yet, and a *recipe* holds the settings that a draft gets
-for the keys that it leaves out. A recipe maps `table.key` to a value; any other key has the spec's
-default. Some functions return a whole recipe, and others only *overrides*, which are laid over it.
-The last value of a key wins. Begin with `recipe_for`, which shows the order.
-
-Two keys name a release. A draft's `defaults` selects that release's recipes, and `sync.rules`,
-which a recipe sets, selects its way of timing the rounds.
-
-A recipe is *scaled* if it turns on `inner.autoscale`, with which the batch and the learning rates
-follow the period and the swarm's size. *Adaptive* rounds follow the measured links and step times.
-A draft with `model.module` is a *script's* run, where the members' own training scripts replace the
-learner. The trait `has_sequences` marks a language model.
+Some functions return a whole recipe, and others only overrides, which `earlier.py` lays over it.
 """
 
 from typing import Any, TypeAlias
@@ -30,60 +19,6 @@ Learners drift apart fastest when they start from random weights.
 
 SCALED_MUON: Recipe = {"inner.muon_learning_rate": 0.012, "inner.muon_momentum": 0.9}
 """Muon's settings in a run with autoscale."""
-
-
-def recipe_for(draft: RunSpec) -> Recipe:
-    """Returns the recipe of the newest `defaults` for a draft.
-
-    The choice depends only on `model`, `adapter`, `task`, `rl`, `sync.strategy` and `sync.pacing`,
-    and on whether the data is the built-in text.
-    """
-    recipe = recipe_of_0_6(draft)
-    if draft.rl:
-        return recipe  # A step of RL needs every learner, and later rules wait for no slow one.
-    if _may_split_chats(draft):
-        recipe |= {"data.long_rows": "split"}
-    return recipe | {"sync.rules": "0.7"}
-
-
-def recipe_of_0_6(draft: RunSpec) -> Recipe:
-    recipe = recipe_of_0_5(draft)
-    if draft.rl or draft.sync.strategy not in ("quorum", "factored"):
-        return recipe
-    recipe |= {"sync.rules": "0.6"}
-    if draft.sync.strategy == "factored":
-        return recipe
-    adapts_text = draft.adapter and draft.traits.has_sequences
-    if adapts_text:
-        recipe |= text_adapter()
-    if draft.sync.pacing != "fixed":
-        # The run is *paced*: a busy machine may put a merge off by up to `sync.slack_steps`.
-        recipe |= widest_window(recipe["sync.inner_steps"])
-    return recipe
-
-
-def recipe_of_0_5(draft: RunSpec) -> Recipe:
-    """Returns the recipe of `defaults = "0.5"`, on which the newest recipe builds."""
-    rules = {"sync.rules": "0.5"}
-    is_quorum = draft.sync.strategy == "quorum"
-    if draft.rl:
-        recipe = of_rl(draft)
-        if is_quorum:
-            recipe |= planned_rl(draft)
-        return recipe | rules
-    adapts_text = draft.adapter and draft.traits.has_sequences
-    if not is_quorum:
-        # The recipe of 0.5 leaves `sync.rules` at its default for the other strategies.
-        recipe = of_strategy(draft)
-        if adapts_text and draft.sync.gossips:
-            recipe |= gossiped_adapter()
-        return recipe
-    recipe = of_model(draft) | rules
-    if draft.adapter:
-        recipe |= scaled_adapter()
-    if adapts_text:
-        recipe |= divided_batch()
-    return recipe
 
 
 def of_rl(draft: RunSpec) -> Recipe:
@@ -275,11 +210,6 @@ def vit() -> Recipe:
     return scaled() | dict(vision_task.NEW_VIT)
 
 
-def vision_fine_tuning(base: Recipe) -> Recipe:
-    """Returns a fine-tuning recipe with the overrides for an image classifier."""
-    return base | dict(vision_task.PRETRAINED_CLASSIFIER)
-
-
 def rl() -> Recipe:
     """Returns the base recipe of RL.
 
@@ -371,13 +301,6 @@ def diloco(base: Recipe) -> Recipe:
     """
     fixed = {"inner.autoscale": False, "inner.schedule": "constant", "sync.num_fragments": 1}
     return _without_merges(base) | fixed
-
-
-def _may_split_chats(draft: RunSpec) -> bool:
-    """Returns whether the draft's task splits chats, or is left to data that may hold chats."""
-    if draft.task or draft.model.module:
-        return draft.traits.splits_chats
-    return draft.data.source != "kjv"
 
 
 def _without_merges(base: Recipe) -> Recipe:

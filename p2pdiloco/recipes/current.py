@@ -1,0 +1,238 @@
+"""The recipes of new runs.
+
+A recipe holds the settings that an unsigned spec, a draft, gets for the keys that it leaves out. It
+maps `table.key` to a value, and any other key has the spec's default.
+
+A changed value here affects new runs only. The rates of `inner.py` also serve `releases/`.
+"""
+
+from typing import Any, TypeAlias
+
+from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
+from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
+
+Recipe: TypeAlias = dict[str, Any]
+
+DEFENCES: Recipe = {
+    "security.members_only": True,
+    "security.robust": True,
+    "security.by_invite": True,
+}
+
+SCALED_ROUNDS: Recipe = {
+    "inner.autoscale": True,
+    "inner.schedule": "linear",
+    "outer.learning_rate": 1.0,
+    "outer.momentum": 0.0,
+    "sync.adaptive": True,
+    "sync.inner_steps": 6,
+    "sync.wire": "sparse",
+    "sync.merge": "mean",
+    "sync.error_decay": 1.0,
+    "sync.error_lookahead": 1.0,
+    "sync.keep_in_flight": 1.0,
+}
+"""Sparse rounds that adapt to the links, in which a single member trains much as it would without
+merges. `planning/scaling.py` says how the settings grow with the swarm."""
+
+SCRIPT_ROUNDS: Recipe = {
+    "inner.autoscale": False,
+    "inner.schedule": "constant",
+    "outer.learning_rate": 0.7,
+    "outer.momentum": 0.0,
+    "sync.adaptive": True,
+    "sync.inner_steps": 6,
+    "sync.wire": "sparse",
+    "sync.merge": "senders",
+    "sync.error_decay": 0.97,
+    "sync.error_lookahead": 0.5,
+    "sync.keep_in_flight": 0.75,
+}
+"""A script chooses its own batch, rates and schedule, so these do not follow the swarm's size. They
+are tuned for small models."""
+
+DILOCO_ROUNDS: Recipe = {
+    "inner.autoscale": False,
+    "inner.schedule": "constant",
+    "sync.num_fragments": 1,
+}
+"""The baseline's rounds have a fixed length, and each merges the whole model."""
+
+NEW_MODEL_STEPS = 3
+"""Both the inner steps of a period and the number of fragments, for a new language model.
+
+Learners drift apart fastest when they start from random weights.
+"""
+
+TEXT_ADAPTER: Recipe = {
+    # Fine-tuning learns more per example from small batches. Each member computes its own from the
+    # critical batch size and the fixed cost of its updates; see `planning/batch.py`.
+    "inner.batch_divisor": 4,
+    "inner.critical_batch_size": 32,
+    # A high beta1 would hold back a slow learner's few gradients until they are stale. The second
+    # moment of small batches needs a long average.
+    "inner.betas": (0.5, 0.99),
+    "outer.trend_decay": 0.85,
+    "sync.inner_steps": 4,
+    "sync.num_fragments": 4,
+    "sync.wire": "sparse",
+    "sync.merge": "normalized",
+    # The other members learn much of the unsent work in the meantime.
+    "sync.error_decay": 0.97,
+}
+
+IMAGE_ADAPTER: Recipe = {
+    "inner.betas": (0.7, 0.95),  # The outer EMA of `outer.trend_decay` already adds momentum.
+    "outer.trend_decay": 0.85,
+    "sync.inner_steps": 4,
+    "sync.num_fragments": 4,
+    "sync.wire": "sparse",
+}
+
+GOSSIPED_TEXT_ADAPTER: Recipe = {
+    "inner.batch_divisor": 4,
+    "inner.betas": (0.5, 0.95),
+    "outer.momentum": 0.3,  # It replaces the outer EMA.
+    "sync.inner_steps": 2,
+    "sync.num_fragments": 1,
+}
+
+
+def recipe_for(draft: RunSpec) -> Recipe:
+    """Returns the recipe of the newest `defaults` for a draft.
+
+    The choice depends only on `model`, `adapter`, `task`, `rl`, `sync.strategy` and `sync.pacing`,
+    and on whether the data is the built-in text.
+    """
+    if draft.rl:
+        return DEFENCES | _rl(draft)
+    match draft.sync.strategy:
+        case "quorum":
+            recipe = _quorum(draft)
+        case "gossip" | "factored":
+            recipe = _gossip(draft) | {"security.robust": False}  # That needs a synchronizer.
+        case "diloco":
+            recipe = _without_rounds(_of_model(draft)) | DILOCO_ROUNDS
+    if _may_split_chats(draft):
+        recipe["data.long_rows"] = "split"
+    return DEFENCES | recipe | {"sync.rules": "0.7"}
+
+
+def widest_window(inner_steps: int) -> Recipe:
+    """Returns the slack that lets a paced merge come almost a whole period late.
+
+    The window in which a merge may start must outlast a burst of load.
+    """
+    return {"sync.slack_steps": inner_steps - 1}
+
+
+def _quorum(draft: RunSpec) -> Recipe:
+    rounds = SCRIPT_ROUNDS if draft.model.module else SCALED_ROUNDS
+    recipe = rounds | _of_model(draft)
+    if draft.adapter:
+        recipe |= TEXT_ADAPTER if draft.traits.has_sequences else IMAGE_ADAPTER
+    if draft.sync.pacing != "fixed":
+        recipe |= widest_window(recipe["sync.inner_steps"])
+    return recipe
+
+
+def _gossip(draft: RunSpec) -> Recipe:
+    if draft.model.module:
+        # Adaptive gossip would have to set a script's batch and rates. The spec's defaults give the
+        # fixed rounds of Factored Gossip DiLoCo.
+        return {}
+    is_new = draft.model.checkpoint is None
+    recipe: Recipe = {
+        "inner.autoscale": True,
+        "inner.schedule": "linear",
+        # Mix1 moves a node half of the way to its partners' mean, and the outer step undoes its
+        # deviation too. The two overshoot once they add up to 2, so the rate must stay below 1.5.
+        "outer.learning_rate": 1.2 if is_new else 1.0,
+        "outer.momentum": 0.0,
+        "sync.adaptive": True,
+        "sync.inner_steps": 2 if is_new else 6,
+        "sync.num_fragments": 1 if is_new else 6,
+        "sync.overlap_steps": 1,
+        "sync.mix_wire": "sparse",
+        "sync.error_decay": 0.8,
+    }
+    recipe |= _without_rounds(_of_model(draft))
+    if draft.sync.strategy == "factored":
+        # Learners wait for Mix2, so it averages only the largest values. The rest goes with Mix1.
+        recipe |= {"sync.wire": "sparse", "sync.merge": "mean"}
+    if draft.adapter and draft.traits.has_sequences:
+        recipe |= GOSSIPED_TEXT_ADAPTER
+    return recipe
+
+
+def _of_model(draft: RunSpec) -> Recipe:
+    """Returns the settings that suit the draft's model, overridden by the task's own."""
+    if draft.model.module:
+        return {}
+    recipe: Recipe = {}
+    if draft.model.checkpoint:
+        recipe = _fine_tuning(draft)
+    elif draft.traits.has_sequences:
+        recipe = _pretraining(width_of(draft.model))
+    return recipe | dict(draft.task_definition.recipe(draft))
+
+
+def _fine_tuning(draft: RunSpec) -> Recipe:
+    """The rate suits a small model. `p2pdiloco new` writes one for the model's actual width."""
+    rate = fine_tuning_rate(None, has_adapter=draft.adapter is not None)
+    return {
+        "inner.learning_rate": rate / draft.traits.rate_divisor,
+        "inner.weight_decay": 0.0,
+        "inner.warmup_steps": 5,
+    }
+
+
+def _pretraining(width: int) -> Recipe:
+    default_step_tokens = InnerSpec().batch_size * DataSpec().sequence_length
+    optimizer = best_optimizer(width, default_step_tokens)
+    return {
+        **optimizer_settings(optimizer, width),
+        "inner.muon_learning_rate": 0.012,
+        "inner.muon_momentum": 0.9,
+        "sync.inner_steps": NEW_MODEL_STEPS,
+        "sync.num_fragments": NEW_MODEL_STEPS,
+    }
+
+
+def _rl(draft: RunSpec) -> Recipe:
+    recipe: Recipe = {
+        "sync.rules": "0.5",  # A step needs every learner, and later rules wait for no slow one.
+        "sync.adaptive": True,
+        "sync.num_fragments": 1,  # A step is rolled out with one version of the whole model.
+        "rl.verification": "tolerant",
+    }
+    if not draft.model.checkpoint:
+        return recipe
+    return recipe | {
+        "inner.learning_rate": 5e-4 if draft.adapter else 1e-5,
+        "inner.weight_decay": 0.0,
+        # Adam's first updates would often settle the policy on one answer.
+        "inner.warmup_steps": 20,
+        "outer.learning_rate": 1.0,
+        "outer.momentum": 0.0,
+        "sync.inner_steps": 2,
+        "sync.overlap_steps": 1,
+        "sync.merge": "mean",
+        # Payloads become sparse where the links require it. The unsent rest is kept in full, but
+        # outside the learner's weights (no lookahead), so that the learner stays on policy.
+        "sync.wire": "sparse",
+        "sync.density": 1 / 16,
+        "sync.error_decay": 1.0,
+    }
+
+
+def _may_split_chats(draft: RunSpec) -> bool:
+    """Returns whether the draft's task splits chats, or is left to data that may hold chats."""
+    if draft.task or draft.model.module:
+        return draft.traits.splits_chats
+    return draft.data.source != "kjv"
+
+
+def _without_rounds(recipe: Recipe) -> Recipe:
+    """Drops the keys of [outer] and [sync], which models and tasks tune for a quorum."""
+    return {key: value for key, value in recipe.items() if not key.startswith(("outer.", "sync."))}
