@@ -1,4 +1,4 @@
-"""Generates the references of commands, models, spec keys, status and metrics.
+"""Generates the references of commands, models, protocol versions, spec keys, status and metrics.
 
 `make docs` runs it. A page's text above `MARKER` is written by hand, and is kept.
 """
@@ -25,7 +25,11 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco import RunSpec, parse_spec
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco.recipes import with_defaults
+from p2pdiloco.registry import TASK_DEFINITIONS
+from p2pdiloco.spec.task import PACKAGE_TASKS_PROTOCOL_VERSION, task_definition
+from p2pdiloco.spec.versions import OF_DATA, OF_TRAINING, RELEASES
 from p2pdiloco_daemon.cli.catalog import COMMANDS, Role
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.status.figures import Metric
@@ -65,6 +69,21 @@ def families() -> Iterator[str]:
     yield _table(
         ["Family", "`model_type`", "Chats share rows and prefixes", "Fused attention"], rows
     )
+
+
+def protocol_versions() -> Iterator[str]:
+    needs = [(each.protocol, each.reason) for each in OF_TRAINING + OF_DATA]
+    for name in TASK_DEFINITIONS:
+        protocol = task_definition(name).least_protocol
+        if protocol > 1:
+            needs.append((protocol, f"the task `{name}`"))
+    needs.append((PACKAGE_TASKS_PROTOCOL_VERSION, "a task from an installed package"))
+    rows = []
+    for version in range(PROTOCOL_VERSION_MAX, 0, -1):
+        release = next(name for name, newest in RELEASES.items() if newest >= version)
+        reasons = [reason for protocol, reason in needs if protocol == version]
+        rows.append([str(version), release, "; ".join(reasons)])
+    yield _table(["Protocol", "Release", "Needed by"], rows)
 
 
 def commands() -> Iterator[str]:
@@ -281,6 +300,7 @@ def _line(text: str) -> str:
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "cli.md": commands,
     "models.md": families,
+    "protocol.md": protocol_versions,
     "spec.md": spec_keys,
     "status.md": status_fields,
 }

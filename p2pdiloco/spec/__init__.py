@@ -26,20 +26,18 @@ from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec, Preset
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
-from p2pdiloco.spec.run import (
+from p2pdiloco.spec.run import DEFAULTS, TRAJECTORY_TOKENS_MAX, RunSpec
+from p2pdiloco.spec.section import Share
+from p2pdiloco.spec.sync import WAIT_FOR_MAX, SyncSpec
+from p2pdiloco.spec.versions import (
     ADAPTIVE_PROTOCOL_VERSION,
     COMMON_START_PROTOCOL_VERSION,
-    DEFAULTS,
     INVITES_PROTOCOL_VERSION,
     MANIFEST_PROTOCOL_VERSION,
     ORDERS_PROTOCOL_VERSION,
     POLICY_PROTOCOL_VERSION,
     STEERING_PROTOCOL_VERSION,
-    TRAJECTORY_TOKENS_MAX,
-    RunSpec,
 )
-from p2pdiloco.spec.section import Share
-from p2pdiloco.spec.sync import WAIT_FOR_MAX, SyncSpec
 
 __all__ = [
     "ADAPTIVE_PROTOCOL_VERSION",

@@ -15,7 +15,7 @@ every later release, and three keys of the spec see to that:
   the lowest protocol that supports everything the run uses, including its rules. Older nodes
   therefore join if they can, and otherwise tell their users to update. The default,
   `PROTOCOL_VERSION`, is the oldest protocol, and `PROTOCOL_VERSION_MAX` is the newest.
-  `docs/reference/protocol.md` lists the release that brought each.
+  `versions.py` says what needs which.
 
 So a release chooses `defaults`, its recipe chooses the rules and other keys, and those decide the
 protocol. `RunSpec.features` turns the rules and the protocol into named behaviours.
@@ -24,10 +24,7 @@ To add a key:
 
 1. Declare it in its table with `section.added`, and with the default that means what runs did
    before. If new runs should get another value, set that in the newest recipe.
-2. Give it a constant below, with the protocol of the first release that knows the key.
-3. Test for it in `_settings_protocol_version` if it changes how members train or merge, or in
-   `protocol_version_with` if it describes the data or the genesis. Both raise the run's protocol,
-   but only the first also lets the owner send *orders*, such as a revocation (`takes_orders`).
+2. Give it a row in `versions.py`, with the protocol of the first release that knows the key.
 
 A change of behaviour that has no key of its own belongs in `features.py` instead.
 """
@@ -56,6 +53,13 @@ from p2pdiloco.spec.task import (
     tasks_with_key,
 )
 from p2pdiloco.spec.traits import data_format_of
+from p2pdiloco.spec.versions import (
+    COMMON_START_PROTOCOL_VERSION,
+    OF_DATA,
+    OF_TRAINING,
+    ORDERS_PROTOCOL_VERSION,
+    least_protocol,
+)
 
 DEFAULTS = "0.7"
 """The value of the key `defaults` in a new draft."""
@@ -68,59 +72,6 @@ TRAJECTORY_TOKENS_MAX = 1 << 16
 
 The task `rl` checks `data.sequence_length` against this.
 """
-
-MANIFEST_PROTOCOL_VERSION = 2
-"""The protocol of a run with a manifest."""
-
-ADAPTIVE_PROTOCOL_VERSION = 3
-"""The protocol of a run with sparse payloads, adaptive rounds, sync.keep_in_flight or Muon."""
-
-ORDERS_PROTOCOL_VERSION = 4
-"""The protocol of a run that sets a key of [security] or [end]. Earlier ones have no orders."""
-
-POLICY_PROTOCOL_VERSION = 5
-"""The protocol of an RL run with a manifest, which lists the tokens that end an answer.
-
-Every RL run with an adapter or a task of its own has a manifest.
-"""
-
-STEERING_PROTOCOL_VERSION = 6
-"""The protocol of a run whose rates decay towards its end, that scales its settings, or whose
-rollouts are verified with a tolerance."""
-
-INVITES_PROTOCOL_VERSION = 7
-"""The protocol of a run that counts its members by invite."""
-
-COMMON_START_PROTOCOL_VERSION = 8
-"""The protocol of a run whose members wait for each other before their first step, or that has
-outer.trend_decay, adapter.start or the rules of 0.4."""
-
-_SPLIT_CHATS_PROTOCOL_VERSION = 11
-"""For `data.long_rows = "split"`."""
-
-RULES_PROTOCOL_VERSIONS = {"0.3": PROTOCOL_VERSION, "0.4": 8, "0.5": 9, "0.6": 10, "0.7": 11}
-"""The protocol that each value of `sync.rules` needs."""
-
-_DIVIDED_BATCH_PROTOCOL_VERSION = 9
-"""The protocol of a run that has inner.batch_divisor or the merge rule `normalized`."""
-
-_PROMPT_KEYS_PROTOCOL_VERSION = 9
-"""The protocol of a run that has data.labelled, data.system or several prompt columns."""
-
-_RL_BY_RULES_PROTOCOL_VERSION = 9
-"""The protocol of an RL run that has the rules of 0.3 and a key of protocol 8."""
-
-CRITICAL_BATCH_PROTOCOL_VERSION = 10
-"""The protocol of a run that has a critical batch."""
-
-MIX2_WAIT_PROTOCOL_VERSION = 10
-"""The protocol of a run that has sync.mix2_wait_share."""
-
-DATA_KEYS_PROTOCOL_VERSION = 10
-"""The protocol of a run that has data.chosen_column, data.class_names or data.header."""
-
-DEFAULT_SYSTEM_PROTOCOL_VERSION = 10
-"""The protocol of an RL run whose prompts get a default system message."""
 
 _Options = TypeVar("_Options", bound=Section)
 
@@ -454,33 +405,15 @@ class RunSpec(Section):
         return features_of(self.protocol_version, self.sync.rules, self.plans_rounds)
 
     @property
+    def training_protocol_version(self) -> int:
+        """The protocol that the task and the settings of training and merging need."""
+        return max(self.task_definition.least_protocol, least_protocol(self, OF_TRAINING))
+
+    @property
     def rounds_protocol_version(self) -> int:
-        """The protocol that the task and the settings of training and merging need.
-
-        The result is 1, or else at least 8, because the settings of protocols 3 to 7 are tested in
-        `protocol_version_with`. That method also tests the data and the genesis, for all protocols.
-        """
-        return max(self.task_definition.least_protocol, self._settings_protocol_version())
-
-    def _settings_protocol_version(self) -> int:
-        """Returns the highest protocol that a setting of training or merging needs."""
-        needed = [RULES_PROTOCOL_VERSIONS[self.sync.rules]]
-        resumes_adapter = self.adapter and self.adapter.start
-        if self.sync.wait_for or self.outer.trend_decay or resumes_adapter:
-            needed.append(COMMON_START_PROTOCOL_VERSION)
-            # RL follows the conventions of the library TRL under the rules of 0.4 or later, but
-            # also in any run of protocol 8, because 0.4.0 does. A draft with the rules of 0.3 must
-            # therefore skip that protocol. `features` reads the stored `protocol_version`, so this
-            # is not circular: a run that was signed with 8 follows TRL, and stays at 8.
-            if self.rl and not self.features.follows_trl:
-                needed.append(_RL_BY_RULES_PROTOCOL_VERSION)
-        if self.inner.batch_divisor > 1 or self.sync.merge == "normalized":
-            needed.append(_DIVIDED_BATCH_PROTOCOL_VERSION)
-        if self.inner.critical_batch_size:
-            needed.append(CRITICAL_BATCH_PROTOCOL_VERSION)
-        if self.sync.tunes_mix2:
-            needed.append(MIX2_WAIT_PROTOCOL_VERSION)
-        return max(needed)
+        """`training_protocol_version` if that needs 0.4.0 or later, and otherwise 1."""
+        version = self.training_protocol_version
+        return version if version >= COMMON_START_PROTOCOL_VERSION else PROTOCOL_VERSION
 
     @property
     def can_autoscale(self) -> bool:
@@ -540,12 +473,7 @@ class RunSpec(Section):
     @property
     def takes_orders(self) -> bool:
         """Whether the run needs protocol 4 or later, so that members obey the owner's orders."""
-        sets_security_or_end = self.security != SecuritySpec() or self.end != EndSpec()
-        return (
-            sets_security_or_end
-            or self.steers_learners
-            or self.rounds_protocol_version > PROTOCOL_VERSION  # It is then at least 8.
-        )
+        return self.training_protocol_version >= ORDERS_PROTOCOL_VERSION
 
     @property
     def end_tokens(self) -> int | None:
@@ -559,28 +487,10 @@ class RunSpec(Section):
 
     def protocol_version_with(self, genesis: GenesisSpec) -> int:
         """Returns the lowest protocol version that the draft needs once it has this genesis."""
-        # Each test overrides those before it, so they must stay in the order of their versions.
-        version = MANIFEST_PROTOCOL_VERSION if genesis.manifest else self.protocol_version
-        if self.needs_protocol_3:
-            version = ADAPTIVE_PROTOCOL_VERSION
-        if self.takes_orders:
-            version = ORDERS_PROTOCOL_VERSION
-        if genesis.manifest and genesis.manifest.end_tokens is not None:
-            version = POLICY_PROTOCOL_VERSION
-        if self.steers_learners or (self.rl and self.rl.is_tolerant):
-            version = STEERING_PROTOCOL_VERSION
-        if self.security.by_invite:
-            version = INVITES_PROTOCOL_VERSION
-        data = self.data
-        if data.labelled or data.system is not None or isinstance(data.prompt_column, tuple):
-            version = _PROMPT_KEYS_PROTOCOL_VERSION
-        if data.chosen_column or data.class_names or not data.header:
-            version = DATA_KEYS_PROTOCOL_VERSION
-        if genesis.manifest and genesis.manifest.has_default_system:
-            version = DEFAULT_SYSTEM_PROTOCOL_VERSION
-        if data.long_rows == "split":
-            version = _SPLIT_CHATS_PROTOCOL_VERSION
-        return max(version, self.rounds_protocol_version)
+        run = self.model_copy(update={"genesis": genesis})
+        needed = max(self.training_protocol_version, least_protocol(run, OF_DATA))
+        # A draft that needs nothing keeps the version that its file states.
+        return needed if needed > PROTOCOL_VERSION else self.protocol_version
 
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
         """Returns the run that this draft becomes with these initial weights."""

@@ -12,7 +12,7 @@ from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco.protocol.wire import Left
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX, Left
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.byzantine import InvalidRecordSender, InvalidSender
 from p2pdiloco.simulation.disk import State
@@ -32,7 +32,6 @@ from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish, run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.spec import DEFAULTS, RunSpec
-from p2pdiloco.spec.run import RULES_PROTOCOL_VERSIONS
 from p2pdiloco.strategies.quorum import turns
 from p2pdiloco.strategies.settings import config_from_spec
 
@@ -91,7 +90,7 @@ def test_a_simulated_node_has_the_config_of_a_signed_new_run() -> None:
     signed = config_from_spec(with_defaults(draft).with_genesis(spec.genesis), RUN_ID, name(0))
     differing = {key for key, value in vars(signed).items() if value != getattr(config, key)}
     assert differing == {"name", "genesis_donors", "owner", "credential"}
-    assert config.deck and config.protocol_version == max(RULES_PROTOCOL_VERSIONS.values())
+    assert config.deck and config.protocol_version == PROTOCOL_VERSION_MAX
 
 
 @pytest.mark.parametrize("seed", seeds(450, quick=18))

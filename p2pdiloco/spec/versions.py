@@ -1,0 +1,140 @@
+"""Says which protocol version each part of a spec needs. A run gets the highest of them.
+
+Signed runs contain the result, so a released row must not change. The manual's table of versions is
+generated from this one.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from p2pdiloco.features import Features
+from p2pdiloco.spec.data import DataSpec
+from p2pdiloco.spec.genesis import Manifest
+from p2pdiloco.spec.limits import EndSpec, SecuritySpec
+from p2pdiloco.spec.model import AdapterSpec
+from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
+from p2pdiloco.spec.rl import RlSpec
+from p2pdiloco.spec.sync import SyncSpec
+
+RELEASES = {"0.1.0": 1, "0.2.0": 5, "0.3.0": 7, "0.4.0": 8, "0.5.0": 9, "0.6.0": 10, "0.7.0": 11}
+"""The newest protocol that each release speaks."""
+
+MANIFEST_PROTOCOL_VERSION = 2
+ADAPTIVE_PROTOCOL_VERSION = 3
+ORDERS_PROTOCOL_VERSION = 4
+POLICY_PROTOCOL_VERSION = 5
+STEERING_PROTOCOL_VERSION = 6
+INVITES_PROTOCOL_VERSION = 7
+COMMON_START_PROTOCOL_VERSION = 8
+
+
+class Run(Protocol):
+    """The parts of a `RunSpec` that decide its protocol."""
+
+    adapter: AdapterSpec | None
+    data: DataSpec
+    inner: InnerSpec
+    outer: OuterSpec
+    sync: SyncSpec
+    rl: RlSpec | None
+    security: SecuritySpec
+    end: EndSpec
+
+    @property
+    def manifest(self) -> Manifest | None: ...
+    @property
+    def features(self) -> Features: ...
+    @property
+    def needs_protocol_3(self) -> bool: ...
+    @property
+    def steers_learners(self) -> bool: ...
+
+
+class Requirement(NamedTuple):
+    protocol: int
+    reason: str
+    applies: Callable[[Run], object]
+    """Its result is read as a truth value."""
+
+
+def _has_key_of_0_4(run: Run) -> bool:
+    resumes_adapter = run.adapter and run.adapter.start
+    return bool(run.sync.wait_for or run.outer.trend_decay or resumes_adapter)
+
+
+def _must_skip_protocol_8(run: Run) -> bool:
+    """Returns whether protocol 8 would change the meaning of an RL draft.
+
+    0.4.0 follows TRL's conventions in any run of protocol 8, whatever its rules. A run that was
+    signed with 8 has that feature already, and so stays at 8.
+    """
+    return run.rl is not None and _has_key_of_0_4(run) and not run.features.follows_trl
+
+
+OF_TRAINING = (
+    Requirement(
+        ADAPTIVE_PROTOCOL_VERSION,
+        "sparse payloads, adaptive rounds, `sync.keep_in_flight` or Muon",
+        lambda run: run.needs_protocol_3,
+    ),
+    Requirement(
+        ORDERS_PROTOCOL_VERSION,
+        "a key of `[security]` or `[end]`",
+        lambda run: run.security != SecuritySpec() or run.end != EndSpec(),
+    ),
+    Requirement(
+        STEERING_PROTOCOL_VERSION,
+        "`inner.autoscale`, `inner.muon_momentum` or the schedule `linear`",
+        lambda run: run.steers_learners,
+    ),
+    Requirement(
+        INVITES_PROTOCOL_VERSION, "`security.by_invite`", lambda run: run.security.by_invite
+    ),
+    Requirement(
+        COMMON_START_PROTOCOL_VERSION,
+        "`sync.wait_for`, `outer.trend_decay` or `adapter.start`",
+        _has_key_of_0_4,
+    ),
+    Requirement(8, '`sync.rules = "0.4"`', lambda run: run.sync.rules == "0.4"),
+    Requirement(9, '`sync.rules = "0.5"`', lambda run: run.sync.rules == "0.5"),
+    Requirement(9, 'RL under the rules "0.3" with a key of protocol 8', _must_skip_protocol_8),
+    Requirement(9, "`inner.batch_divisor` above 1", lambda run: run.inner.batch_divisor > 1),
+    Requirement(9, '`sync.merge = "normalized"`', lambda run: run.sync.merge == "normalized"),
+    Requirement(10, '`sync.rules = "0.6"`', lambda run: run.sync.rules == "0.6"),
+    Requirement(10, "`inner.critical_batch_size`", lambda run: run.inner.critical_batch_size),
+    Requirement(10, "`sync.mix2_wait_share`", lambda run: run.sync.tunes_mix2),
+    Requirement(11, '`sync.rules = "0.7"`', lambda run: run.sync.rules == "0.7"),
+)
+"""The settings of training and merging. From protocol 4 on, each also makes members take orders."""
+
+OF_DATA = (
+    Requirement(MANIFEST_PROTOCOL_VERSION, "a manifest of files", lambda run: run.manifest),
+    Requirement(
+        POLICY_PROTOCOL_VERSION,
+        "RL with a manifest, which lists the tokens that end an answer",
+        lambda run: run.manifest and run.manifest.end_tokens is not None,
+    ),
+    Requirement(
+        STEERING_PROTOCOL_VERSION,
+        '`rl.verification = "tolerant"`',
+        lambda run: run.rl and run.rl.is_tolerant,
+    ),
+    Requirement(9, "`data.labelled`", lambda run: run.data.labelled),
+    Requirement(9, "`data.system`", lambda run: run.data.system is not None),
+    Requirement(9, "several prompt columns", lambda run: isinstance(run.data.prompt_column, tuple)),
+    Requirement(10, "`data.chosen_column`", lambda run: run.data.chosen_column),
+    Requirement(10, "`data.class_names`", lambda run: run.data.class_names),
+    Requirement(10, "`data.header = false`", lambda run: not run.data.header),
+    Requirement(
+        10,
+        "RL whose prompts get a default system message",
+        lambda run: run.manifest and run.manifest.has_default_system,
+    ),
+    Requirement(11, '`data.long_rows = "split"`', lambda run: run.data.long_rows == "split"),
+)
+"""The descriptions of a run's files, data and rollouts."""
+
+
+def least_protocol(run: Run, requirements: tuple[Requirement, ...]) -> int:
+    """Returns the oldest protocol that meets those of the requirements that apply to the run."""
+    return max((each.protocol for each in requirements if each.applies(run)), default=1)
