@@ -6,7 +6,7 @@ the spec alone, so a node knows its needs before it downloads anything.
 
 `plan_fit` starts with the fastest precision and the largest useful micro-batch. Until the estimate
 of `learner_bytes` fits the device, it halves the micro-batch, then turns on checkpointing, and then
-tries a lower precision.
+tries a lower precision. `capacity.py` decides whether a machine has room for even the smallest fit.
 
 The estimate adds the *state* (weights, gradients and moments) to the peak of one *pass*, which
 takes a micro-batch forward and backward. It relies on the spec's *footprint*, the memory that the
@@ -188,6 +188,11 @@ class Device:
     """The usual length of the prefix that the learner's examples have in common."""
 
 
+def leaves_spare(needed_bytes: float, free_bytes: float) -> bool:
+    """Returns whether a need is small enough to be chosen although a smaller one would do."""
+    return needed_bytes <= USABLE_SHARE * free_bytes
+
+
 def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
     """Returns the fastest fit that the device has room for, or else the smallest fit.
 
@@ -214,7 +219,7 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
         fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
         while fit:
             allowed = _as_wanted(fit, spec, wanted)
-            if learner_bytes(spec, allowed, device.traits) <= USABLE_SHARE * device.free_bytes:
+            if leaves_spare(learner_bytes(spec, allowed, device.traits), device.free_bytes):
                 # A budget would vary the size and the checkpointing, which the owner has fixed.
                 is_fixed = wanted.micro_batch_size or wanted.gradient_checkpointing
                 return allowed if is_fixed else _with_budget(allowed, spec, device)

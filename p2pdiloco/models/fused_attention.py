@@ -5,6 +5,7 @@ ROCm has experimental kernels for Radeon GPUs, and torch 2.16 has a backward pas
 
 import os
 from contextlib import suppress
+from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -12,14 +13,31 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import scaled_dot_product_attention
 
 from p2pdiloco.models.accelerators import float_type, traits_of
-from p2pdiloco.models.devices import FloatType
+from p2pdiloco.models.devices import DeviceTraits, FloatType
 from p2pdiloco.models.loader import repeat_grouped_heads
 
 _HEADS = 2
+_USUAL_HEAD_SIZE = 64
 _TOKENS = 136
 """The length of the probe. No head has this size, so attention weights can be recognized by their
 shape."""
 _ROUNDING_SHARE = 0.05
+
+
+def probed_traits(device: str, head_size: int) -> DeviceTraits:
+    """Returns the traits that `prepare_attention` will find, but changes no model's attention."""
+    traits = traits_of(device)
+    if not traits.fuses_attention:
+        with suppress(RuntimeError, TypeError):
+            return replace(traits, fuses_attention=_fused_types(device, head_size))
+    return traits
+
+
+def prepare_attention(device: str, head_size: int) -> DeviceTraits:
+    """Makes this process train with the best attention that works, and returns the traits."""
+    traits = traits_of(device)
+    fused = traits.fuses_attention or try_fused_attention(device, head_size)
+    return replace(traits, fuses_attention=fused)
 
 
 def try_fused_attention(device: str, head_size: int) -> tuple[FloatType, ...]:
@@ -28,19 +46,24 @@ def try_fused_attention(device: str, head_size: int) -> tuple[FloatType, ...]:
     If a kernel fails or differs from the unfused result, fused attention is turned off in this
     process. On ROCm, this must be called before any other attention.
     """
-    if torch.version.hip:
-        os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
-    types: tuple[FloatType, ...] = ("float32", traits_of(device).half)
-    generator = torch.Generator().manual_seed(0)
-    values = torch.randn(3, 1, _HEADS, _TOKENS, head_size, generator=generator)
     with suppress(RuntimeError, TypeError):
-        fused = tuple(each for each in types if _is_fused(values.to(device, float_type(each))))
+        fused = _fused_types(device, head_size)
         if fused:
             repeat_grouped_heads()
         return fused
     torch.backends.cuda.enable_flash_sdp(False)  # these hold for every kind of device
     torch.backends.cuda.enable_mem_efficient_sdp(False)
     return ()
+
+
+def _fused_types(device: str, head_size: int) -> tuple[FloatType, ...]:
+    """Runs the probe in each type. Raises RuntimeError or TypeError if a kernel is faulty."""
+    if torch.version.hip:
+        os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
+    types: tuple[FloatType, ...] = ("float32", traits_of(device).half)
+    generator = torch.Generator().manual_seed(0)
+    values = torch.randn(3, 1, _HEADS, _TOKENS, head_size or _USUAL_HEAD_SIZE, generator=generator)
+    return tuple(each for each in types if _is_fused(values.to(device, float_type(each))))
 
 
 def _is_fused(values: Tensor) -> bool:

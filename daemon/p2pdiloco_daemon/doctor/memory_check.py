@@ -4,11 +4,11 @@ from dataclasses import dataclass
 
 from rich.filesize import decimal
 
+from p2pdiloco.models.capacity import MemoryEstimate
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.limits.estimates import (
     DAEMON_FIXED_BYTES,
     LEARNER_FIXED_BYTES,
-    MemoryEstimate,
 )
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.memory import system_makes_room

@@ -25,7 +25,7 @@ from p2pdiloco.models.fit import (
     smallest_fit,
     stored_precision,
 )
-from p2pdiloco.models.fused_attention import try_fused_attention
+from p2pdiloco.models.fused_attention import prepare_attention
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding
@@ -59,9 +59,8 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
         fit = _plan_rank(spec, device, wanted, start)
         where = "each device"
     else:
-        if not device.traits.fuses_attention:
-            fused = try_fused_attention(start.device, config_sizes(spec).head_size or 64)
-            device = replace(device, traits=replace(device.traits, fuses_attention=fused))
+        traits = prepare_attention(start.device, config_sizes(spec).head_size)
+        device = replace(device, traits=traits)
         fit = _plan(spec, device, wanted, start)
         where = start.device
     planned_bytes = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES

@@ -17,7 +17,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.compress.codec import expected_bytes
-from p2pdiloco.models.devices import CPU, hopeful_traits
+from p2pdiloco.models.capacity import MemoryEstimate
+from p2pdiloco.models.devices import CPU, DeviceTraits, hopeful_traits
 from p2pdiloco.models.fit import (
     USABLE_SHARE,
     Fit,
@@ -92,42 +93,6 @@ weights and gradients of the embeddings and of two blocks, in a Llama with a bil
 
 
 @dataclass(frozen=True, slots=True)
-class MemoryEstimate:
-    """The memory of a node whose learner takes its smallest fit."""
-
-    rank_bytes: int
-    """The memory of one rank, on its device."""
-    other_bytes: int
-    """The memory that the host needs, wherever the ranks run."""
-    num_ranks_on_host: int
-    worker_bytes: int = 0
-    """The memory of a rollout worker that shares the first device."""
-    unquantized: "MemoryEstimate | None" = None
-    """The estimate for a 16-bit base, if these figures are for the node's fallback to 4 bits."""
-
-    def given(self, gpu_bytes: float = math.inf, host_bytes: float = math.inf) -> "MemoryEstimate":
-        """Returns the estimate that applies on a machine with this much free memory.
-
-        That is the unquantized estimate if it fits, and otherwise this one. Without arguments, it
-        is always the unquantized one.
-        """
-        plain = self.unquantized or self
-        share = max(plain.gpu_bytes / max(1, gpu_bytes), plain.host_bytes / max(1, host_bytes))
-        return plain if share <= USABLE_SHARE else self
-
-    @property
-    def host_bytes(self) -> int:
-        """The memory on the host, including the ranks and the worker if they run there."""
-        ranks = self.num_ranks_on_host * self.rank_bytes
-        return self.other_bytes + (ranks + self.worker_bytes if self.num_ranks_on_host else 0)
-
-    @property
-    def gpu_bytes(self) -> int:
-        """The bytes on the fullest GPU. The ranks are either all on GPUs or all on the host."""
-        return 0 if self.num_ranks_on_host else self.rank_bytes + self.worker_bytes
-
-
-@dataclass(frozen=True, slots=True)
 class WriteCache:
     """The memory that a node uses to save disk writes, beyond its `MemoryEstimate`."""
 
@@ -188,16 +153,17 @@ def estimate_memory(
     preferences: Preferences,
     is_sharded: bool,
     worker: str | None = "",
+    traits: DeviceTraits | None = None,
 ) -> MemoryEstimate:
     """Estimates the memory of a node with one rank on each of `devices`.
 
     A node without devices starts no learner. `worker` is the backend of the node's rollout worker.
     If it is empty, a worker is counted only in an RL run, where every node has one. If it is None,
-    no worker is counted.
+    no worker is counted. Without `traits`, the devices are taken to be the best of their kind.
     """
     if not devices:
         return MemoryEstimate(0, DAEMON_FIXED_BYTES + daemon_bytes(spec), 0)
-    traits = hopeful_traits(devices[0])  # so that no node is refused that could train
+    traits = traits or hopeful_traits(devices[0])
     fit = smallest_fit(spec, preferences, traits)
     rank = learner_bytes(spec, fit, traits)
     # `beside` is a worker's memory on the first device, and `other` what stays on the host.
@@ -220,7 +186,7 @@ def estimate_memory(
     plain = preferences.model_copy(update={"may_quantize": False})
     unquantized = None
     if smallest_fit(spec, plain, traits) != fit:
-        unquantized = estimate_memory(spec, devices, plain, is_sharded, worker)
+        unquantized = estimate_memory(spec, devices, plain, is_sharded, worker, traits)
     return MemoryEstimate(rank, other, num_on_host, beside, unquantized)
 
 

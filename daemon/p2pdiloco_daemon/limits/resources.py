@@ -9,8 +9,8 @@ which a node avoids disk writes. It is also the child process that measures a GP
 
 import asyncio
 import logging
-import math
 import sys
+from collections.abc import Mapping
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,7 +19,9 @@ from types import NoneType
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError, install_command
-from p2pdiloco.models.devices import best_traits
+from p2pdiloco.models.capacity import Capacity, FreeMemory, MemoryEstimate, Shortage
+from p2pdiloco.models.config_sizes import config_sizes
+from p2pdiloco.models.devices import DeviceTraits, best_traits, hopeful_traits
 from p2pdiloco.models.fit import (
     USABLE_SHARE,
     Device,
@@ -30,11 +32,11 @@ from p2pdiloco.models.fit import (
 )
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.limits.device_probe import DEVICE_PROBE, ProbeRequest
 from p2pdiloco_daemon.limits.estimates import (
     DAEMON_FIXED_BYTES,
     MOMENTS_BYTES_PER_PARAMETER,
     VECTOR_BYTES_PER_PARAMETER,
-    MemoryEstimate,
     WriteCache,
     daemon_bytes,
     disk_bytes,
@@ -51,7 +53,12 @@ from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
-from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, system_makes_room
+from p2pdiloco_daemon.system.memory import (
+    free_host_bytes,
+    free_memory_bytes,
+    reclaimable_bytes,
+    system_makes_room,
+)
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -66,49 +73,138 @@ of megabytes for as long as the daemon runs."""
 
 GPU_TIMEOUTS = Timeouts(total_s=120.0)
 
+MAY_RUN_OUT = "this GPU lacks kernels that save memory, and may fail on the longest examples"
+_OTHERS_SLOW_DOWN = "only %s of memory are free, so other programs may slow down"
+_QUANTIZED = " with a 4-bit base"
+
 logger = logging.getLogger(__name__)
 
 
-def memory_to_join(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
+def memory_to_join(
+    spec: RunSpec, options: NodeOptions, traits: DeviceTraits | None = None
+) -> MemoryEstimate:
     """Estimates the memory of a node with these options, including its rollout worker."""
     ranks = _devices(options), options.preferences, options.is_sharded
-    return estimate_memory(spec, *ranks, options.worker(spec))
+    return estimate_memory(spec, *ranks, options.worker(spec), traits)
 
 
-def memory_to_admit(spec: RunSpec, options: NodeOptions) -> MemoryEstimate:
+def memory_to_admit(
+    spec: RunSpec, options: NodeOptions, traits: DeviceTraits | None = None
+) -> MemoryEstimate:
     """Estimates the memory that a node must have to be allowed to start.
 
     That is normally `memory_to_join`. In a run from before protocol 6, the rollout worker is
     counted as in release 0.2.0, so that an upgrade locks no member out.
     """
     if spec.features.counts_worker_memory:
-        return memory_to_join(spec, options)
-    needs = estimate_memory(spec, _devices(options), options.preferences, options.is_sharded, None)
+        return memory_to_join(spec, options, traits)
+    needs = estimate_memory(
+        spec, _devices(options), options.preferences, options.is_sharded, None, traits
+    )
     worker = former_worker_bytes(spec) if workload_needs(spec).has_worker else 0
     return replace(needs, other_bytes=needs.other_bytes + worker)
 
 
+def capacity_of(options: NodeOptions, free: FreeMemory) -> Capacity:
+    """Returns what a node with these options can train, if its device is the best of its kind."""
+    best = hopeful_traits(options.device)
+    return Capacity(
+        estimate=lambda spec, traits: memory_to_admit(spec, options, traits),
+        free=free,
+        traits=best,
+        hopeful_traits=best,
+    )
+
+
+def gpus_of(options: NodeOptions) -> list[str]:
+    """Returns those of the learner's devices that have memory of their own."""
+    return [each for each in _devices(options) if not best_traits(each).shares_host_memory]
+
+
+def free_memory(gpu_bytes: Mapping[str, int], limit_bytes: int | None = None) -> FreeMemory:
+    """Returns the memory that a node may use, given that of its GPUs. The call blocks."""
+    return FreeMemory(
+        # The estimates include the daemon's fixed memory, which this process has already taken.
+        host_bytes=free_host_bytes() + DAEMON_FIXED_BYTES,
+        gpu_bytes=gpu_bytes,
+        reclaimable_bytes=reclaimable_bytes(),
+        limit_bytes=limit_bytes,
+    )
+
+
 async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None:
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
-    gpus = (each for each in _devices(options) if not best_traits(each).shares_host_memory)
-    cards = {gpu: await free_gpu_bytes(gpu) for gpu in gpus}
-    # The estimates include the daemon's fixed memory, which this process has already taken.
-    free = await asyncio.to_thread(free_host_bytes) + DAEMON_FIXED_BYTES
-    gpu_room = min(cards.values(), default=math.inf)
-    host_room = math.inf if cards else free
-    # Less memory than `needs` refuses the node, while less than `whole` only gets a warning.
-    needs = memory_to_admit(spec, options).given(gpu_room, host_room)
-    whole = memory_to_join(spec, options).given(gpu_room, host_room)
-    advice = _advice(spec, options)
-    how = " with a 4-bit base" if needs.unquantized else ""
-    for gpu, on_gpu in cards.items():
-        logger.info("%s", _require(f"memory on {gpu}{how}", needs.gpu_bytes, on_gpu, advice))
-        _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, on_gpu)
-    logger.info("%s", _require_host_memory(needs.host_bytes, free, advice, how))
-    _warn_of_worker("memory", whole.host_bytes, free)
+    gpu_bytes = {gpu: await free_gpu_bytes(gpu) for gpu in gpus_of(options)}
+    free = await asyncio.to_thread(free_memory, gpu_bytes)
+    capacity = await _probed(capacity_of(options, free), spec, options)
+    shortage = capacity.shortage(spec)
+    if shortage:
+        ways = ", ".join(ways_to_fit(spec, options, shortage))
+        problem = f"{shortage_text(shortage)}; {ways}, or join from a larger machine"
+        length = capacity.length_max(spec)
+        if length:
+            problem += f". A run that its owner starts with --max-length {length} would fit"
+        if not capacity.admits(spec):
+            raise ShortageError(problem, "free_memory")
+        logger.warning("%s: %s", MAY_RUN_OUT, problem)
+    else:
+        _log_memory(capacity, spec, options)
     figures = await asyncio.to_thread(_require_disk, spec, options.directory.absolute())
     if figures:
         logger.info("%s", figures)
+
+
+async def _probed(capacity: Capacity, spec: RunSpec, options: NodeOptions) -> Capacity:
+    """Returns the capacity with the traits that the learner will find.
+
+    The probe takes seconds, so it is skipped if the run would fit a device without any fast kernel.
+    """
+    if options.attaches or options.device == "cpu" or spec.footprint is None:
+        return capacity
+    slowest = replace(capacity.traits, precision="float32", fuses_attention=())
+    if not (capacity.shortage(spec) or replace(capacity, traits=slowest).shortage(spec)):
+        return capacity
+    request = ProbeRequest(_devices(options), config_sizes(spec).head_size)
+    try:
+        traits = await call_in_child(
+            DEVICE_PROBE, request, GPU_TIMEOUTS, forkserver=options.forkserver
+        )
+    except ChildFailed as error:
+        logger.warning(
+            "the memory estimate may be low: probing %s failed (%s)", options.device, error
+        )
+        return capacity
+    return replace(capacity, traits=traits)
+
+
+def _log_memory(capacity: Capacity, spec: RunSpec, options: NodeOptions) -> None:
+    """Logs the needs of a node that has no shortage, and warns if memory may still get tight."""
+    free = capacity.free
+    needs = capacity.needs(spec)
+    with_worker = replace(
+        capacity, estimate=lambda run, traits: memory_to_join(run, options, traits)
+    )
+    whole = with_worker.needs(spec)
+    how = _QUANTIZED if needs.unquantized else ""
+    for gpu, on_gpu in free.gpu_bytes.items():
+        logger.info("%s", _figures(f"memory on {gpu}{how}", needs.gpu_bytes, on_gpu))
+        _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, on_gpu)
+    logger.info("%s", _figures(f"memory{how}", needs.host_bytes, free.host_bytes))
+    if needs.host_bytes > free.host_bytes:
+        logger.warning(_OTHERS_SLOW_DOWN, decimal(free.host_bytes))
+    else:
+        _warn_of_worker("memory", whole.host_bytes, free.host_bytes)
+
+
+def shortage_text(shortage: Shortage) -> str:
+    """Says in a sentence how much memory is needed, and how much there is."""
+    if shortage.kind == "limit":
+        needed = decimal(shortage.needed_bytes)
+        limit = decimal(shortage.free_bytes)
+        return f"this run needs about {needed} of memory, and the limit is {limit}"
+    where = f" on {shortage.gpu}" if shortage.gpu else ""
+    how = _QUANTIZED if shortage.is_quantized else ""
+    return _figures(f"memory{where}{how}", shortage.needed_bytes, shortage.free_bytes)
 
 
 def write_cache_to_join(
@@ -163,26 +259,26 @@ def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
     _require_disk(spec, directory)
 
 
+def _figures(what: str, needed: int, free: int) -> str:
+    return f"this run needs about {decimal(needed)} of {what}, and {decimal(free)} are free"
+
+
 def _require(
     what: str, needed: int, free: int, advice: str = "", obstacle: Obstacle = "free_memory"
 ) -> str:
     """Returns a sentence with both figures, or raises ShortageError if too little is free."""
-    figures = f"this run needs about {decimal(needed)} of {what}, and {decimal(free)} are free"
+    figures = _figures(what, needed, free)
     if needed > free:
         raise ShortageError(f"{figures}; {advice}" if advice else figures, obstacle)
     return figures
 
 
-def _require_host_memory(needed: int, free: int, advice: str = "", how: str = "") -> str:
-    """Like `_require`, but only warns where the system can make room, as macOS does.
-
-    `how` is a qualifier for the message, such as " with a 4-bit base".
-    """
+def _require_host_memory(needed: int, free: int) -> None:
+    """Like `_require`, but only warns where the system can make room, as macOS does."""
     if free < needed and system_makes_room(needed):
-        logger.warning("only %s of memory are free, so other programs may slow down", decimal(free))
-        return f"this run needs about {decimal(needed)} of memory{how}"
-    ways = (wsl.MORE_MEMORY if wsl.is_wsl() else "", advice)
-    return _require(f"memory{how}", needed, free, "; or ".join(filter(None, ways)))
+        logger.warning(_OTHERS_SLOW_DOWN, decimal(free))
+    else:
+        _require("memory", needed, free, wsl.MORE_MEMORY if wsl.is_wsl() else "")
 
 
 def _warn_of_worker(what: str, needed: int, free: int) -> None:
@@ -209,10 +305,12 @@ def _devices(options: NodeOptions) -> tuple[str, ...]:
     return () if options.attaches else (options.device, *options.more_devices)
 
 
-def _advice(spec: RunSpec, options: NodeOptions) -> str:
+def ways_to_fit(spec: RunSpec, options: NodeOptions, shortage: Shortage) -> list[str]:
     """Returns the ways in which the user could make this run fit into memory."""
     wanted = options.preferences
-    ways = ["close other programs"]
+    ways = ["raise --memory" if shortage.kind == "limit" else "close other programs"]
+    if shortage.kind == "host" and wsl.is_wsl():
+        ways.insert(0, wsl.MORE_MEMORY)
     if not options.attaches:
         if options.more_devices and not options.is_sharded and wanted.precision != "4bit":
             ways.insert(0, "add --shard")
@@ -222,7 +320,7 @@ def _advice(spec: RunSpec, options: NodeOptions) -> str:
             ways.append("let the node choose precision, micro-batch and gradient checkpointing")
         if spec.adapter and not spec.rl and find_spec("bitsandbytes") is None:
             ways.append(f"let it quantize the base ({install_command('bitsandbytes')})")
-    return f"{', '.join(ways)}, or join from a larger machine"
+    return ways
 
 
 async def free_gpu_bytes(device: str) -> int:

@@ -106,9 +106,8 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                 trained = what_is_trained(signed.spec)
                 logger.info("the run %s trains %s", signed.spec.name, trained, extra=ESSENTIAL)
                 needs = memory_to_admit(signed.spec, options)
-                # The user's limit must hold the smaller of the 4-bit and 16-bit estimates. If it
-                # does not, the controller pauses the node.
-                if await control.allows_memory(min(needs.host_bytes, needs.given().host_bytes)):
+                # If the user's limit is too low, the controller pauses the node.
+                if await control.allows_memory(needs.host_bytes_min):
                     await require_resources_to_join(signed.spec, options)
                     await _train(context, signed)
     return control.comes_back and not signalled.is_set()

@@ -1,9 +1,13 @@
 """Tells which common machines can join a run, by the estimates and the plan that `join` uses."""
 
+import sys
+from collections.abc import Sequence
+
 from pydantic import BaseModel
 from rich.filesize import decimal
 
-from p2pdiloco.models.devices import hopeful_traits
+from p2pdiloco.models.capacity import Capacity, FreeMemory, MemoryEstimate
+from p2pdiloco.models.devices import DeviceTraits, hopeful_traits
 from p2pdiloco.models.fit import BF16_MIN_PARAMETERS, Device, Precision, Preferences, plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.backends import TORCH
@@ -29,6 +33,8 @@ class Admission(BaseModel):
     host_bytes: int
     """The least RAM that the machine needs, on the same assumption as `card_bytes`."""
     download_bytes: int
+    length_max: int | None = None
+    """For a machine that cannot join, the `data.sequence_length` with which it could, if any."""
 
     @property
     def label(self) -> str:
@@ -39,7 +45,8 @@ class Admission(BaseModel):
         vram = f"{decimal(self.card_bytes)} of VRAM and " if self.card_bytes else ""
         needs = f"needs {vram}{decimal(self.host_bytes)} of RAM"
         if self.precision is None:
-            return f"cannot join; {needs}"
+            shorter = f", or --max-length {self.length_max}" if self.length_max else ""
+            return f"cannot join; {needs}{shorter}"
         return f"{self.precision}; {needs}; downloads {decimal(self.download_bytes)}"
 
 
@@ -53,14 +60,30 @@ def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
     ]
 
 
+def gpus_that_join(machines: Sequence[Admission]) -> str:
+    """Condenses the result of `who_can_join` into a sentence on the sizes of GPU."""
+    cards = dict(zip(CARDS_GIB, machines, strict=False))
+    joining = [size for size, card in cards.items() if card.precision]
+    parts = [
+        f"GPUs of {joining[0]} GB or more can join"
+        if joining
+        else f"no GPU of up to {CARDS_GIB[-1]} GB can join"
+    ]
+    for size, card in cards.items():
+        if card.length_max:
+            parts.append(f"{size} GB would need --max-length {card.length_max}")
+    return "; ".join(parts)
+
+
 def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:
     """Returns the precision and memory with which a machine with `free` bytes would train."""
     assert spec.genesis
-    traits = hopeful_traits(kind)
+    capacity = _capacity(kind, free)
+    traits = capacity.traits
     wanted = Preferences()
-    needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
-    device_bytes = needs.gpu_bytes or needs.host_bytes
-    if device_bytes <= free:
+    needs = capacity.estimate(spec, traits)
+    can_join = capacity.admits(spec)
+    if can_join:
         frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
         is_large = spec.genesis.num_parameters + frozen >= BF16_MIN_PARAMETERS
         if traits.shares_host_memory:
@@ -78,4 +101,19 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
         card_bytes=needs.gpu_bytes,
         host_bytes=needs.host_bytes,
         download_bytes=download_bytes,
+        length_max=None if can_join else capacity.length_max(spec),
     )
+
+
+def _capacity(kind: str, free_bytes: int) -> Capacity:
+    """Returns the capacity of a node without options. A GPU's host is taken to have enough RAM."""
+
+    def estimate(spec: RunSpec, traits: DeviceTraits) -> MemoryEstimate:
+        return estimate_memory(spec, [kind], Preferences(), is_sharded=False, traits=traits)
+
+    best = hopeful_traits(kind)
+    if best.shares_host_memory:
+        free = FreeMemory(host_bytes=free_bytes)
+    else:
+        free = FreeMemory(host_bytes=sys.maxsize, gpu_bytes={kind: free_bytes})
+    return Capacity(estimate=estimate, free=free, traits=best, hopeful_traits=best)

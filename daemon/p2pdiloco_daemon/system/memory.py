@@ -49,10 +49,15 @@ def _free_on_mac(root: Path) -> int:
     return 0
 
 
+def reclaimable_bytes() -> int:
+    """Returns the memory that a run can get even if less is free. macOS compresses and swaps other
+    programs to make room, whereas Linux would kill one."""
+    return int(MAC_FREE_SHARE * total_host_bytes()) if sys.platform == "darwin" else 0
+
+
 def system_makes_room(needed_bytes: int) -> bool:
-    """Returns whether a run can get this much memory even if less is free. macOS compresses and
-    swaps other programs to make room, whereas Linux would kill one."""
-    return sys.platform == "darwin" and needed_bytes <= MAC_FREE_SHARE * total_host_bytes()
+    """Returns whether a run can get this much memory even if less is free."""
+    return needed_bytes <= reclaimable_bytes()
 
 
 def free_memory_bytes(device: str) -> int:

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pdiloco.models.capacity import MemoryEstimate
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p import discovery
 from p2pdiloco_bootstrap.libp2p.reachability import Reachability
@@ -20,7 +21,6 @@ from p2pdiloco_daemon.doctor.python_check import Interpreter, python_finding
 from p2pdiloco_daemon.doctor.target import Target, run_finding
 from p2pdiloco_daemon.doctor.torch_check import TorchReport, torch_finding
 from p2pdiloco_daemon.doctor.visit_report import Upload, VisitReport
-from p2pdiloco_daemon.limits.estimates import MemoryEstimate
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.findings import Finding as Told

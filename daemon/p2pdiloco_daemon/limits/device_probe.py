@@ -1,0 +1,37 @@
+"""Finds the traits by which a learner will plan, before there is a learner.
+
+The probe creates a context on the GPU, so a daemon runs it as a child process.
+"""
+
+from dataclasses import dataclass
+from types import NoneType
+
+from p2pdiloco.models.devices import TABLE, DeviceTraits
+from p2pdiloco_daemon.system.processes.call import ChildFunction, serve
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeRequest:
+    """The learner's devices, and the size of the model's attention heads."""
+
+    devices: tuple[str, ...]
+    head_size: int
+
+
+DEVICE_PROBE = ChildFunction(
+    "p2pdiloco_daemon.limits.device_probe", ProbeRequest, NoneType, DeviceTraits
+)
+
+
+def learner_traits(request: ProbeRequest) -> DeviceTraits:
+    """Returns the probed traits of a single device, or the row of the weakest of several."""
+    from p2pdiloco.models.accelerators import row_of  # imported late: torch takes seconds
+    from p2pdiloco.models.fused_attention import probed_traits
+
+    if len(request.devices) > 1:
+        return max(map(row_of, request.devices), key=TABLE.index)
+    return probed_traits(request.devices[0], request.head_size)
+
+
+if __name__ == "__main__":
+    serve(DEVICE_PROBE, lambda request, _: learner_traits(request))
