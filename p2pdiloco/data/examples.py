@@ -33,7 +33,6 @@ from p2pdiloco.data.chat.rendering import (
     UnusableChatError,
 )
 from p2pdiloco.data.classes import count_answer
-from p2pdiloco.data.losses import length_advice
 from p2pdiloco.data.packing import Continued, end_of_document_id
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record, Span
 from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
@@ -540,6 +539,6 @@ def _require_first(examples: Iterator[Example], report: DataReport) -> Iterator[
     first = next(examples, None)
     if first is None:
         causes = DataReport(skipped=report.skipped).lines() or ["it is empty"]
-        lines = ["nothing in the data can be trained on:", *causes, *length_advice(report)]
+        lines = ["nothing in the data can be trained on:", *causes]
         raise UserError("\n  ".join(lines))
     yield first

@@ -7,7 +7,7 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.classes import classes_among, spelling_warnings
-from p2pdiloco.data.losses import NOTABLE_SHARE, loss_warnings
+from p2pdiloco.data.losses import NOTABLE_SHARE, Trainable, loss_warnings
 from p2pdiloco.data.records import ChatPiece, DataReport, Example
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
@@ -49,12 +49,18 @@ class Judge:
         is_key[self._added_ids] = counts[self._added_ids] > 0
         return np.flatnonzero(is_key).tolist()
 
-    def warnings(self, report: DataReport, data: DataSpec, positions: int | None) -> Iterator[str]:
+    def warnings(
+        self,
+        report: DataReport,
+        data: DataSpec,
+        positions: int | None,
+        trainable: Trainable | None = None,
+    ) -> Iterator[str]:
         """Yields the warnings about the examples so far. `positions` is the model's longest input.
 
         A chat template without an end token is not among them, since `report` has that warning.
         """
-        yield from loss_warnings(report, self._num_rows, positions)
+        yield from loss_warnings(report, self._num_rows, positions, trainable)
         yield from spelling_warnings(classes_among(report.answers))
         if data.max_tokens and not self._has_seen_all:
             yield (

@@ -6,7 +6,7 @@
 import json
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import accumulate
 from pathlib import Path
 
@@ -29,7 +29,13 @@ _ROW = re.compile(r", (line|row) \d+($| = | \()")
 """Matches a place that names a row, unless the row belongs to another split."""
 
 
-def loss_warnings(report: DataReport, num_examples: int, positions: int | None) -> Iterator[str]:
+Trainable = Callable[[int], int | None]
+"""Returns the longest length, up to the given one, that this machine has the memory for, if any."""
+
+
+def loss_warnings(
+    report: DataReport, num_examples: int, positions: int | None, trainable: Trainable | None = None
+) -> Iterator[str]:
     """Yields a warning for each large loss of data. `positions` is the model's longest input."""
     skipped_rows = _skipped_rows(report, num_examples)
     num_skipped = sum(skipped_rows.values())
@@ -37,7 +43,7 @@ def loss_warnings(report: DataReport, num_examples: int, positions: int | None) 
     share_of_text = report.num_characters_lost / max(1, report.num_characters)
     share = max(share_of_rows, share_of_text)
     if share >= NOTABLE_SHARE:
-        causes = length_advice(report, positions)
+        causes = length_advice(report, positions, trainable)
         counts = skipped_rows or {cause: note.count for cause, note in report.skipped.items()}
         if counts and (share_of_rows >= NOTABLE_SHARE or not causes):
             causes.insert(0, f"the usual cause: {max(counts, key=counts.__getitem__)}")
@@ -57,7 +63,9 @@ def loss_warnings(report: DataReport, num_examples: int, positions: int | None) 
         )
 
 
-def length_advice(report: DataReport, positions: int | None = None) -> list[str]:
+def length_advice(
+    report: DataReport, positions: int | None = None, trainable: Trainable | None = None
+) -> list[str]:
     """Returns advice on the sequence length that would fit nearly all of the overlong text.
 
     The list is empty if little of the text is too long.
@@ -72,6 +80,11 @@ def length_advice(report: DataReport, positions: int | None = None) -> list[str]
     # Of a chat with several answers, the length fits each answer with its question, but not all.
     are_split = report.long_chats.num_answers > report.long_chats.num_chats
     what = "turns" if are_split else "rows"
+    wanted = min(length, positions or length)
+    in_memory = trainable(wanted) if trainable else wanted
+    if in_memory != wanted:
+        limit = f"; it can train --max-length {in_memory} at most" if in_memory else ""
+        return [f"the long {what} need more memory than this machine has{limit}"]
     if positions and length > positions:
         return [
             (

@@ -23,7 +23,7 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.doctor import sample_runs
 from p2pdiloco_daemon.export.checkpoint import describe_held_out
 from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.preflight import assessment, draft_check, room
+from p2pdiloco_daemon.preflight import assessment, room, step_room
 from p2pdiloco_daemon.preflight.draft_check import try_draft
 from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware
 from p2pdiloco_daemon.preflight.summary import summary_rows
@@ -70,11 +70,9 @@ def test_a_step_that_only_lowers_the_loss_scale_fails_no_check(
 ) -> None:
     monkeypatch.setattr(room, "choose_device", lambda _: device)
     monkeypatch.setattr(mixed_precision, "FIRST_LOSS_SCALE", 2.0**24)
-    monkeypatch.setattr(
-        draft_check, "load_model", lambda task, *_, **__: (task.model("fp16", device), "fp16")
-    )
     draft = with_defaults(sample_runs.chat(tmp_path))
-    request = CheckRequest(draft=draft, base=tmp_path, directory=tmp_path / "first")
+    hardware = Hardware(precision="fp16")
+    request = CheckRequest(draft=draft, base=tmp_path, directory=tmp_path / "a", hardware=hardware)
     assert try_draft(request).report.step.precision == "fp16"
 
 
@@ -105,7 +103,7 @@ def test_check_times_the_fit_of_a_member(
 ) -> None:
     fits: list[Fit] = []
     monkeypatch.setattr(
-        draft_check, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1]
+        step_room, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1]
     )
     draft, first = with_defaults(getattr(sample_runs, part)(tmp_path)), tmp_path / "first"
     with imitating(row):

@@ -50,10 +50,17 @@ class BootstrapPeerOptions:
     """Whether the peer keeps running after its supervisor has ended, while the run has members."""
     exports: bool = False
     """Whether the command exports the final model and then exits, as `train` does."""
+    omits_node: bool = False
+    """Whether that command leaves the training to the other members."""
     node_directory: Path | None = None
     """The directory of the owner's own node. While that node runs, its learner evaluates."""
     invitees: tuple[str, ...] = (DEFAULT_INVITE,)
     """The names of the invites that the peer prints."""
+
+    @property
+    def starts_node(self) -> bool:
+        """Whether the command also runs the owner's own node."""
+        return self.exports and not self.omits_node
 
     @property
     def owner_files(self) -> OwnerFiles:

@@ -126,7 +126,9 @@ def following(
     elif no_room and scale.is_reward:
         best = f"but a best one only once it has the memory to evaluate: {no_room}"
     elif no_room:
-        node = "this machine's node" if options.exports else "a `p2pdiloco join` on this machine"
+        node = "a `p2pdiloco join` on this machine"
+        if options.starts_node:
+            node = "this machine's node"
         best = f"but a best one only while {node} evaluates for it: to do so itself, {no_room}"
     return [
         f"the status page is at {page_url}",

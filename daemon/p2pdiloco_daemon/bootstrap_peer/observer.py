@@ -235,7 +235,9 @@ class Observer:
         learner = self._learner
         if self.workload.evaluates_loss and not self.why_not_evaluated:
             # `exports` stands for `train`, which is about to start the owner's node.
-            background["own learner"] = learner.watch(self.concluded, self._peer.options.exports)
+            background["own learner"] = learner.watch(
+                self.concluded, self._peer.options.starts_node
+            )
         if not self.why_not_evaluated:
             background["evaluation"] = self._evaluations.run()
             patience = self._peer.options.patience

@@ -52,6 +52,8 @@ class OwnPart:
     """Whether the owner gave options for training here, so that a node that fails is an error."""
     node_stays: bool = False
     """Whether the node keeps answering with the final model, for as long as this peer `stays`."""
+    trains: bool = True
+    """Whether the owner's node is started at all."""
 
     async def run(
         self, peer: BootstrapPeer, observer: Observer | None, members: MembersWriter
@@ -59,8 +61,13 @@ class OwnPart:
         """Trains to the end and exports. Raises UserError if this machine cannot do its part."""
         if observer:
             await self._run_with_observer(peer, observer, members)
-        else:
+        elif self.trains:
             await self._run_without_observer(peer)
+        else:
+            raise UserError(
+                "this machine cannot follow the run, so with --no-train it has no model to export; "
+                "`p2pdiloco bootstrap` serves the run to others"
+            )
 
     async def _run_with_observer(
         self, peer: BootstrapPeer, observer: Observer, members: MembersWriter
@@ -132,6 +139,8 @@ class OwnPart:
 
     async def _train(self, peer: BootstrapPeer, observer: Observer) -> None:
         """Runs the owner's node, and tells the owner if it stops before the run ends."""
+        if not self.trains:
+            return
 
         def on_news(news: NodeNews) -> None:
             observer.own.take(news, observer.shell.node.strategy.tokens_merged)

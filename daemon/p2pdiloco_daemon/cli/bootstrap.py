@@ -37,6 +37,7 @@ from p2pdiloco_daemon.bootstrap_peer.run_file import (
     read_owner,
 )
 from p2pdiloco_daemon.cli.check import resolve_draft
+from p2pdiloco_daemon.cli.drafting.spec_file import set_sequence_length
 from p2pdiloco_daemon.cli.options.kept_options import Typed, add_forget_option, recall_options
 from p2pdiloco_daemon.cli.options.numbers import count_of
 from p2pdiloco_daemon.cli.options.ports import (
@@ -259,6 +260,7 @@ def opened_run(
                 get_forkserver(),
                 num_members,
                 hardware,
+                partial(_keep_length, arguments.file),
             )
         _show_code(signed.spec, base)
         with logging_store_errors():
@@ -343,6 +345,15 @@ def _settle_relays(arguments: argparse.Namespace, files: OwnerFiles) -> RelayCho
     )
     files.remember_relays(choice.names)
     return choice
+
+
+def _keep_length(file: Path, length: int) -> None:
+    """Writes the length that the check has chosen to the file, so that the file names this run."""
+    set_sequence_length(file, length)
+    say(
+        f"data.sequence_length is lowered to {length:,} tokens, the most that fits this machine",
+        file=sys.stderr,
+    )
 
 
 def _show(draft: RunSpec, num_members: int, report: AnyReport) -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.limits.settings import Limits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
@@ -32,12 +33,14 @@ from p2pdiloco_daemon.cli.export import GGUF_TYPES, gguf_type
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.options.draft_flags import add_draft_options
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags, given_limits
+from p2pdiloco_daemon.cli.options.node_options import fit_preferences
 from p2pdiloco_daemon.cli.runs.node_place import reserve_for_owner
 from p2pdiloco_daemon.cli.runs.tries import directory_for, owner_of
 from p2pdiloco_daemon.cli.train_export import FinalExport
-from p2pdiloco_daemon.cli.train_spec import changed_data, spec_file_for
+from p2pdiloco_daemon.cli.train_spec import changed_data, leaves_length_open, spec_file_for
 from p2pdiloco_daemon.limits.options import require_servable
-from p2pdiloco_daemon.preflight.launch import Hardware, require_gguf
+from p2pdiloco_daemon.limits.sensors import this_machine
+from p2pdiloco_daemon.preflight.launch import Hardware, OwnNode, require_gguf
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options
 from p2pdiloco_daemon.system.processes.forkserver import (
@@ -115,6 +118,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="after the export, keep the status page up and serve late members until Ctrl-C; with "
         "--rollouts, the final model goes on answering",
     )
+    parser.add_argument(
+        "--no-train",
+        action="store_true",
+        help="leave the training to the other members, so that the run need not fit this machine; "
+        "it still serves the run and exports the model",
+    )
     add_verbose_option(parser)
     add_draft_options(parser, adapter="lora, with --model")
     bootstrap.add_peer_options(parser)
@@ -134,6 +143,8 @@ def _add_node_options(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     _require_own_names(arguments.invite)
+    if arguments.no_train and arguments.rollouts:
+        raise UserError("--rollouts needs the node that --no-train leaves out; choose one of them")
     require_valid_variable()  # This checks the environment variable that names the relays.
     if arguments.push is not None:
         from p2pdiloco_daemon.export.push import require_account
@@ -177,8 +188,10 @@ def _train(arguments: argparse.Namespace, get_forkserver: GetForkserver) -> int:
             f"{changed} has changed since the run began, which keeps the data that it "
             "had; for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ..."
         )
+    # A file that differs from a run that has started was edited, so its length is the owner's.
+    node = _own_node(arguments, chooses_length=leaves_length_open(arguments) and not changes)
     with suppress(KeyboardInterrupt):
-        _serve(arguments, draft, owner, export, get_forkserver)
+        _serve(arguments, draft, owner, node, export, get_forkserver)
     if export.exit_code is None:
         say("stopped before the export; type the same command again to resume", file=sys.stderr)
         return 130
@@ -189,6 +202,7 @@ def _serve(
     arguments: argparse.Namespace,
     draft: RunSpec,
     owner: Identity,
+    node: OwnNode | None,
     export: FinalExport,
     get_forkserver: GetForkserver,
 ) -> None:
@@ -197,10 +211,11 @@ def _serve(
     The `OwnPart` runs that node, and calls `export.write` when the run has ended.
     """
     num_awaited = arguments.wait_for or draft.sync.wait_for
-    num_friends = max(1, len(arguments.invite), num_awaited - 1)
-    num_members = 1 + num_friends
+    num_own = 1 if node else 0
+    num_friends = max(1, len(arguments.invite), num_awaited - num_own)
+    num_members = num_own + num_friends
     precision = None if arguments.precision == "auto" else arguments.precision
-    hardware = Hardware(device=_device_in(arguments), precision=precision)
+    hardware = Hardware(device=_device_in(arguments), precision=precision, node=node)
     opening = bootstrap.opened_run(arguments, draft, owner, num_members, hardware, get_forkserver)
     with opening as options:
         forkserver = get_forkserver()
@@ -226,12 +241,31 @@ def _serve(
             export.write,
             stays=arguments.stay,
             must_train_here=bool(asked),
+            trains=node is not None,
             node_stays=arguments.stay and _node_generates(arguments, spec, directory),
         )
         if spec.end_tokens is None:
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
-        invitees = _invitees(arguments.invite, options)
-        bootstrap.serve(replace(options, exports=True, invitees=invitees), part.run)
+        invitees = _invitees(arguments.invite, options, num_own)
+        options = replace(options, exports=True, omits_node=node is None, invitees=invitees)
+        bootstrap.serve(options, part.run)
+
+
+def _own_node(arguments: argparse.Namespace, *, chooses_length: bool) -> OwnNode | None:
+    """Returns what the check must know of the owner's node, or None if there will be none."""
+    if arguments.no_train:
+        return None
+    limits = Limits().changed(given_limits(arguments), this_machine())
+    return OwnNode(
+        preferences=fit_preferences(arguments),
+        devices=arguments.devices,
+        is_sharded=arguments.shard,
+        rollouts=arguments.rollouts,
+        rollout_backend=arguments.rollout_backend,
+        limit_bytes=limits.memory_bytes,
+        is_required=bool(_asked_of_node(arguments)),
+        chooses_length=chooses_length,
+    )
 
 
 def _device_in(options: argparse.Namespace) -> str:
@@ -284,14 +318,15 @@ def _require_own_names(names: list[str]) -> None:
         raise UserError(f"--invite takes {INVITES_MAX} names; `p2pdiloco invite` makes more")
 
 
-def _invitees(names: list[str], options: "BootstrapPeerOptions") -> tuple[str, ...]:
+def _invitees(names: list[str], options: "BootstrapPeerOptions", num_own: int) -> tuple[str, ...]:
     """Returns the names for which invites are printed.
 
     These are the names given now, or else those of the last start. Names of the form friend-N are
-    added until there is at least one, and enough for the members that the run waits for.
+    added until there is at least one, and enough for the members that the run waits for, beside the
+    `num_own` nodes of the owner.
     """
     names = names or list(options.owner_files.invitees())
-    num_wanted = min(INVITES_MAX, max(1, options.signed.spec.sync.wait_for - 1))
+    num_wanted = min(INVITES_MAX, max(1, options.signed.spec.sync.wait_for - num_own))
     num_missing = max(0, num_wanted - len(names))
     placeholders = [f"friend-{number}" for number in range(1, num_wanted + 1)]
     unused = [name for name in placeholders if name not in names]

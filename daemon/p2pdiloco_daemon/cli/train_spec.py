@@ -72,6 +72,13 @@ def spec_file_for(
     return _tuned_file(named, options)
 
 
+def leaves_length_open(arguments: argparse.Namespace) -> bool:
+    """Returns whether the length in `arguments.file` is the choice of `train`, not the owner's."""
+    options = DraftOptions.parsed(arguments)
+    given = {*options.settings, *keys_set_by_options(arguments.file)}
+    return options.describes_a_run and "data.sequence_length" not in given
+
+
 def _described_file(
     named: Path | None, options: DraftOptions, directory: Path | None, get_forkserver: GetForkserver
 ) -> Path:

@@ -77,6 +77,7 @@ def assess(
         images=built.images,
         code=code,
         step=step,
+        length=inputs.machine.length_facts(spec, inputs.positions(built.config)),
         node=needs,
         machines=who_can_join(spec, needs.download_bytes),
         inner_steps=spec.sync.inner_steps,

@@ -14,6 +14,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -25,7 +26,7 @@ from p2pdiloco.data.classes import classes_among
 from p2pdiloco.data.examples import Tokens
 from p2pdiloco.data.images.folders import look_like_images
 from p2pdiloco.data.judgement import Judge
-from p2pdiloco.data.losses import unlearnt_labels
+from p2pdiloco.data.losses import Trainable, length_advice, unlearnt_labels
 from p2pdiloco.data.pictures.detection import find_pictures
 from p2pdiloco.data.pictures.reader import DEFAULT_QUESTION
 from p2pdiloco.data.preparation import Preparation
@@ -37,6 +38,7 @@ from p2pdiloco.export.settings import SENTENCEPIECE_FILE
 from p2pdiloco.features import features_of
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import adapts_an_end, add_adapter
+from p2pdiloco.models.capacity import with_length
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_checkpoint, loading
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.fit import BF16_MIN_PARAMETERS
@@ -49,14 +51,13 @@ from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
 from p2pdiloco.registry import TaskName, load
-from p2pdiloco.spec import AdapterSpec, Footprint, GenesisSpec
+from p2pdiloco.spec import AdapterSpec, Footprint, GenesisSpec, Manifest
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.preflight.run_writing import (
     Built,
-    Original,
     completed,
     finish_files,
     require_room,
@@ -114,11 +115,8 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
     inputs.workload.write_files(files)
     architecture = presets.build_config(inputs.model, draft.data.sequence_length)
     is_checkpoint_4bit = is_4bit(architecture)
-    # Without an adapter, the whole model is loaded, and `test_step_room` names the device that has
-    # the memory for a test step of training. With an adapter it stays None.
-    test_step_room = None
     if not draft.adapter:
-        test_step_room = require_room(_num_parameters(inputs, architecture), draft, inputs.device)
+        require_room(_num_parameters(inputs, architecture), draft, inputs.machine.options.device)
     # Reading `inputs.data` lists the files. That comes first, so that bad paths are refused before
     # any weights are downloaded.
     data_set = inputs.data if _has_shards(inputs) else None
@@ -127,9 +125,7 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
     class_name = type(model).__name__
     # The logits of the model as it was loaded are kept, to check the built run against them. The
     # base of an adapter is loaded without its weights, so it has none.
-    original = None
-    if test_step_room:
-        original = Original(probes.probe_logits(model), test_step_room)
+    logits = None if draft.adapter else probes.probe_logits(model)
     _require_embeddings_for_tokenizer(inputs, model)
     if not draft.traits.takes_pictures:
         inputs.warnings += _unused_tower_warnings(model)
@@ -142,9 +138,10 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
     # The empty mapping says that a language model has no buffers to merge.
     genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
     if not draft.needs_manifest:
-        return Built(completed(draft, genesis, None), class_name, model.config, original, None)
+        return Built(completed(draft, genesis, None), class_name, model.config, logits, None)
 
-    task, data, example_tokens_max = _write_data(inputs, data_set, files, model)
+    trainable = partial(_trainable_length, inputs, model, genesis, is_checkpoint_4bit)
+    task, data, example_tokens_max = _write_data(inputs, data_set, files, model, trainable)
     _write_tokenizer(inputs, files)
     save_untrained(model, draft, files)  # These are the parts that training never changes.
     footprint = _measure_footprint(
@@ -153,7 +150,27 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     manifest = inputs.workload.complete_manifest(manifest, model)
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
-    return Built(spec, class_name, model.config, original, data)
+    return Built(spec, class_name, model.config, logits, data)
+
+
+def _trainable_length(
+    inputs: Inputs,
+    model: PreTrainedModel,
+    genesis: GenesisSpec,
+    is_checkpoint_4bit: bool,
+    task: TaskName,
+    length: int,
+) -> int | None:
+    """Returns the longest length, up to `length`, that this machine could train.
+
+    Memory is measured at that length, because the run's own rows may be far shorter.
+    """
+    longer = Inputs(with_length(inputs.draft, length), inputs.base)
+    num_tokens = length * task_traits(task).num_sequences
+    footprint = _measure_footprint(longer, model, task, genesis, num_tokens, is_checkpoint_4bit)
+    manifest = Manifest(task=task, files=(), footprint=footprint, versions={})
+    genesis = genesis.model_copy(update={"manifest": manifest})
+    return inputs.machine.length_max(longer.draft.model_copy(update={"genesis": genesis}), length)
 
 
 def _measure_footprint(
@@ -329,12 +346,16 @@ def _has_shards(inputs: Inputs) -> bool:
 
 
 def _write_data(
-    inputs: Inputs, data_set: Preparation | None, files: RunFiles, model: PreTrainedModel
+    inputs: Inputs,
+    data_set: Preparation | None,
+    files: RunFiles,
+    model: PreTrainedModel,
+    trainable_for: Callable[[TaskName, int], int | None],
 ) -> tuple[TaskName, DataFacts | None, int]:
     """Tokenizes the data and writes the shards.
 
     Returns the task, the facts about the data (None without data), and the tokens of the longest
-    example.
+    example. `trainable_for` bounds the lengths that are advised for a task.
     """
     draft = inputs.draft
     tokenizer = inputs.tokenizer
@@ -357,13 +378,18 @@ def _write_data(
             examples = (_embeddable(example, inputs, num_rows) for example in examples)
             if held_out:
                 held_out = (_embeddable(example, inputs, num_rows) for example in held_out)
-        first = next(examples)
+        trainable = partial(trainable_for, draft.task or kind)
+        try:
+            first = next(examples)
+        except UserError as error:  # Every row may be too long.
+            advice = length_advice(inputs.report, inputs.positions(model.config), trainable)
+            raise UserError("\n  ".join([str(error), *advice])) from error
         judge = Judge(kind, tokenizer)
         examples = judge.observed(chain([first], examples))
         limit = draft.data.max_tokens
         write_shards: Callable[..., ShardSummary] = load(draft.task_definition.shard_writer)
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
-    _warn_about_data(inputs, model, judge)
+    _warn_about_data(inputs, model, judge, trainable)
     facts = _data_facts(inputs, data_set, written, first)
     # The owner has only a sample of members' own data, so a member may have longer examples.
     if draft.data.source != "own":
@@ -371,15 +397,15 @@ def _write_data(
     return draft.task or kind, facts, tokens_max
 
 
-def _warn_about_data(inputs: Inputs, model: PreTrainedModel, judge: Judge) -> None:
+def _warn_about_data(
+    inputs: Inputs, model: PreTrainedModel, judge: Judge, trainable: Trainable
+) -> None:
     """Adds the warnings about the data to `inputs`. The judge must have seen the examples."""
     draft = inputs.draft
-    positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
+    positions = inputs.positions(model.config)
     if not draft.traits.takes_pictures:
         inputs.warnings += unlearnt_labels(draft.data, inputs.base)
-    inputs.warnings += judge.warnings(
-        inputs.report, draft.data, positions if draft.model.checkpoint else None
-    )
+    inputs.warnings += judge.warnings(inputs.report, draft.data, positions, trainable)
     if not trains_head(model):
         inputs.warnings += _untrained_token_warnings(inputs, model, judge.key_tokens())
 

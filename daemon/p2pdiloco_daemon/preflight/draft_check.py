@@ -5,7 +5,7 @@ and takes a test step.
 
 A *draft* is the spec before it is signed, and a *room* is a device with the precision in which it
 holds the weights. There are two cases. If the whole model was loaded on the CPU for the build,
-`Built.original` has its logits. An adapter on a language model is built without the values of
+`Built` has its original logits. An adapter on a language model is built without the values of
 its frozen base, so the base is first loaded here, and its logits without the adapter are the
 reference. If no device can hold that base, the run may still be signed, with a warning.
 """
@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
-from dataclasses import replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from platformdirs import user_cache_path
 from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import NotFiniteError, UserError, one_line
+from p2pdiloco.errors import NotFiniteError, TooLittleMemoryError, UserError, one_line
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
@@ -38,15 +38,11 @@ from p2pdiloco.models.accelerators import (
     traits_of,
 )
 from p2pdiloco.models.adapters import without_adapter
+from p2pdiloco.models.capacity import with_length
 from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.experts import balancing_coefficient
 from p2pdiloco.models.fit import (
-    Fit,
     Precision,
-    Preferences,
-    learner_bytes,
-    plan_fit,
-    stored_precision,
 )
 from p2pdiloco.models.probes import require_same_logits
 from p2pdiloco.models.run_model import set_weights
@@ -55,7 +51,6 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.learner.fitting import measure_device
 from p2pdiloco_daemon.preflight import report
 from p2pdiloco_daemon.preflight.assessment import Tried, assess, has_foreseeable_end, step_tokens_of
 from p2pdiloco_daemon.preflight.build import build_run
@@ -63,12 +58,20 @@ from p2pdiloco_daemon.preflight.evaluation_forecast import keep_forecast
 from p2pdiloco_daemon.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import DRAFT_CHECK, OUT_OF_MEMORY, CheckRequest
-from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, load_model
+from p2pdiloco_daemon.preflight.own_machine import OwnMachine, TooLong
+from p2pdiloco_daemon.preflight.room import NoRoom, Room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
+from p2pdiloco_daemon.preflight.step_room import (
+    fit_on_cpu,
+    room_in_float32,
+    room_on_cpu,
+    room_on_gpu,
+)
 from p2pdiloco_daemon.preflight.unsigned_keys import keep_unsigned_keys
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
+from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.workload.checks import WorkloadChecks
 
 TEST_STEP_IMAGES = 8
@@ -91,10 +94,23 @@ _NOT_FINITE_IN_FP16 = (
 
 
 def try_draft(request: CheckRequest) -> report.Checked:
-    """Builds and tests the run in the request's directory. Raises UserError if it cannot train."""
+    """Builds and tests the run in the request's directory. Raises UserError if it cannot train.
+
+    If the owner's node needs a shorter length and may choose one, the run is built again with it.
+    """
+    machine = OwnMachine(request.hardware)
+    while True:  # The length falls with each try.
+        try:
+            return _build_and_try(request, machine)
+        except TooLong as shorter:
+            draft = with_length(request.draft, shorter.length)
+            request = request.model_copy(update={"draft": draft})
+
+
+def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked:
     segments = _segments_folder(request)
     files = RunFiles.in_directory(request.directory)
-    inputs = Inputs(request.draft, request.base, segments, request.hardware.device)
+    inputs = Inputs(request.draft, request.base, segments, machine)
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
@@ -132,32 +148,64 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: CheckReques
     Returns None if this machine has no room for the base. Like a node, it tries again without fp16
     after an overflow.
     """
+    machine = inputs.machine
+    device = machine.options.device
+    warnings = machine.require_fit(spec)
     wanted = _usable_precision(spec, built, request.hardware.precision)
     try:
-        if built.original:
-            room = built.original.room
-        else:
-            room = _room_for_base(spec, inputs.device, wanted)
-    except NoRoom as error:
-        inputs.warnings.append(f"this machine cannot hold the model, which {error}. {_UNCHECKED}")
-        return None
-    try:
-        return _try_in_room(spec, built, inputs.workload, request.directory, room, wanted)
+        tried = _try_on_best_device(spec, built, inputs, request.directory, wanted)
     except NotFiniteError as error:
         if wanted == "fp16":
             raise UserError(_NOT_FINITE_IN_FP16) from error
         # Another try helps only if fp16 was the device's choice, and not the owner's.
-        if wanted not in (None, "4bit") or traits_of(room.device).precision != "fp16":
+        if wanted not in (None, "4bit") or traits_of(device).precision != "fp16":
             raise
-    free_unused_memory(room.device)
+    else:
+        inputs.warnings += warnings
+        return tried
+    free_unused_memory(device)
     inputs.warnings.append(_OVERFLOWS_FP16)
+    machine.avoids_fp16 = True
     with avoiding_fp16():
         return _try_model(spec, built, inputs, request)
 
 
+def _try_on_best_device(
+    spec: RunSpec, built: Built, inputs: Inputs, directory: Path, wanted: Precision | None
+) -> Tried | None:
+    """Tries the model on the GPU, or with a warning on the CPU, or else returns None."""
+    try_in = partial(_try_in_room, spec, built, inputs.workload, directory)
+    device = inputs.machine.options.device
+    gpu_problem = ""
+    if device != "cpu":
+        try:
+            room = room_on_gpu(spec, inputs.machine, wanted)
+            assert room.fit
+            return try_in(room, room.fit.precision)
+        except NoRoom as error:
+            gpu_problem = str(error)
+        except (MemoryError, RuntimeError, TooLittleMemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            gpu_problem = f"{device} ran out of memory"
+        free_unused_memory(device)
+    try:
+        room = room_on_cpu(spec, wanted) if built.original_logits is None else room_in_float32(spec)
+    except NoRoom as error:
+        also = f", and {gpu_problem}" if gpu_problem else ""
+        inputs.warnings.append(
+            f"this machine cannot hold the model, which {error}{also}. {_UNCHECKED}"
+        )
+        return None
+    if gpu_problem:
+        say("taking the test step on the CPU, which may take minutes ...", file=sys.stderr)
+        inputs.warnings.append(f"the test step and its time are the CPU's, because {gpu_problem}")
+    return try_in(room, wanted)
+
+
 def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> Precision | None:
     """Returns the precision that the owner asked for, or None if a node would not use it."""
-    can_quantize = not built.original and find_spec("bitsandbytes")
+    can_quantize = built.original_logits is None and find_spec("bitsandbytes")
     if spec.rolls_out_exactly or (wanted == "4bit" and not can_quantize):
         return None
     return wanted
@@ -176,9 +224,9 @@ def _try_in_room(
     If `precision` is None, it uses the precision that a member would choose.
     """
     task = open_task(spec, RunFiles.in_directory(directory))
-    if built.original:  # the original's logits came from the CPU, so these must too
+    if built.original_logits is not None:  # They came from the CPU, so the new logits must too.
         model = task.model()
-        expected = built.original.logits
+        expected = built.original_logits
     else:
         if precision:
             activate(room.device, is_exact=True)
@@ -205,33 +253,6 @@ def _try_in_room(
             model = task.policy(held, room.device)
         workload.try_generating(spec, model, room.device)
     return Tried(difference, step, balancing_weight)
-
-
-def _room_for_base(spec: RunSpec, device: str, wanted: Precision | None) -> Room:
-    """Finds room to train an adapter's base. Raises NoRoom.
-
-    It tries only the `wanted` precision if there is one. Otherwise it tries the stored precision,
-    and then the smaller ones to which a member would fall back.
-    """
-    descending: list[Precision] = ["float32", "bf16", "4bit"]
-    stored = stored_precision(spec)
-    precisions = descending[descending.index(stored) :]
-    if not find_spec("bitsandbytes"):
-        precisions.remove("4bit")
-
-    def needed_bytes(room: Room) -> int:
-        fit = Fit(wanted or room.precision, 1, gradient_checkpointing=True)
-        return learner_bytes(spec, fit, traits_of(room.device))
-
-    if wanted:
-        # A room calls any 16-bit type bf16.
-        return find_room(["bf16" if wanted in HALVES else wanted], needed_bytes, device)
-    room = find_room([stored] if spec.rolls_out_exactly else precisions, needed_bytes, device)
-    # Converting the weights on each use would slow the timed step, so float32 is preferred.
-    if room == Room("cpu", "bf16"):
-        with suppress(NoRoom):
-            return find_room(["float32"], lambda room: 2 * needed_bytes(room), "cpu")
-    return room
 
 
 def _segments_folder(request: CheckRequest) -> Path | None:
@@ -312,14 +333,7 @@ def _take_test_step(
         batch_size = min(batch_size, TEST_STEP_IMAGES if built.images else 1)
     test_inner = inner.model_copy(update={"batch_size": batch_size})
     spec = built.spec.model_copy(update={"inner": test_inner})
-    # Gradient checkpointing is forced if the weights are held below float32, and the step runs on
-    # the CPU or computes in float32.
-    is_lean = room.precision != "float32" and (on_cpu or precision == "float32")
-    wanted = Preferences(precision=precision, gradient_checkpointing=True if is_lean else None)
-    device = measure_device(spec, room.device, threads=1)
-    if model.device.type != "cpu":  # a member plans its fit before it loads the model
-        device = replace(device, free_bytes=device.free_bytes + model.get_memory_footprint())
-    fit = plan_fit(built.spec, device, wanted)
+    fit = room.fit or fit_on_cpu(built.spec, room, precision)
     task = open_task(spec, files)
     trainer: LocalModel
     # Dummy tokens stand in for an RL run's rollouts, and for data that only members have.

@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
-from transformers import PreTrainedModel, PreTrainedTokenizerBase
+from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.paths import locate
@@ -18,6 +18,8 @@ from p2pdiloco.export.lessons import recorded_system_message
 from p2pdiloco.models.checkpoint import load_config
 from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
+from p2pdiloco_daemon.preflight.launch import ANY_HARDWARE
+from p2pdiloco_daemon.preflight.own_machine import OwnMachine
 from p2pdiloco_daemon.workload.checks import WorkloadChecks
 
 
@@ -25,18 +27,27 @@ class Inputs:
     """A draft's inputs, each loaded on first use, and the warnings that arise from them.
 
     `base` is the folder of the spec file, to which the draft's paths are relative. The folder
-    `segments` caches tokenized data for the next attempt. The test step runs on `device`.
+    `segments` caches tokenized data for the next attempt. The test step runs on `machine`.
     """
 
     def __init__(
-        self, draft: RunSpec, base: Path, segments: Path | None = None, device: str = "auto"
+        self,
+        draft: RunSpec,
+        base: Path,
+        segments: Path | None = None,
+        machine: OwnMachine | None = None,
     ) -> None:
         self._segments = segments
         self.draft = draft
         self.base = base
-        self.device = device
+        self._machine = machine
         self.report = DataReport()
         self.warnings: list[str] = []
+
+    @cached_property
+    def machine(self) -> OwnMachine:
+        """The machine that was given, or else this one without any options."""
+        return self._machine or OwnMachine(ANY_HARDWARE)
 
     @cached_property
     def workload(self) -> WorkloadChecks:
@@ -119,6 +130,12 @@ class Inputs:
         return Preparation(
             draft.data, wanted, self.tokenizer, self.base, self.report, self._segments
         )
+
+    def positions(self, config: PretrainedConfig) -> int | None:
+        """Returns the checkpoint's longest input. A new model is made to suit any length."""
+        if self.draft.model.checkpoint is None:
+            return None
+        return getattr(config.get_text_config(), "max_position_embeddings", None)
 
     def load_start(self, model: PreTrainedModel) -> None:
         """Gives the model's adapter the weights of `adapter.start`, if the draft has that key."""

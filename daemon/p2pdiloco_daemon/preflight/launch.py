@@ -13,9 +13,10 @@ from pydantic import BaseModel, field_validator
 from rich.console import Console
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.fit import Precision, Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
+from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.preflight.report import Checked, GgufFacts
 from p2pdiloco_daemon.system.gguf_converter import START_S
@@ -35,12 +36,31 @@ OUT_OF_MEMORY = (
 )
 
 
+class OwnNode(BaseModel, frozen=True):
+    """The options of the node that `train` will start, as far as they decide what fits."""
+
+    preferences: Preferences = Preferences()
+    devices: str | None = None
+    """The value of `--devices`."""
+    is_sharded: bool = False
+    rollouts: bool = False
+    rollout_backend: str = TORCH
+    limit_bytes: int | None = None
+    """The value of `--memory`."""
+    is_required: bool = False
+    """Whether the owner has given any option for the node, and so expects it to train."""
+    chooses_length: bool = False
+    """Whether the check may lower `data.sequence_length`, because the owner has given none."""
+
+
 class Hardware(BaseModel, frozen=True):
     """The device and precision with which the owner's node will train. The test step uses them."""
 
     device: str = "auto"
     precision: Precision | None = None
     """If this is None, the test step uses the precision that a member would choose."""
+    node: OwnNode | None = None
+    """The node that must be able to train the run, or None if the owner starts none."""
 
 
 ANY_HARDWARE = Hardware()

@@ -113,6 +113,23 @@ class StepFacts(BaseModel):
         return f"loss {self.loss:.3f}; about {time} on {where} here, in {self.precision}"
 
 
+class LengthFacts(BaseModel):
+    """The length of the run's examples, and the length that this machine can train, in tokens."""
+
+    longest: int
+    trainable: int | None
+    """This is 0 if no length fits, and None if the limit is far beyond `longest`."""
+    chosen: int | None = None
+    """The value to which `data.sequence_length` was lowered so that the run fits, if it was."""
+
+    def line(self) -> str:
+        if self.trainable is None:
+            return f"examples of up to {self.longest:,} tokens fit here easily"
+        if not self.trainable:
+            return "this machine is too small for examples of any length"
+        return f"examples have up to {self.longest:,} tokens, and {self.trainable:,} fit here"
+
+
 class Writes(BaseModel):
     """How much a node writes to its disk."""
 
@@ -217,6 +234,8 @@ class Report(BaseModel):
     step: StepFacts | None
     """The test step, or None if this machine cannot hold the model. Without a test step, the costs
     of merges are estimated for gaming GPUs."""
+    length: LengthFacts | None = None
+    """This is None if memory does not follow from a length that the owner can choose."""
     node: NodeNeeds
     machines: list[Admission] = []
     """For each typical kind of machine, whether it could join the run."""
@@ -243,6 +262,7 @@ class Report(BaseModel):
             "code": _code_lines(self.code) if self.code else [],
             "method": _method_lines(self.method),
             "step": [self.step.line() if self.step else "not tried"],
+            "length": [self.length.line()] if self.length else [],
             "a node": _node_lines(self.node),
             "members": _grouped((each.label, each.words()) for each in self.machines),
             "merges": self._merge_lines(),

@@ -17,7 +17,7 @@ from p2pdiloco.export.origin import stored_tensors
 from p2pdiloco.models.accelerators import activate, avoiding_fp16
 from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.experts import stack_names
-from p2pdiloco.models.fit import USABLE_SHARE, Precision, stored_precision
+from p2pdiloco.models.fit import USABLE_SHARE, Fit, Precision, stored_precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.learner.device import choose_device
@@ -32,32 +32,50 @@ class Room:
 
     device: str
     precision: Precision
+    fit: Fit | None = None
+    """The fit of a test step, if that was planned together with the room."""
 
 
 class NoRoom(UserError):
     """No device has enough memory. The message states how much is needed and how much is free."""
 
 
+def devices_to_try(wanted: str) -> tuple[str, ...]:
+    """Returns the device for this value of `--device`, followed by the CPU if that is another."""
+    return tuple(dict.fromkeys((choose_device(wanted), "cpu")))
+
+
+def free_bytes_on(device: str) -> int:
+    """Returns the device's free memory, which is 0 if it has no room even for a context."""
+    try:
+        return free_memory_bytes(device)
+    except RuntimeError:
+        return 0
+
+
 def find_room(
-    precisions: Sequence[Precision], needed_bytes: Callable[[Room], int], wanted: str = "auto"
+    precisions: Sequence[Precision],
+    needed_bytes: Callable[[Room], int],
+    wanted: str = "auto",
+    *,
+    may_fill: bool = False,
 ) -> Room:
     """Returns the first of `precisions` that fits the GPU, or else the first that fits the host.
 
-    Only a GPU falls back to 4 bits, because a CPU would take many minutes to quantize. Raises
+    With `may_fill`, a device's last precision need leave no memory spare, like a learner's smallest
+    fit. Only a GPU falls back to 4 bits, because a CPU would take many minutes to quantize. Raises
     NoRoom if nothing fits.
     """
     shortages = {}
-    for device in dict.fromkeys((choose_device(wanted), "cpu")):
-        try:
-            free = free_memory_bytes(device)
-        except RuntimeError:  # a learner may have left no room even for a context
-            free = 0
-        for precision in precisions:
-            is_4bit_fallback = precision == "4bit" and precisions[0] != "4bit"
-            if device == "cpu" and is_4bit_fallback:
-                continue
+    for device in devices_to_try(wanted):
+        free = free_bytes_on(device)
+        usable = list(precisions)
+        if device == "cpu" and "4bit" in usable[1:]:
+            usable.remove("4bit")
+        for precision in usable:
             room = Room(device, precision)
-            needed = round(needed_bytes(room) / USABLE_SHARE)
+            share = 1.0 if may_fill and precision == usable[-1] else USABLE_SHARE
+            needed = round(needed_bytes(room) / share)
             if needed <= free:
                 return room
             memory = "memory" if device == "cpu" else f"memory on {device}"

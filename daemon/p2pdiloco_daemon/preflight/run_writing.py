@@ -41,16 +41,8 @@ from p2pdiloco_daemon.limits.estimates import VECTOR_BYTES_PER_PARAMETER
 from p2pdiloco_daemon.preflight.genesis_files import describe_files, write_first_states
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
-from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room
+from p2pdiloco_daemon.preflight.room import NoRoom, find_room
 from p2pdiloco_daemon.system.memory import free_host_bytes
-
-
-@dataclass(frozen=True, slots=True)
-class Original:
-    """The logits of the fully loaded original model, and the device with room for its test step."""
-
-    logits: torch.Tensor
-    room: Room
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +52,15 @@ class Built:
     spec: RunSpec
     architecture: str
     config: PretrainedConfig
-    original: Original | None
-    """This is None for an adapter on a language model, which is built without the base's values."""
+    original_logits: torch.Tensor | None
+    """The logits of the model as it was loaded. An adapter on a language model has none, because it
+    is built without the base's values."""
     data: DataFacts | None
     images: ImageFacts | None = None
 
 
-def require_room(size: int, draft: RunSpec, device: str) -> Room:
-    """Finds room for the test step of a model of `size` parameters, or raises UserError.
+def require_room(size: int, draft: RunSpec, device: str) -> None:
+    """Raises UserError unless some device has room to train a model of `size` parameters.
 
     The host must also hold the model in float32, because it is built there. This needs only the
     number of parameters, so it can refuse a model before any weights are downloaded.
@@ -75,7 +68,7 @@ def require_room(size: int, draft: RunSpec, device: str) -> Room:
     weight_bytes = size * VECTOR_BYTES_PER_PARAMETER
     try:
         needed = weight_bytes if draft.adapter else size * trained_bytes_per_parameter(draft)
-        room = find_room(["float32"], lambda _: needed, device)
+        find_room(["float32"], lambda _: needed, device, may_fill=True)
         free = free_host_bytes()
         if weight_bytes > free:
             raise NoRoom(f"needs {decimal(weight_bytes)} of memory ({decimal(free)} are free)")
@@ -85,7 +78,6 @@ def require_room(size: int, draft: RunSpec, device: str) -> Room:
             f"there is not enough memory to try this model: with {size:,} parameters it {error}; "
             f"choose {alternative}, or start the run on a larger machine"
         ) from error
-    return room
 
 
 def write_states(

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pdiloco.errors import PeerError, UserError
+from p2pdiloco.models.capacity import with_length
 from p2pdiloco.recipes.sameness import changes_to_signed
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
@@ -16,6 +17,7 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
 from p2pdiloco_daemon.preflight.launch import ANY_HARDWARE, CheckRequest, Hardware, check_draft
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
+from p2pdiloco_daemon.preflight.report import Report
 from p2pdiloco_daemon.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.files import write_whole
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
@@ -40,9 +42,11 @@ def prepare_run(
     forkserver: Forkserver | None = None,
     num_members: int = MEMBERS,
     hardware: Hardware = ANY_HARDWARE,
+    on_shortened: Callable[[int], None] = lambda _: None,
 ) -> SignedSpec:
     """Returns the signed run in `directory`, after building it from the draft if there is none.
 
+    If the check lowers the sequence length, `on_shortened` gets it before the run is signed.
     Raises UserError if the draft cannot be trained, or differs from the run that is there.
     """
     existing = read_signed_spec(directory)
@@ -53,6 +57,9 @@ def prepare_run(
         draft=draft, directory=directory, base=base, num_members=num_members, hardware=hardware
     )
     genesis, report = build_draft(request, forkserver)
+    if isinstance(report, Report) and report.length and report.length.chosen:
+        draft = with_length(draft, report.length.chosen)
+        on_shortened(report.length.chosen)
     on_checked(report)
     spec_bytes = canonical_bytes(draft.with_genesis(genesis))
     signature = owner.sign(bytes_to_sign(spec_bytes))

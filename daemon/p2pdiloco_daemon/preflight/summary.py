@@ -6,6 +6,7 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped, rough_duration
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.preflight.machines import gpus_that_join
 from p2pdiloco_daemon.preflight.report import DataFacts, Report
 from p2pdiloco_daemon.status.figures import plural
 
@@ -27,6 +28,7 @@ def summary_rows(report: Report, draft: RunSpec, num_members: int) -> dict[str, 
         "left out": ", ".join(report.data.files.columns_with("left out")) if report.data else "",
         "classes": _classes(report),
         "device": _device(report),
+        "memory": _what_fits(report),
         "time": _expected_time(report, num_members),
     }
     return {label: text for label, text in rows.items() if text}
@@ -129,6 +131,11 @@ def _classes(report: Report) -> str:
     if min(counts) == max(counts):
         return f"{len(counts):,}, with {plural(max(counts), 'example')} each"
     return f"{len(counts):,}, with {min(counts):,} to {max(counts):,} examples each"
+
+
+def _what_fits(report: Report) -> str:
+    here = [report.length.line()] if report.length else []
+    return "; ".join([*here, gpus_that_join(report.machines)])
 
 
 def _device(report: Report) -> str:

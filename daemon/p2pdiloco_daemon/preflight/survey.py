@@ -9,8 +9,7 @@ from transformers import GenerationConfig, PretrainedConfig
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.examples import choose_encoder, nonempty, num_characters
 from p2pdiloco.data.judgement import Judge
-from p2pdiloco.data.losses import length_advice
-from p2pdiloco.data.records import DataReport, Record
+from p2pdiloco.data.records import Record
 from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.values import CLASS_NUMBERS
 from p2pdiloco.models.adapters import add_adapter
@@ -79,7 +78,7 @@ def survey(request: SurveyRequest) -> Survey:
     if TRAITS[task].marks_answers and longest > length and not is_fixed:
         next_power_of_two = 1 << (longest - 1).bit_length()
         length = min(next_power_of_two, limit)
-        notes.append(_length_note(length, longest, limit, positions, report))
+        notes.append(_length_note(length, longest, limit, positions))
     targets: tuple[str, ...] = ()
     untrained = _untrained(inputs, config, judge.key_tokens()) if draft.adapter else []
     if draft.adapter and untrained:
@@ -129,9 +128,7 @@ def _even_sample(records: list[Record]) -> list[Record]:
     return records[num_skipped::stride]
 
 
-def _length_note(
-    length: int, longest: int, limit: int, positions: int | None, report: DataReport
-) -> str:
+def _length_note(length: int, longest: int, limit: int, positions: int | None) -> str:
     """Explains the chosen sequence length, given the `longest` chat and the survey's `limit`."""
     if longest <= limit:
         outcome = "so that the chats fit"
@@ -139,8 +136,7 @@ def _length_note(
         outcome = "which cuts some chats; the model takes no more"
     else:
         outcome = "which cuts some chats; more takes much memory"
-    note = f"data.sequence_length is {length:,} tokens, {outcome}"
-    return "; ".join([note, *length_advice(report, positions)])
+    return f"data.sequence_length is {length:,} tokens, {outcome}"
 
 
 def _untrained(inputs: Inputs, config: PretrainedConfig, tokens: list[int]) -> list[int]:

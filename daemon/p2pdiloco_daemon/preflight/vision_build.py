@@ -14,10 +14,8 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
-from p2pdiloco_daemon.preflight.room import Room
 from p2pdiloco_daemon.preflight.run_writing import (
     Built,
-    Original,
     completed,
     finish_files,
     require_room,
@@ -31,7 +29,7 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     draft = inputs.draft
     files = RunFiles.in_directory(directory)
     config, processing = architecture_of(inputs)
-    room = _check_architecture(inputs, config)
+    _check_architecture(inputs, config)
     own_classes = vision.classes_of(config) if inputs.model.checkpoint else []
     written = _write_images(inputs, processing, own_classes, files)
     classes = list(written.counts)
@@ -55,7 +53,7 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
         keeps_head=classes == own_classes,
     )
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
-    return Built(spec, type(model).__name__, model.config, Original(logits, room), data, images)
+    return Built(spec, type(model).__name__, model.config, logits, data, images)
 
 
 def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
@@ -73,15 +71,15 @@ def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
     return vision.new_config(model, side), ImageProcessing.square(side)
 
 
-def _check_architecture(inputs: Inputs, config: PretrainedConfig) -> Room:
-    """Checks the model's configuration without any weights, and finds room for its test step."""
+def _check_architecture(inputs: Inputs, config: PretrainedConfig) -> None:
+    """Checks the model's configuration without any weights, and that there is room to try it."""
     draft = inputs.draft
     with torch.device("meta"):
         model = vision.new_classifier(config, draft.seed)
     probes.require_known_keys(model, inputs.model.config or ())
     if vision.merged_buffers(model):
         _require_merged_buffers(draft, config.model_type)
-    return require_room(model.num_parameters(), draft, inputs.device)
+    require_room(model.num_parameters(), draft, inputs.machine.options.device)
 
 
 def _require_merged_buffers(draft: RunSpec, model_type: str) -> None:

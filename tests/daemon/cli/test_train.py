@@ -212,10 +212,12 @@ def test_the_check_is_asked_for_the_hardware_of_the_node(
         asked.extend(each for each in arguments if isinstance(each, Hardware))
         raise KeyboardInterrupt
 
-    asked: list[object] = []
+    asked: list[Hardware] = []
     monkeypatch.setattr(bootstrap, "opened_run", opened_run)
     train.run(build_parser(["train"]).parse_args(f"train {JOB} {options}".split()))
-    assert asked == [expected]
+    [hardware] = asked
+    assert (hardware.device, hardware.precision) == (expected.device, expected.precision)
+    assert hardware.node.preferences.precision == expected.precision
 
 
 @pytest.mark.parametrize(

@@ -82,13 +82,13 @@ def test_new_chooses_a_length_that_fits_within_a_limit(
 
 
 @pytest.mark.parametrize("num_short", [0, 5])
-def test_new_and_check_name_the_length_of_prompts_that_leave_no_room_for_an_answer(
+def test_the_check_names_the_length_of_prompts_that_leave_no_room_for_an_answer(
     num_short: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write([SHORT] * num_short + [SHORT | {"question": "z" * 5000}] * 5)
     draft = new()
     assert draft.data.sequence_length == 4096
-    assert "--max-length 8192" in capsys.readouterr().out
+    assert "--max-length" not in capsys.readouterr().out, "only the check knows what fits"
     try:
         said = warnings_of(draft)
     except UserError as error:

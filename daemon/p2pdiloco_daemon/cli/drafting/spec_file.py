@@ -9,11 +9,14 @@ from contextlib import ExitStack
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
 
+import tomlkit
+
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.bootstrap_peer.run_file import owner_key_path
+from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 _SET_BY_OPTIONS = "# Set by options: "
 """The start of the comment line that lists the keys that were set by options.
@@ -59,6 +62,14 @@ def write_draft(
         raise UserError(
             f"{path}: cannot be written: {error.strerror}; name another file"
         ) from error
+
+
+def set_sequence_length(path: Path, length: int) -> None:
+    """Changes `data.sequence_length` in a spec file, and keeps all else. Raises StoreError."""
+    with disk_access(path):
+        document = tomlkit.parse(path.read_text(encoding="utf-8-sig"))
+    document.setdefault("data", tomlkit.table())["sequence_length"] = length
+    write_whole(path.resolve(), document.as_string().encode(), ())
 
 
 def keys_set_by_options(path: Path) -> list[str]:

@@ -18,6 +18,7 @@ from p2pdiloco.spec import (
     DataSpec,
     Footprint,
     GenesisSpec,
+    Manifest,
     ModelSpec,
     RlSpec,
     RunSpec,
@@ -46,7 +47,7 @@ def run(verification: str | None, model_type: str = "llama", length: int = 1024)
         checkpointed_bytes_per_token=400_000,
         example_tokens_max=length,
     )
-    manifest = SimpleNamespace(
+    manifest = Manifest.model_construct(
         task="rl" if verification else "text",
         footprint=footprint,
         files=[SimpleNamespace(name="base/model.safetensors", num_bytes=2 * BASE)],
