@@ -1,0 +1,205 @@
+"""Do long chats get the right model exported, and does `--patience` spare a run that improves?
+
+    python -m benchmarks.finetuning.best_model
+
+A model of one layer learns chats of 3,000 tokens, each of which repeats its own few words of a
+common vocabulary. A run that improves sees each chat once, and one that overfits repeats two.
+
+One learner trains, without a swarm. The shards, the losses, the samples' sizes and the decisions
+come from the product's code. Each run is judged as if it took five minutes or an hour on a GPU, and
+by the rule of 0.6.0: means on the standard sample, with fixed margins. It trains to its end even if
+patience would have stopped it, so that both decisions can be counted.
+"""
+
+import argparse
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from random import Random
+from string import ascii_lowercase
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from benchmarks.harness.reporting import RESULTS, machine, table, write
+from p2pdiloco.data.tokenizer import byte_tokenizer
+from p2pdiloco.learn.early_stopping import evaluations_since, is_clearly_better, may_have_improved
+from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.planning.evaluation import FORWARD_SHARE, HeldOutSize, curve_share, result_share
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks import open_task
+from p2pdiloco_daemon.learner.messages import HeldOutScore
+from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+
+CHAT_TOKENS = 3000
+NUM_HELD_OUT = 20
+NUM_WORDS = 100
+WORDS_PER_CHAT = 10
+NUM_POINTS = 8
+STEPS_PER_POINT = 8
+LEARNING_RATE = 0.02
+PATIENCE = 2
+NUM_CHATS = {"overfits": 2, "improves": NUM_POINTS * STEPS_PER_POINT}
+NUM_SEEDS = {"overfits": 5, "improves": 20}
+GPU_TOKENS_PER_S = 1000
+"""The assumed speed of training, from which the samples' sizes follow."""
+RUNS_S = {"paired, 5 minutes": 300.0, "paired, an hour": 3600.0}
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role }}:{{ m.content }}<end>{% endfor %}"
+    "{% if add_generation_prompt %}assistant:{% endif %}"
+)
+
+Curve = Sequence[tuple[ExampleLoss, ...]]
+"""The losses of all held-out chats at each point."""
+
+
+def write_workload(folder: Path, num_chats: int, seed: int) -> None:
+    """Writes the checkpoint `base`, and the chats of `chats.jsonl` and `other.jsonl`."""
+    tokenizer = byte_tokenizer()
+    tokenizer.add_special_tokens({"eos_token": "<end>"})
+    tokenizer.chat_template = TEMPLATE
+    tokenizer.save_pretrained(folder / "base")
+    config = AutoConfig.for_model(
+        "llama",
+        vocab_size=len(tokenizer),
+        hidden_size=16,
+        intermediate_size=32,
+        num_hidden_layers=1,
+        num_attention_heads=1,
+        max_position_embeddings=4096,
+        bos_token_id=None,
+        eos_token_id=tokenizer.eos_token_id,
+    )
+    torch.manual_seed(seed)
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder / "base")
+    random = Random(seed)
+    vocabulary = ["".join(random.choices(ascii_lowercase, k=4)) for _ in range(NUM_WORDS)]
+    for name, count in {"chats": num_chats, "other": NUM_HELD_OUT}.items():
+        rows = []
+        for _ in range(count):
+            words = random.sample(vocabulary, WORDS_PER_CHAT)
+            answer = " ".join(random.choices(words, k=CHAT_TOKENS // 5))
+            rows.append(json.dumps({"question": words[0], "answer": answer}))
+        (folder / f"{name}.jsonl").write_text("\n".join(rows))
+
+
+def train(folder: Path, seed: int) -> tuple[Curve, HeldOutSize]:
+    """Trains on the workload in `folder`, and evaluates all held-out chats at each point."""
+    draft = {
+        "name": "words",
+        "task": "chat",
+        "seed": seed,
+        "model": {"checkpoint": str(folder / "base")},
+        "data": {
+            "source": "files",
+            "paths": (str(folder / "chats.jsonl"),),
+            "eval_paths": (str(folder / "other.jsonl"),),
+            "sequence_length": 4096,
+        },
+        "inner": {"batch_size": 1, "learning_rate": LEARNING_RATE, "warmup_steps": 0},
+    }
+    directory = folder / "peer"
+    directory.mkdir()
+    spec = build_run(Inputs(RunSpec.model_validate(draft), folder), directory, is_kept=True).spec
+    task = open_task(spec, RunFiles.in_directory(directory))
+    model = task.model()
+    set_weights(model, spec, genesis_anchors(directory, spec))
+    trainer = task.trainer(model, "owner", "cpu", Fit("float32", 1))
+    curve = []
+    for _ in range(NUM_POINTS):
+        for _ in range(STEPS_PER_POINT):
+            trainer.step()
+        score = task.score(model, thorough=True)
+        assert score
+        curve.append(score.reported_examples())
+    return curve, task.held_out_size()
+
+
+def judge(curve: Curve, on_curve: int, on_result: int, is_paired: bool) -> dict[str, Any]:
+    """Decides as the bootstrap peer does, with samples of these many chats."""
+
+    def score(point: int, count: int) -> HeldOutScore:
+        examples = curve[point][:count]
+        paired = examples if is_paired else ()
+        return HeldOutScore(mean_loss(examples), num_examples=count, examples=paired)
+
+    best = 0
+    conclusive = []
+    is_stopped = False
+    last = len(curve) - 1
+    for point in range(1, last):
+        if score(point, on_curve).loss < score(best, on_curve).loss:
+            best = point
+        if not may_have_improved(score(best, on_curve), score(point, on_curve)):
+            conclusive.append(point)
+        is_stopped |= evaluations_since(best, conclusive, len(curve)) >= PATIENCE
+    if score(last, on_curve).loss < score(best, on_curve).loss:
+        best = last
+    exports_earlier = is_clearly_better(score(best, on_result), score(last, on_result), last)
+    exported = curve[best if exports_earlier else last]
+    return {
+        "chats": f"{on_curve}, {on_result}",
+        "is_stopped": is_stopped,
+        "exports_earlier": exports_earlier,
+        "excess_loss": round(mean_loss(exported) - min(map(mean_loss, curve)), 4),
+    }
+
+
+def measure(kind: str, seed: int) -> dict[str, Any]:
+    """Trains one run, and judges it by each rule."""
+    with TemporaryDirectory() as folder:
+        write_workload(Path(folder), NUM_CHATS[kind], seed)
+        curve, size = train(Path(folder), seed)
+    rules = {"0.6.0": judge(curve, size.num_standard, size.num_standard, is_paired=False)}
+    sample_s = FORWARD_SHARE * size.num_standard * CHAT_TOKENS / GPU_TOKENS_PER_S
+    for name, run_s in RUNS_S.items():
+        on_curve = size.count(curve_share(run_s, sample_s, size))
+        on_result = size.count(result_share(run_s, sample_s, size))
+        rules[name] = judge(curve, on_curve, on_result, is_paired=True)
+    losses = [round(mean_loss(each), 4) for each in curve]
+    print(kind, seed, losses, flush=True)
+    return {"losses": losses, "rules": rules}
+
+
+def report(runs: Mapping[str, Sequence[Mapping[str, Any]]]) -> str:
+    rows = []
+    for kind, seeds in runs.items():
+        for rule in seeds[0]["rules"]:
+            verdicts = [each["rules"][rule] for each in seeds]
+            stopped = sum(each["is_stopped"] for each in verdicts)
+            earlier = sum(each["exports_earlier"] for each in verdicts)
+            excess = max(each["excess_loss"] for each in verdicts)
+            chats = verdicts[0]["chats"]
+            rows.append((kind, len(seeds), rule, chats, stopped, earlier, f"{excess:.3f}"))
+    columns = (
+        "run",
+        "seeds",
+        "rule",
+        "chats in curve, result",
+        "stopped",
+        "earlier model exported",
+        "export's loss above the lowest, at worst",
+    )
+    return table(columns, rows)
+
+
+def main() -> None:
+    formatter = argparse.RawDescriptionHelpFormatter
+    argparse.ArgumentParser(description=__doc__, formatter_class=formatter).parse_args()
+    quiet_libraries()
+    torch.set_num_threads(1)
+    runs = {kind: [measure(kind, seed) for seed in range(n)] for kind, n in NUM_SEEDS.items()}
+    settings = {"seeds": NUM_SEEDS, "patience": PATIENCE}
+    write(RESULTS / "best_model", {**runs, **machine()}, report(runs), settings)
+
+
+if __name__ == "__main__":
+    main()
