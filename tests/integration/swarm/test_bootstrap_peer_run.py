@@ -141,7 +141,8 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
         members = [finished(late), finished(steady)]
         members.append(finished(join("killed")))  # from the bootstrap peer alone
 
-        loss = float(said(first, r"the final model \(held-out loss (\S+)\): p2pdiloco export .*"))
+        final = r"the final model \(held-out loss (\S+), on \d+ examples?\): p2pdiloco export .*"
+        loss = float(said(first, final))
         with urllib.request.urlopen(f"{page}api/status") as answer:
             status = json.load(answer)
         assert (status["state"], status["completion"]["percent"]) == ("finished", 100)
