@@ -71,8 +71,11 @@ class Judge:
         if data.system and not (self._has_chats or data.prompt_column):
             yield "plain text gets no system message, so --system (data.system) is for chats only"
         if self._num_without_end >= max(1, NOTABLE_SHARE * self._num_examples):
+            # Skipping would also lose the answers that splitting has kept whole.
+            has_pieces = self._num_examples > self._num_rows
+            or_skip = "" if has_pieces else ' or set data.long_rows = "skip"'
             yield (
                 f"{self._num_without_end:,} of {self._num_examples:,} examples lack the end token "
                 "of their last answer, so the model may not stop; if they are truncated, raise "
-                'data.sequence_length or set data.long_rows = "skip"'
+                f"data.sequence_length{or_skip}"
             )

@@ -435,6 +435,8 @@ def _data_facts(
         validation_files=replace(validation.report, answers=Answers()) if validation else None,
         num_validation=written.num_validation,
         num_copies=written.num_copies,
+        num_rows=written.num_rows,
+        num_held_out_rows=written.num_held_out_rows,
     )
 
 

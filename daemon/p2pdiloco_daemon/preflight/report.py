@@ -75,6 +75,10 @@ class DataFacts(BaseModel):
     """The examples in those files, of which only a sample may be held out."""
     num_copies: int = 0
     """The examples that are left out because they repeat a held-out one."""
+    num_rows: int = 0
+    """The training examples of text or chats, if all pieces of a split chat count as one."""
+    num_held_out_rows: int = 0
+    """The held-out examples, counted in the same way."""
     classes: dict[str, int] = {}
     """The number of examples of each class, held-out ones included, if the run classifies text."""
 
@@ -325,6 +329,11 @@ class Checked(BaseModel):
     report: Report
 
 
+def from_chats(num_rows: int, num_examples: int) -> str:
+    """Returns a suffix such as " from 20 chats" for a count of examples, if chats were split."""
+    return f" from {plural(num_rows, 'chat')}" if 0 < num_rows < num_examples else ""
+
+
 def method_of(spec: RunSpec) -> Method:
     mixing = Mixing(
         topology=spec.sync.mix,
@@ -532,7 +541,9 @@ def _image_lines(data: DataFacts, images: ImageFacts) -> list[str]:
 
 
 def _text_lines(data: DataFacts) -> list[str]:
-    examples = f"{data.num_examples:,} examples to train on, {data.num_held_out:,} held out"
+    trained = f"{data.num_examples:,} examples{from_chats(data.num_rows, data.num_examples)}"
+    held_out = f"{data.num_held_out:,}{from_chats(data.num_held_out_rows, data.num_held_out)}"
+    examples = f"{trained} to train on, {held_out} held out"
     roles = data.files.role_line()
     role_lines = [f"columns: {roles}"] if roles else []
     lines = [

@@ -7,7 +7,7 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped, rough_duration
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.machines import gpus_that_join
-from p2pdiloco_daemon.preflight.report import DataFacts, Report
+from p2pdiloco_daemon.preflight.report import DataFacts, Report, from_chats
 from p2pdiloco_daemon.status.figures import plural
 
 EXAMPLE_CHARACTERS_MAX = 48
@@ -23,6 +23,7 @@ def summary_rows(report: Report, draft: RunSpec, num_members: int) -> dict[str, 
     rows = {
         "model": what_is_trained(draft),
         "data": _amount_of_data(report),
+        "split": report.data.files.long_chats.summary() if report.data else "",
         "reads": _what_is_read(report),
         "learns": _what_is_learnt(report),
         "left out": ", ".join(report.data.files.columns_with("left out")) if report.data else "",
@@ -58,9 +59,12 @@ def what_is_trained(spec: RunSpec) -> str:
 
 
 def _amount_of_data(report: Report) -> str:
+    held_out_chats = ""
     if report.data:
         amount = plural(report.data.num_examples, "image" if report.images else "example")
+        amount += from_chats(report.data.num_rows, report.data.num_examples)
         num_held_out = report.data.num_held_out
+        held_out_chats = from_chats(report.data.num_held_out_rows, num_held_out)
     elif report.code and report.code.contents.num_training_rows:
         amount = plural(report.code.contents.num_training_rows, "prompt")
         num_held_out = report.code.contents.num_held_out_rows
@@ -72,7 +76,7 @@ def _amount_of_data(report: Report) -> str:
         amount += f", {epochs:,g} {noun}"
     if not num_held_out:
         return f"{amount}; too few or too alike to hold any out"
-    return f"{amount}; {num_held_out:,} more are held out"
+    return f"{amount}; {num_held_out:,} more{held_out_chats} are held out"
 
 
 def _what_is_read(report: Report) -> str:

@@ -9,7 +9,7 @@ from transformers import GenerationConfig, PretrainedConfig
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.examples import choose_encoder, nonempty, num_characters
 from p2pdiloco.data.judgement import Judge
-from p2pdiloco.data.records import Record
+from p2pdiloco.data.records import Conversation, Record
 from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.values import CLASS_NUMBERS
 from p2pdiloco.models.adapters import add_adapter
@@ -49,7 +49,8 @@ def survey(request: SurveyRequest) -> Survey:
     positions = getattr(config.get_text_config(), "max_position_embeddings", None)
     length = draft.data.sequence_length
     limit = min(positions or SEQUENCE_LENGTH_MAX, SEQUENCE_LENGTH_MAX)
-    data = draft.data.model_copy(update={"sequence_length": limit})
+    # The length is chosen for whole chats, since splitting shortens history and repeats tokens.
+    data = draft.data.model_copy(update={"sequence_length": limit, "long_rows": "truncate"})
     notes = []
     if data.prompt_column and not (draft.task or tokenizer.chat_template):
         draft = draft.model_copy(update={"task": "text"})
@@ -78,7 +79,8 @@ def survey(request: SurveyRequest) -> Survey:
     if TRAITS[task].marks_answers and longest > length and not is_fixed:
         next_power_of_two = 1 << (longest - 1).bit_length()
         length = min(next_power_of_two, limit)
-        notes.append(_length_note(length, longest, limit, positions))
+        verb = "splits" if TRAITS[task].splits_chats and _has_several_answers(sample[0]) else "cuts"
+        notes.append(_length_note(length, longest, limit, positions, verb))
     targets: tuple[str, ...] = ()
     untrained = _untrained(inputs, config, judge.key_tokens()) if draft.adapter else []
     if draft.adapter and untrained:
@@ -128,14 +130,22 @@ def _even_sample(records: list[Record]) -> list[Record]:
     return records[num_skipped::stride]
 
 
-def _length_note(length: int, longest: int, limit: int, positions: int | None) -> str:
-    """Explains the chosen sequence length, given the `longest` chat and the survey's `limit`."""
+def _has_several_answers(record: Record) -> bool:
+    messages = record.messages if isinstance(record, Conversation) else []
+    return sum(message["role"] == "assistant" for message in messages) > 1
+
+
+def _length_note(length: int, longest: int, limit: int, positions: int | None, verb: str) -> str:
+    """Explains the chosen sequence length, given the `longest` chat and the survey's `limit`.
+
+    `verb` says what the length does to a longer chat.
+    """
     if longest <= limit:
         outcome = "so that the chats fit"
     elif limit == positions:
-        outcome = "which cuts some chats; the model takes no more"
+        outcome = f"which {verb} some chats; the model takes no more"
     else:
-        outcome = "which cuts some chats; more takes much memory"
+        outcome = f"which {verb} some chats; more takes much memory"
     return f"data.sequence_length is {length:,} tokens, {outcome}"
 
 

@@ -1,0 +1,53 @@
+"""A new run splits the long chats of its owner and its members, and says so."""
+
+import json
+from pathlib import Path
+
+import pytest
+from tiny_checkpoint import tiny_model, write_checkpoint
+from token_builders import turns
+
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.preflight.report import Report
+from p2pdiloco_daemon.preflight.summary import summary_rows
+from p2pdiloco_daemon.provision.tokenize_process import update_shards
+
+NEW = ["new", "run.toml", "--model", "base", "--adapter", "lora"]
+
+
+@pytest.fixture(autouse=True)
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_checkpoint(Path("base"), tiny_model(max_position_embeddings=1024))
+    for name, num_chats in (("chats", 3), ("other", 2)):
+        chats = [turns(*[f"{name} {number}?", "z" * 100] * 20) for number in range(num_chats)]
+        rows = [json.dumps({"messages": chat}) for chat in chats]
+        Path(f"{name}.jsonl").write_text("\n".join(rows))
+
+
+def test_the_report_and_the_summary_say_what_was_split(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*NEW, "--data", "chats.jsonl", "--eval-data", "other.jsonl"]) == 0
+    assert "which splits some chats" in capsys.readouterr().out
+    assert main(["check", "run.toml", "--json"]) == 0
+    report = Report.model_validate_json(capsys.readouterr().out)
+    data = report.data
+    assert data and data.validation_files
+    assert data.validation_files.long_chats.num_pieces == data.num_held_out
+    rows = summary_rows(report, read_spec_file(Path("run.toml")), 2)
+    examples = f"{data.num_examples} examples"
+    assert rows["split"] == f"3 long chats into {examples}; 60 of 60 answers are whole"
+    assert rows["data"].startswith(f"{examples} from 3 chats")
+    assert rows["data"].endswith("more from 2 chats are held out")
+    assert "--max-length" not in "".join(report.warnings)
+
+
+def test_a_members_own_chats_are_split(tmp_path: Path) -> None:
+    assert main([*NEW, "--own-data", "--task", "chat"]) == 0
+    run = with_defaults(read_spec_file(Path("run.toml")))
+    local = {"paths": (str(tmp_path / "chats.jsonl"),), "tokenizer": "base"}
+    data = run.data.model_copy(update=local)
+    lines = update_shards(data, "chat", RunFiles(tmp_path / "node"), lambda _done, _total: None)
+    assert lines[-2].endswith("60 of 60 answers are whole")
