@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePath
 
+from p2pdiloco.data.ignored import IGNORED, IgnoredFiles, warn_of_named
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
@@ -17,6 +18,10 @@ FOLDER_DEPTH_MAX = 100
 _MOSTLY_LEFT_OUT = (
     "the files that are left out as logs, test data or workbooks are larger than all that is read; "
     "to train on them, name them in --data (data.paths)"
+)
+_UNFILTERED = (
+    "the folder is read as a dataset, which may include what git ignores (.gitignore); move out "
+    "what must not be trained on"
 )
 
 
@@ -38,17 +43,33 @@ def find_files(
     """Returns each matching file once, in the order of the patterns and then of the names.
 
     From a folder that `DatasetDict.save_to_disk` wrote, only `split` is taken. With `sifts`, the
-    models, logs and test splits that a folder or pattern includes are left out.
+    models, logs and test splits that a folder or pattern includes are left out, and so are the
+    files that git ignores.
     """
+    located = (locate(pattern, base) for pattern in patterns)
+    named = {path for path in located if path}
+    if sifts:
+        warn_of_named(sorted(named), report)
     files: dict[tuple[int, int], Path] = {}
     for pattern in patterns:
-        for path in _expand(pattern, base, report, split, sifts):
+        ignored = IgnoredFiles(named) if sifts else None
+        for path in _expand(pattern, base, report, split, ignored):
             identity = _identity(path)
             if identity in files:
                 report.skip("the same file a second time", shown(path))
             else:
                 files[identity] = path
     return list(files.values())
+
+
+def warn_if_unfiltered(folder: Path, report: DataReport) -> None:
+    """Warns of the ignored files in a folder whose files the library `datasets` chooses."""
+    ignored = IgnoredFiles()
+    ignored.rules.add_root(folder)
+    notes = DataReport()
+    list(Search(notes, "train", ignored).below(folder, ()))
+    if IGNORED in notes.skipped:
+        report.warnings[_UNFILTERED] = notes.skipped[IGNORED]
 
 
 def shown(path: PurePath | str) -> str:
@@ -61,10 +82,12 @@ def skipped_lines(report: DataReport) -> str:
     return "".join(f"\n  {line}" for line in DataReport(skipped=report.skipped).lines())
 
 
-def _expand(pattern: str, base: Path, report: DataReport, split: str, sifts: bool) -> list[Path]:
+def _expand(
+    pattern: str, base: Path, report: DataReport, split: str, ignored: IgnoredFiles | None
+) -> list[Path]:
     """Returns the data files of one path, folder or glob pattern.
 
-    Raises UserError if it has none.
+    Without the filter `ignored`, nothing is sifted out. Raises UserError if there are no files.
     """
     path = locate(pattern, base)
     if path is not None and not path.is_dir():
@@ -72,9 +95,17 @@ def _expand(pattern: str, base: Path, report: DataReport, split: str, sifts: boo
         if cause:
             raise UserError(f"{shown(path)}: {cause}; name another file")
         return [path]
-    search = Search(report, split)
-    found = list(search.below(path, ())) if path else search.glob(pattern, base)
-    files = _data_files_among(found, pattern, report, split, sifts)
+
+    def walk(notes: DataReport) -> list[Path]:
+        search = Search(notes, split, ignored)
+        found = list(search.below(path, ())) if path else search.glob(pattern, base)
+        return _data_files_among(found, pattern, notes, split, sifts=ignored is not None)
+
+    if ignored:
+        if path:
+            ignored.rules.add_root(path)
+        ignored.keep_data(lambda: walk(DataReport()), report)
+    files = walk(report)
     if files:
         return files
     if path:
@@ -123,9 +154,10 @@ def _not_found(pattern: str, base: Path, report: DataReport) -> UserError:
 class Search:
     """One walk through folders. Unlike `glob`, it follows links without running in circles."""
 
-    def __init__(self, report: DataReport, split: str) -> None:
+    def __init__(self, report: DataReport, split: str, ignored: IgnoredFiles | None = None) -> None:
         self._report = report
         self._split = split
+        self._ignored = ignored
         self._visited: set[tuple[tuple[int, int], tuple[str, ...]]] = set()
 
     def glob(self, pattern: str, base: Path) -> list[Path]:
@@ -135,8 +167,10 @@ class Search:
         for root in (base, Path()):
             whole = root / os.path.expanduser(pattern)
             start = next(parent for parent in whole.parents if os.path.isdir(parent))
+            if self._ignored:
+                self._ignored.rules.add_root(start)
             found = set(self.below(start, whole.relative_to(start).parts))
-            if found:
+            if found or (self._ignored and self._ignored.has_left_out):
                 return sorted(found)
         return []
 
@@ -169,7 +203,16 @@ class Search:
                 self._report.skip(f'not part of data.split "{self._split}"', shown(folder / name))
             else:
                 remaining_parts = parts if part == "**" else parts[1:]
-                yield from self.below(folder / name, remaining_parts)
+                if not self.ignores(folder / name, remaining_parts):
+                    yield from self.below(folder / name, remaining_parts)
+
+    def ignores(self, path: Path, parts: tuple[str, ...] = ()) -> bool:
+        """Returns whether a path that could match is left out because git ignores it."""
+        if self._ignored is None or (parts and parts != ("**",) and not os.path.isdir(path)):
+            return False
+        return self._ignored.leaves_out(
+            path, self._report, lambda: Search(DataReport(), self._split).below(path, parts)
+        )
 
     def names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
         """Returns the sorted names in a folder, or reports why it is skipped and returns none."""

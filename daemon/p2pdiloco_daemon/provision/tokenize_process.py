@@ -13,6 +13,7 @@ from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.shards import ShardSummary
 from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat, load
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
@@ -40,9 +41,12 @@ def update_shards(
     """
     receipt_path = files.root / RECEIPT_FILE
     inputs = _fingerprint(data, files.root)
+    kept = _kept(data, files.root)
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
-        if receipt["inputs"] == inputs and receipt["shards"] == _digests(files.data):
+        # Shards from before ignore rules were honoured stay valid, so that a run keeps its data.
+        is_same = receipt["inputs"] == inputs and receipt.get("kept", kept) == kept
+        if is_same and receipt["shards"] == _digests(files.data):
             done = "read" if TRAITS[kind].classifies_images else "tokenized"
             return [*receipt["lines"], f"the files have not changed and were not {done} again"]
     report = DataReport()
@@ -52,7 +56,7 @@ def update_shards(
         else:
             counts = _write_tokens(data, kind, files, report, progress)
         lines = [*report.lines(), counts]
-        receipt = {"inputs": inputs, "shards": _digests(files.data), "lines": lines}
+        receipt = {"inputs": inputs, "kept": kept, "shards": _digests(files.data), "lines": lines}
     write_whole(receipt_path, json.dumps(receipt).encode(), ())
     return lines
 
@@ -108,6 +112,14 @@ def _fingerprint(data: DataSpec, directory: Path) -> str:
         identity = (str(path), stat.st_size, stat.st_mtime_ns, stat.st_ino)
         digest.update(ascii(identity).encode())
     return digest.hexdigest()
+
+
+def _kept(data: DataSpec, directory: Path) -> str:
+    """Returns a digest that changes if an edit of a `.gitignore` leaves out other files."""
+    paths: list[Path] = []
+    with suppress(UserError):  # The reader says so if nothing is left.
+        paths = find_files(data.paths, directory, DataReport(), sifts=True)
+    return hashlib.sha256(ascii(paths).encode()).hexdigest()
 
 
 def _digests(folder: Path) -> dict[str, str]:

@@ -14,11 +14,12 @@ import os
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
+from p2pdiloco.data.ignored import IgnoredFiles, warn_of_named
 from p2pdiloco.data.paths import Search, locate, shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
 from p2pdiloco.errors import UserError
@@ -63,13 +64,18 @@ class _ClassFolder:
         return class_name(Path(os.path.abspath(self.path)).name)
 
 
-def folder_images(paths: Sequence[Path], report: DataReport, known: Collection[str]) -> ImageSource:
+def folder_images(
+    paths: Sequence[Path],
+    report: DataReport,
+    known: Collection[str],
+    ignored: IgnoredFiles | None = None,
+) -> ImageSource:
     """Finds the images under `paths`, and their classes.
 
     Each path is a folder of classes, a folder of splits, a single class or a single split. A folder
     with the name of a `known` class is never taken for anything else.
     """
-    search = Search(report, "train")
+    search = Search(report, "train", ignored)
     folders = _FolderLayout(search, report, known).class_folders(paths)
     _warn_of_doubtful_classes(folders, report, known)
     splits = {folder.split for folder in folders}
@@ -104,6 +110,31 @@ def expand(patterns: Sequence[str], base: Path) -> list[Path]:
             )
         paths += found
     return paths
+
+
+def without_ignored(
+    patterns: Sequence[str], base: Path, report: DataReport
+) -> tuple[list[Path], IgnoredFiles]:
+    """Returns the patterns' paths that git does not ignore, and the filter for what is in them."""
+    paths = expand(patterns, base)
+    located = (locate(pattern, base) for pattern in patterns)
+    named = {path for path in located if path}
+    ignored = IgnoredFiles(named)
+    for path in paths:
+        ignored.rules.add_root(path if path in named else path.parent)
+
+    def walk() -> Iterator[Path]:
+        trial = Search(DataReport(), "train", ignored)
+        return (file for path in paths if not trial.ignores(path) for file in trial.below(path, ()))
+
+    def holds_images(name: str) -> bool:
+        return is_named_like_image(name) or name.lower().endswith(".parquet")
+
+    ignored.keep_data(walk, report, holds_images)
+    search = Search(report, "train", ignored)
+    kept = [path for path in paths if not search.ignores(path)]
+    warn_of_named(kept, report)
+    return kept, ignored
 
 
 def glance(paths: Sequence[Path]) -> Counter[str]:
@@ -254,7 +285,7 @@ class _FolderLayout:
         for name in self._search.names(folder, ()):
             if exclusions.is_hidden(name):
                 self._report.skip(exclusions.HIDDEN, shown(folder / name))
-            else:
+            elif not self._search.ignores(folder / name):
                 visible.append(folder / name)
         return self._folders_among(visible)
 

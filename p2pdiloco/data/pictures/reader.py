@@ -6,6 +6,7 @@ from typing import IO
 
 from p2pdiloco.data.cells import Row
 from p2pdiloco.data.formats.unpacking import UnpackedSize
+from p2pdiloco.data.ignored import IGNORED
 from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import shown, skipped_lines
@@ -48,6 +49,9 @@ def read_picture_chats(
 def list_picture_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
     """Returns the data files. The pictures that lie among them are read when a row names them."""
     sources = list_sources(data, base, report)
+    if IGNORED in report.skipped:
+        what = "a picture that a row names is trained on even if git ignores it"
+        report.warn(what, shown(data.dataset or ", ".join(data.paths)))
     data_files = [source for source in sources if not is_named_like_image(source.name)]
     if sources and not data_files:
         names = shown(data.dataset or ", ".join(data.paths))

@@ -1,0 +1,148 @@
+"""The files that git ignores are left out of the data, unless they are the data."""
+
+import os
+import random
+import shutil
+import subprocess
+from itertools import product
+from pathlib import Path
+
+import pytest
+
+from p2pdiloco.data.ignored import IGNORED
+from p2pdiloco.data.images.reader import open_images
+from p2pdiloco.data.pictures.reader import list_picture_sources
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.sources import list_sources
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+needs_git = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+
+PATTERNS = [
+    *("a", "a/", "/a", "b/", "a/b", "a/*", "a/**", "a/**/", "**/b", "a/**/x.txt", "*", "*/", "/*"),
+    *("**", "*.txt", "x.txt", "/x.txt", "x.txt/", "*/x.txt", "x.txt  ", " x.txt", "?.py", "X.TXT"),
+    *("[xy].*", "[!x].*", "[z-a]", "[", "é *", "\\#z", "#z", "", "/", "x.txt\\", "b/**/*.py"),
+]
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def write(*names: str, text: str = "Some text.") -> None:
+    for name in names:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_bytes(text.encode())
+
+
+def repository(rules: str, *names: str) -> None:
+    write(".git/HEAD", *names)
+    write(".gitignore", text="\n".join(rules.split()))
+
+
+def found(*paths: str) -> tuple[list[str], DataReport]:
+    report = DataReport()
+    sources = list_sources(DataSpec(source="files", paths=paths), Path(), report)
+    return [source.name for source in sources], report
+
+
+def git(*words: str) -> str:
+    settings = ["core.ignoreCase=false", "core.quotePath=false", "user.name=A", "user.email=a@b"]
+    command = ["git", *(word for each in settings for word in ("-c", each)), *words]
+    done = subprocess.run(command, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True)
+    assert done.returncode in (0, 1), done.stderr
+    return done.stdout
+
+
+@needs_git
+def test_the_same_files_are_left_out_as_git_ignores() -> None:
+    git("init")
+    folders = ["", "a/", "b/", "a/a/", "a/b/", "b/a/", "a/b/a/"]
+    files = list(map("".join, product(folders, ["x.txt", "y.py", "é 1.txt", "#z"])))
+    write("kept.txt", *files)
+    for seed in range(60):
+        draw = random.Random(seed)
+        for name in (".git/info/exclude", ".gitignore", "a/.gitignore", "a/b/.gitignore"):
+            rules = [draw.choice(["", "!"]) + rule for rule in draw.sample(PATTERNS, 3)]
+            text = draw.choice(["\n", "\r\n"]).join([*rules, "!kept.txt"])
+            write(name, text=draw.choice(["", "\ufeff"]) + text)
+        ignored = set(git("check-ignore", *files).splitlines())
+        assert set(files) - set(found(".")[0]) == ignored, seed
+
+
+@needs_git
+def test_a_worktree_has_the_rules_of_its_repository_and_not_of_the_folder_above() -> None:
+    git("init")
+    git("commit", "--allow-empty", "-m", "Begin")
+    git("worktree", "add", "tree")
+    write("tree/a.txt", "tree/b.txt", "tree/c.txt")
+    write(".git/info/exclude", text="a.txt")
+    write(".gitignore", text="b.txt")
+    assert found("tree")[0] == ["tree/b.txt", "tree/c.txt"]
+
+
+@pytest.mark.parametrize("path", ["src", "src/*", "src/**", "**/*.txt", "s*/**/*"])
+def test_folders_and_patterns_obey_the_rules_above_them(path: str) -> None:
+    repository("/src/secret.txt venv/", "src/a.txt", "src/secret.txt", "src/venv/lib/b.txt")
+    Path("src/link.txt").symlink_to("secret.txt")
+    names, report = found(path)
+    assert names == ["src/a.txt"]
+    assert sorted(report.skipped[IGNORED].places) == ["src/link.txt", "src/secret.txt", "src/venv"]
+
+
+def test_outside_a_repository_only_the_rules_within_the_folder_count() -> None:
+    write("copy/src/a.txt", "copy/src/b.txt", "copy/src/c.txt")
+    write("copy/.gitignore", text="a.txt")
+    write(".gitignore", text="b.txt")
+    assert found("copy")[0] == ["copy/src/b.txt", "copy/src/c.txt"]
+
+
+def test_a_named_file_is_read_with_a_warning_if_a_shell_may_have_named_it() -> None:
+    repository("b.txt", "a.txt", "b.txt")
+    assert found("b.txt") == (["b.txt"], DataReport())
+    names, report = found("a.txt", "b.txt")
+    assert names == ["a.txt", "b.txt"]
+    assert [note.places for note in report.warnings.values()] == [["b.txt"]]
+
+
+@pytest.mark.parametrize(
+    "rule", ["data/", "data/*", "*.jsonl", "*", "chats.jsonl", "*.jsonl data/**"]
+)
+def test_ignored_data_is_read_with_a_warning_and_without_the_secrets(rule: str) -> None:
+    repository(f"secrets.yaml *.env {rule}", "data/chats.jsonl", "data/README.md", "data/run.toml")
+    write("data/secrets.yaml", "data/local.env", text="password: " * 100)
+    names, report = found("data")
+    assert set(names) - {"data/run.toml"} == {"data/chats.jsonl"}
+    assert any("git ignores" in warning for warning in report.warnings)
+
+
+def test_a_secret_is_not_taken_for_the_data_if_there_is_none() -> None:
+    repository("secrets.yaml", "secrets.yaml")
+    with pytest.raises(UserError, match=r"ignored by git.*secrets\.yaml"):
+        found(".")
+
+
+@pytest.mark.parametrize("path", ["photos", "photos/*"])
+@pytest.mark.parametrize("rules", ["", "photos/", "photos/*", "*.jpg *.png"])
+def test_ignored_images_and_classes_are_left_out(path: str, rules: str) -> None:
+    kept = ["photos/cats/1.jpg", "photos/dogs/2.png"]
+    repository(f"family/ me.jpg {rules}", *kept, "photos/cats/me.jpg", "photos/family/3.jpg")
+    source = open_images(DataSpec(source="files", paths=(path,)), Path(), DataReport())
+    assert source.classes == ["cats", "dogs"]
+    assert [record.origin for record in source.records] == kept
+
+
+def test_the_owner_is_told_that_rows_may_name_ignored_pictures() -> None:
+    repository("images/ private.csv", "labels.csv", "private.csv", "images/1.jpg")
+    report = DataReport()
+    [source] = list_picture_sources(DataSpec(source="files", paths=(".",)), Path(), report)
+    assert source.name == "labels.csv"
+    assert "even if git ignores it" in str(report.problems())
+
+
+def test_a_local_dataset_obeys_the_rules() -> None:
+    repository("b.txt", "set/a.txt", "set/b.txt")
+    [source] = list_sources(DataSpec(source="datasets", dataset="./set"), Path(), DataReport())
+    assert source.name.endswith("a.txt")
