@@ -23,7 +23,13 @@ from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.exports import conversion_advice
 from p2pdiloco.data.formats import unpacking
 from p2pdiloco.data.formats.arrow_rows import arrow_rows
-from p2pdiloco.data.formats.csv_layout import csv_layout, positions, table_delimiter
+from p2pdiloco.data.formats.csv_layout import (
+    CsvLayout,
+    csv_layout,
+    declares_table,
+    positions,
+    table_delimiter,
+)
 from p2pdiloco.data.formats.csv_rows import csv_rows
 from p2pdiloco.data.formats.decoding import TextDecoder, check_encoding
 from p2pdiloco.data.formats.json_rows import JsonRows, json_format
@@ -35,7 +41,7 @@ from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.records import DataReport, Document, Progress, Record
 from p2pdiloco.data.rows import RowConverter, Shapes
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_sources, unreadable
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import MAY_BE_DATA, is_for_evaluation
 from p2pdiloco.spec import DataSpec
@@ -43,6 +49,9 @@ from p2pdiloco.spec import DataSpec
 PIECE_CHARACTERS_MAX = 1 << 16
 """The longest piece of a document. A tokenizer needs over a hundred bytes of memory for each
 character of the piece that it works on."""
+
+TRIAL_ROWS = 100
+"""A text file is taken for a table once this many rows can be read, which prose does not allow."""
 
 _BINARY_ENDINGS = (".parquet", ".arrow")
 _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S(?= )")]
@@ -273,9 +282,9 @@ class FileReader(ABC, Generic[R]):
         is_json_by_content = json_format(head, "")
         layout = None if is_json_by_content else csv_layout(head, ending, self._shapes, place)
         if layout:
-            csv_kind = "TSV" if layout.delimiter == "\t" else "CSV"
-            rows = csv_rows(chunks, layout, self._shapes, self._report, place)
-            return self._from_rows(rows, place, f"{csv_kind} {how}")
+            if declares_table(head, ending):
+                return self._from_table(chunks, layout, place, how)
+            return self._from_likely_table(chunks, layout, place, how)
         json_kind = json_format(head, ending)
         if json_kind:
             parser = JsonRows(self._shapes, self._data.split, self._report, place)
@@ -285,6 +294,19 @@ class FileReader(ABC, Generic[R]):
             return self._from_rows(rows, place, f"{json_kind} {how}")
         self._check_plain_text(head, place)
         return self._from_text(chunks, place, how)
+
+    def _from_table(
+        self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str
+    ) -> Iterator[R]:
+        kind = "TSV" if layout.delimiter == "\t" else "CSV"
+        rows = csv_rows(chunks, layout, self._shapes, self._report, place)
+        return self._from_rows(rows, place, f"{kind} {how}")
+
+    def _from_likely_table(
+        self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str
+    ) -> Iterator[R]:
+        """Reads a text file that only its content shows to be a table."""
+        return self._from_table(chunks, layout, place, how)
 
     def _check_plain_text(self, head: str, place: str) -> None:
         """Refuses a text that is private or misnamed, and warns if it seems to have a structure."""
@@ -344,6 +366,27 @@ class RecordReader(FileReader[Record]):
             )
             return self._from_rows(rows, str(self._data.dataset), "parsed by `datasets`")
         return super()._read(source)
+
+    def _from_likely_table(
+        self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str
+    ) -> Iterator[Record]:
+        """Reads the file as plain text if its first rows are refused, unless columns are named."""
+        if self._shapes.named or self._shapes.takes_pictures:
+            return self._from_table(chunks, layout, place, how)
+        rest = iter(chunks)
+        start = list(islice(rest, 2))
+        chunks = chain(start, rest)
+        unread = iter(start)
+        trial = RecordReader(self._data, self._shapes, DataReport(), None)
+        try:
+            list(islice(trial._from_table(unread, layout, place, how), TRIAL_ROWS))
+        except UserError as error:
+            may_be_cut_off = start[-1] and next(unread, None) is None
+            if not may_be_cut_off:
+                self._check_plain_text(start[0], place)
+                self._report.warn("a text file cannot be read as a table", one_line(error))
+                return self._from_text(chunks, place, how)
+        return self._from_table(chunks, layout, place, how)
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
         converter = RowConverter(self._shapes, self._report, place, how)

@@ -117,14 +117,19 @@ class Column:
     def has_a_known_name(self) -> bool:
         return self.is_named_answer or self.is_named_prompt or self.name in ("text", "id")
 
+    @property
+    def has_another_use(self) -> bool:
+        """Whether the reader takes it for the system message, the tools, the split or a mark."""
+        name = self.name
+        return name in (*SYSTEMS, *TOOLS, *SPLIT_COLUMNS) or mark_meaning(name) is not None
+
     @cached_property
     def is_bookkeeping(self) -> bool:
         """Whether it holds ids, dates or the like, or has another use, as `system` does."""
         name = self.name
         if self.has_a_known_name and name != "id":
             return False
-        has_a_use = name in (*SYSTEMS, *TOOLS, *SPLIT_COLUMNS) or mark_meaning(name) is not None
-        if has_a_use or _BOOKKEEPING.fullmatch(name):
+        if self.has_another_use or _BOOKKEEPING.fullmatch(name):
             return True
         if UNNAMED.fullmatch(name) and self._is_first and self.is_numeric:
             return True  # It is the index that pandas writes.
@@ -136,8 +141,11 @@ class Column:
 
         Bookkeeping never can. Objects and amounts can only if the column has a known name.
         """
-        is_value = self._has_keys or any(isinstance(cell, dict) for cell in self._cells)
-        return not self.is_bookkeeping and (self.has_a_known_name or not is_value)
+        return not self.is_bookkeeping and (self.has_a_known_name or not self.holds_keys_or_objects)
+
+    @property
+    def holds_keys_or_objects(self) -> bool:
+        return self._has_keys or any(isinstance(cell, dict) for cell in self._cells)
 
     @property
     def holds_chats(self) -> bool:

@@ -59,14 +59,19 @@ class TableSample:
     """The first fault that ended the reading of a file, such as a column that it has twice."""
 
 
-def sample_table(data: DataSpec, base: Path) -> TableSample:
-    """Samples the kind of file that makes up most of the data, whatever its columns are."""
+def sample_table(data: DataSpec, base: Path, *, needs_simple_header: bool = False) -> TableSample:
+    """Samples the kind of file that makes up most of the data, whatever its columns are.
+
+    For `needs_simple_header`, see `Shapes`.
+    """
+    shapes = _AnyShapes(DataSpec(header=data.header))
+    shapes.needs_simple_header = needs_simple_header
     by_ending = defaultdict[str, list[Source]](list)
     for source in _largest_first(data, base):
         by_ending[Path(source.name).suffix.lower()].append(source)
     num_files = 1 if data.dataset else FILES_MAX
     for sources in sorted(by_ending.values(), key=_total_bytes, reverse=True):
-        sample = _sample_files(data, sources[:num_files])
+        sample = _sample_files(_Sampler(data, shapes), sources[:num_files])
         if sample is not None:
             return sample
     return TableSample()
@@ -212,9 +217,8 @@ class _NamedSampler(_Sampler):
                 return
 
 
-def _sample_files(data: DataSpec, files: Sequence[Source]) -> TableSample | None:
+def _sample_files(sampler: _Sampler, files: Sequence[Source]) -> TableSample | None:
     """Samples the kind of row that makes up most of `files`, or returns None if they have none."""
-    sampler = _Sampler(data, _AnyShapes(DataSpec(header=data.header)))
     bytes_by_kind = Counter[_Kind]()
     rows_by_kind = defaultdict[_Kind, list[_SampledRow]](list)
     for source in files:

@@ -39,6 +39,8 @@ _AFTER_PUNCTUATION = re.compile(r" |\d{3}\b|$")
 """Matches what follows a comma in prose: a space, the rest of a number, or the end of the line."""
 _NAME = re.compile(r"[^\W\d]{1,30}([ _-][^\W\d]{1,30}){0,2}")
 """Matches a typical name of a column: one to three words without digits."""
+_SIMPLE_HEADER = re.compile(r'"?\w+"?([,;\t])("?\w+"?\1)*"?\w+"?')
+"""Matches a line of one-word names."""
 
 _QUOTED_CELL = re.compile(r'"(?:[^"]|"")*+"')
 """Matches a cell that is quoted as in CSV: it is enclosed in quotes, and doubles those within."""
@@ -79,13 +81,15 @@ def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout 
     """
     csv.field_size_limit(max(csv.field_size_limit(), ROW_CHARACTERS_MAX))
     sep_line = SEP_LINE.match(head)
-    is_declared_table = bool(sep_line) or ending in (".csv", ".tsv")
+    is_declared_table = declares_table(head, ending)
     delimiters = _DELIMITERS_TAB_FIRST if ending == ".tsv" else _DELIMITERS
     lines = head.split("\n")
     if sep_line:
         delimiters = sep_line[1]
         lines[0] = ""
     detected_delimiter = None if is_declared_table else table_delimiter(head)
+    if shapes.needs_simple_header and not _SIMPLE_HEADER.fullmatch(lines[0]):
+        detected_delimiter = None
     likely_delimiters = detected_delimiter or delimiters
 
     if not shapes.has_header:  # The user has said that the first row is data.
@@ -114,6 +118,11 @@ def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout 
     names, _ = _record(lines, likely.header_line - 1, likely.delimiter)
     advice = "a table without a header needs --no-header (data.header = false)"
     raise NotDataError(place, f"in the header line, {shapes.mismatch(names)}; {advice}")
+
+
+def declares_table(head: str, ending: str) -> bool:
+    """Returns whether a file's ending or its "sep=" line says that it is a table."""
+    return ending in (".csv", ".tsv") or bool(SEP_LINE.match(head))
 
 
 def table_delimiter(head: str) -> str | None:

@@ -97,11 +97,13 @@ def loading_processor(source: str) -> Iterator[None]:
             if package in str(error).lower():
                 raise UserError(
                     f"this model's image processor needs {package}, on the machine of every "
-                    f"member; install it with: {install_command(package)}"
+                    "member, unless only text is learnt with --task chat; "
+                    f"install it with: {install_command(package)}"
                 ) from error
         raise UserError(
             f"no image processor can be loaded from {source} ({one_line(error)}); chats with "
-            "pictures need a vision-language model, such as HuggingFaceTB/SmolVLM-256M-Instruct"
+            "pictures need a vision-language model, such as HuggingFaceTB/SmolVLM-256M-Instruct, "
+            "and --task chat learns only their text"
         ) from error
 
 

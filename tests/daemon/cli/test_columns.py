@@ -6,6 +6,7 @@ import io
 import json
 import shlex
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -81,6 +82,15 @@ def taught(table: Table | None, options: str = "", name: str = "t.csv") -> list[
 
 def suggested(stop: pytest.ExceptionInfo[UserError]) -> str:
     return str(stop.value).split("example: ")[1]
+
+
+def doubted(table: Table | None, options: str = "", name: str = "t.csv") -> str:
+    """Returns the flags that `train` suggests when it goes on with a warning."""
+    with redirect_stdout(io.StringIO()) as said:
+        taught(table, f"{options} -- doubted.toml", name)
+    Path("doubted.toml").unlink()
+    assert "warning: it is not clear" in said.getvalue()
+    return said.getvalue().split("example: ")[1].splitlines()[0]
 
 
 def type_in(monkeypatch: pytest.MonkeyPatch, *lines: str) -> None:
@@ -170,12 +180,10 @@ def test_a_corpus_with_metadata_stays_plain_text(table: Table) -> None:
         {"premise": TEXTS, "hypothesis": OTHERS, "label": BITS},
         {"text": TEXTS, "language": CLASSES},
         {"text": TEXTS, "team": ["sorted"] * 40},
-        {"id": IDS, "text": TEXTS, "author": CLASSES},
-        {"text": TEXTS, "price": AMOUNTS},
     ],
     ids=",".join,
 )
-def test_in_doubt_train_stops_with_flags_that_work_and_new_warns(
+def test_without_a_fallback_train_stops_with_flags_that_work_and_new_warns(
     table: Table, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(UserError, match=r"--completion-column.*--text-column") as stop:
@@ -184,6 +192,18 @@ def test_in_doubt_train_stops_with_flags_that_work_and_new_warns(
     assert [chat[0] for chat in taught(table, suggested(stop))] == TEXTS
     assert main(["new", "run.toml", "--data", "t.csv"]) == 0
     assert "warning: it is not clear" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("notes", [{"id": IDS, "author": CLASSES}, {"price": AMOUNTS}])
+def test_a_fallback_is_used_only_if_nobody_can_be_asked(
+    notes: Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flags = doubted({"text": TEXTS} | notes)
+    assert taught(None) == TEXTS
+    chats = taught(None, flags)
+    assert [chat[0] for chat in chats] == TEXTS
+    type_in(monkeypatch, "", "")
+    assert taught(None, "-- asked.toml") == chats
 
 
 def test_at_a_terminal_train_asks_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -236,9 +256,8 @@ def test_flags_override_the_choice() -> None:
 
 @pytest.mark.parametrize("name", ["stars", "team"])
 def test_long_texts_do_not_lose_their_labels(name: str) -> None:
-    with pytest.raises(UserError, match="not clear") as stop:
-        taught({"id": IDS, "text": DOCUMENTS, name: CLASSES})
-    assert taught(None, suggested(stop))[0] == [DOCUMENTS[0], "lost"]
+    flags = doubted({"id": IDS, "text": DOCUMENTS, name: CLASSES})
+    assert taught(None, flags)[0] == [DOCUMENTS[0], "lost"]
 
 
 def test_a_corpus_that_could_have_labels_gets_a_warning() -> None:
@@ -260,17 +279,15 @@ def test_a_corpus_that_could_have_labels_gets_a_warning() -> None:
     ],
 )
 def test_usual_names_do_not_hide_a_part_of_the_input(table: Table, seen: list[list[str]]) -> None:
-    with pytest.raises(UserError, match="not clear") as stop:
-        taught(table)
-    prompt, answer = taught(None, suggested(stop))[0]
+    flags = doubted(table)
+    prompt, answer = taught(None, flags)[0]
     assert answer == "lost" and all(column[0] in prompt for column in seen)
 
 
 @pytest.mark.parametrize("keys", ["AB", "12"])
 def test_answers_that_refer_to_options_do_not_lose_them(keys: str) -> None:
-    with pytest.raises(UserError, match="not clear") as stop:
-        taught({"question": TEXTS, "erste": OTHERS, "zweite": GOOD, "answer": list(keys) * 20})
-    assert "--prompt-column question erste zweite " in suggested(stop)
+    flags = doubted({"question": TEXTS, "erste": OTHERS, "zweite": GOOD, "answer": list(keys) * 20})
+    assert "--prompt-column question erste zweite " in flags
 
 
 def test_questions_with_several_answers_each_need_no_question() -> None:
@@ -424,10 +441,14 @@ HEADERLESS: dict[str, Callable[[Path], object]] = {
 @pytest.mark.parametrize("name", HEADERLESS)
 def test_a_table_without_a_header_is_read_by_position(name: str) -> None:
     HEADERLESS[name](Path(name))
-    with pytest.raises(UserError, match="no header") as stop:
-        taught(None, name=name)
-    assert suggested(stop) == "--no-header --prompt-column 2 --completion-column 1"
-    for flags in ("--prompt-column 2 --completion-column 1", "--no-header", suggested(stop)):
+    if name in ("t.txt", "messages"):  # These can be learnt as plain text.
+        guess = doubted(None, name=name)
+    else:
+        with pytest.raises(UserError, match="no header") as stop:
+            taught(None, name=name)
+        guess = suggested(stop)
+    assert guess == "--no-header --prompt-column 2 --completion-column 1"
+    for flags in ("--prompt-column 2 --completion-column 1", "--no-header", guess):
         for _ in range(2):
             assert taught(None, flags, name) == LABELLED
         [file] = Path().glob("*.toml")
@@ -441,15 +462,24 @@ def test_a_table_without_a_header_is_read_by_position(name: str) -> None:
     [
         {"I lost\nmy card": TEXTS, "lost": CLASSES},
         {"Where is my card?": TEXTS, "question": ["question", "praise"] * 20},
-        {"I have lost my card again.": TEXTS},
-        {"hi": TEXTS, "late": CLASSES},
-        {"0": BITS, "ok": TEXTS},
     ],
 )
 def test_a_first_line_that_looks_like_a_row_is_not_lost(table: Table) -> None:
     with pytest.raises(UserError, match="no header") as stop:
         taught(table)
     assert len(taught(None, suggested(stop))) == 1 + len(TEXTS)
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        {"I have lost my card again.": TEXTS},
+        {"hi": TEXTS, "late": CLASSES},
+        {"0": BITS, "ok": TEXTS},
+    ],
+)
+def test_a_first_line_that_may_be_a_row_gets_a_warning(table: Table) -> None:
+    assert len(taught(None, doubted(table))) == 1 + len(TEXTS)
 
 
 def test_rows_of_json_that_are_lists_are_read_by_position() -> None:
@@ -530,23 +560,19 @@ def test_a_note_does_not_become_the_prompt_of_pairs_that_have_one(name: str) -> 
     Path("base").mkdir()
     options = "--model=base --task=dpo"
     if name == "remark":
-        with pytest.raises(UserError, match="not clear"):
-            taught(SUMS | {name: OTHERS}, options)
+        assert "--prompt-column remark" in doubted(SUMS | {name: OTHERS}, options)
         options += " --chosen-column chosen --rejected-column rejected"
     assert taught(SUMS | {name: OTHERS}, options) == SUMS["chosen"]
 
 
-@pytest.mark.parametrize(
-    ("table", "inputs"),
-    [
-        ({"word": ["a" * i + "z" for i in IDS], "topic": ["at home"] * 40}, "word"),
-        ({"mail": TEXTS, "question": ["Is it lost?"] * 40}, "question mail"),
-    ],
-)
-def test_pairs_do_not_lose_their_input_to_another_column(table: Table, inputs: str) -> None:
+def test_pairs_do_not_lose_their_input_to_another_column() -> None:
+    sides = {"chosen": GOOD, "rejected": BAD}
     with pytest.raises(UserError, match="not clear") as stop:
-        preferred(table | {"chosen": GOOD, "rejected": BAD})
-    assert suggested(stop).startswith(f"--prompt-column {inputs} --chosen-column")
+        preferred({"word": ["a" * i + "z" for i in IDS], "topic": ["at home"] * 40} | sides)
+    assert suggested(stop).startswith("--prompt-column word --chosen-column")
+    table = {"mail": TEXTS, "question": ["Is it lost?"] * 40} | sides
+    flags = doubted(table, "--model=base --task=dpo")
+    assert flags.startswith("--prompt-column question mail --chosen-column")
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from contextlib import suppress
-from itertools import islice
+from dataclasses import replace
 from pathlib import Path
 from types import NoneType
 
@@ -17,10 +17,7 @@ from p2pdiloco.data.columns import (
     names_in,
     names_under,
 )
-from p2pdiloco.data.reader import read_records
-from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.rows import BAD_ROWS_MAX
-from p2pdiloco.data.table_sample import CHARACTERS_MAX
+from p2pdiloco.data.fallback_columns import fallback_columns, read_error, with_keys
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
@@ -47,7 +44,15 @@ class _Request(BaseModel):
     may_lack_header: bool
 
 
-_CHOICE = ChildFunction("p2pdiloco_daemon.cli.drafting.columns", _Request, NoneType, ColumnChoice)
+class _Found(BaseModel):
+    choice: ColumnChoice
+    fallback: Keys | None = None
+    """The keys to use, with a warning, if the choice is in doubt and nobody can be asked."""
+    is_readable: bool = False
+    """Whether, in that case, the data can also be read without any keys."""
+
+
+_CHOICE = ChildFunction("p2pdiloco_daemon.cli.drafting.columns", _Request, NoneType, _Found)
 
 
 def settled_columns(
@@ -56,15 +61,13 @@ def settled_columns(
     """Returns the keys of [data] that select the columns, and notes for the owner.
 
     `named` holds the keys that the owner has given, and the rest are inferred from the data. An
-    uncertain guess must be confirmed at the terminal. Without a terminal, UserError is raised.
+    uncertain guess must be confirmed at the terminal. Without a terminal, the fallback is used with
+    a warning, and UserError is raised only if there is none.
 
-    If no column is named and `must_settle` is false, an uncertain guess gives only a warning and no
-    keys, so that the owner can edit the file.
+    If no column is named and `must_settle` is false, nobody is asked. An uncertain guess then gives
+    a warning, and the fallback only if the data cannot be read without keys.
     """
-    names = names_in(named)
-    twice = [name for name in names if names.count(name) > 1]
-    if twice:
-        raise UserError(f"column {escaped(twice[0])} is named twice; a column has one use")
+    names = _distinct_names(named)
     request = _Request(
         data=data,
         base=base,
@@ -72,17 +75,26 @@ def settled_columns(
         wants_pairs=wants_pairs,
         may_lack_header="header" not in data.model_fields_set,
     )
-    choice = _choice(request)
+    found = _inspect(request)
+    choice = found.choice
+    may_ask = must_settle or bool(named)
+    can_be_confirmed = choice.is_found and not choice.refusal
+    will_ask = may_ask and can_be_confirmed and column_questions.has_keyboard()
+    if found.fallback is not None and not will_ask:
+        keys = {} if found.is_readable and not may_ask else found.fallback
+        return keys, [_fallback_warning(choice, names, keys)]
     if choice.refusal:
         raise UserError(choice.refusal)
     if not choice.is_found:
         raise UserError(_not_found(names, choice))
-    error = None if named or choice.examples else read_error(data, base)
+    # Unreadable files may still be a table. A spec that was written for them now would name no
+    # columns, and would be used like that once the files are repaired.
+    error = None if named or choice.examples or not data.paths else read_error(data, base)
     if error:
         if must_settle:
             raise error
         return {}, [f"warning: no columns are chosen, because {one_line(error)}"]
-    if not (choice.is_clear or must_settle or named):
+    if not (choice.is_clear or may_ask):
         return {}, [f"warning: {column_questions.doubt(choice)}"]
     keys = choice.keys if choice.is_clear else _confirmed(choice, request)
     _require_whole(keys)
@@ -94,7 +106,16 @@ def settled_columns(
     return keys, [Detail(f"{_meaning(keys)} ({as_flags(keys)})")]
 
 
-def _choice(request: _Request) -> ColumnChoice:
+def _distinct_names(named: Keys) -> list[str]:
+    """Returns the named columns. Raises UserError if one is named for two uses."""
+    names = [name for key in named for name in dict.fromkeys(names_under(key, named))]
+    twice = [name for name in names if names.count(name) > 1]
+    if twice:
+        raise UserError(f"column {escaped(twice[0])} is named twice; a column has one use")
+    return names
+
+
+def _inspect(request: _Request) -> _Found:
     """Inspects the data, and returns the columns that it suggests.
 
     A dataset on the hub is read in a child process, unless `datasets` is imported already. The
@@ -104,30 +125,44 @@ def _choice(request: _Request) -> ColumnChoice:
         return _choose(request)
     with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
         return asyncio.run(call_in_child(_CHOICE, request, Timeouts(total_s=SURVEY_S)))
-    return ColumnChoice(request.named)
+    return _Found(choice=ColumnChoice(request.named))
 
 
-def _choose(request: _Request) -> ColumnChoice:
-    return choose_columns(**dict(request))
+def _choose(request: _Request) -> _Found:
+    data = request.data
+    base = request.base
+    choice = choose_columns(**dict(request))
+    if _is_certain(choice, request):
+        return _Found(choice=choice)
+    fallback = fallback_columns(data, base, request.named, wants_pairs=request.wants_pairs)
+    if fallback is None:
+        return _Found(choice=choice)
+    is_readable = not fallback or read_error(data, base) is None
+    choice = replace(choice, keys=choice.keys or fallback, is_clear=False)
+    return _Found(choice=choice, fallback=fallback, is_readable=is_readable)
 
 
-def read_error(data: DataSpec, base: Path) -> UserError | None:
-    """Returns the error from reading the start of local data files, or None if there is none.
+def _is_certain(choice: ColumnChoice, request: _Request) -> bool:
+    """Returns whether a choice is clear and works. Labels that only few rows have do not work."""
+    if not (choice.is_clear and choice.is_found) or choice.refusal:
+        return False
+    if choice.keys.keys() in ({"prompt_column"}, {"completion_column"}):
+        return False
+    if request.data.dataset and choice.keys == request.named:
+        return True  # Nothing is guessed, so a second download is not worth its time.
+    return read_error(with_keys(request.data, choice.keys), request.base) is None
 
-    Unreadable files may still be a table. A spec that was written for them now would name no
-    columns, and would be used like that once the files are repaired.
-    """
-    if not data.paths:
-        return None
-    num_characters = 0
-    try:
-        for record in islice(read_records(data, base, DataReport()), BAD_ROWS_MAX):
-            num_characters += len(str(record))
-            if num_characters > CHARACTERS_MAX:
-                break
-    except UserError as error:
-        return error
-    return None
+
+def _fallback_warning(choice: ColumnChoice, names: list[str], keys: Keys) -> str:
+    """Returns a warning with the doubt, the flags that settle it, and what is learnt instead."""
+    doubt = column_questions.doubt(choice) if choice.is_found else _not_found(names, choice)
+    if keys and choice.is_found:
+        reading = f"{_meaning(keys)} ({as_flags(keys)})"
+    elif keys:
+        reading = f"the model learns what can be read in spite of {as_flags(keys)}"
+    else:
+        reading = "no columns are chosen: the model learns plain text, or columns of usual names"
+    return f"warning: {choice.refusal or doubt}\nFor now, {reading}."
 
 
 def _confirmed(choice: ColumnChoice, request: _Request) -> Keys:
@@ -135,7 +170,7 @@ def _confirmed(choice: ColumnChoice, request: _Request) -> Keys:
     if not column_questions.has_keyboard():
         raise UserError(column_questions.doubt(choice))
     if "header" in choice.keys and column_questions.has_header(choice):
-        choice = _choice(request.model_copy(update={"may_lack_header": False}))
+        choice = _inspect(request.model_copy(update={"may_lack_header": False})).choice
     return column_questions.asked_columns(choice) if choice.keys else {}
 
 

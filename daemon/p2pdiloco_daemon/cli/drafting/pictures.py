@@ -1,6 +1,7 @@
 """Detects whether a new run's data has pictures, and chooses the columns to learn from."""
 
 import asyncio
+import os
 import shlex
 import sys
 from collections.abc import Mapping
@@ -12,12 +13,14 @@ from types import NoneType
 from pydantic import BaseModel
 
 from p2pdiloco.data.columns import ColumnChoice, Keys, as_flags, names_in
+from p2pdiloco.data.fallback_columns import read_error
 from p2pdiloco.data.pictures.detection import PictureChoice, find_pictures
+from p2pdiloco.data.pictures.fallback import is_usable_as_text, why_unreadable
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.drafting.column_questions import listing
-from p2pdiloco_daemon.cli.drafting.columns import read_error
 from p2pdiloco_daemon.cli.drafting.drafts import config_of, data_of
 from p2pdiloco_daemon.cli.drafting.fitting import SURVEY_S
 from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
@@ -33,34 +36,51 @@ from p2pdiloco_daemon.system.terminal import Detail
 
 _VISION_LANGUAGE_MODELS = ("ForConditionalGeneration", "ForImageTextToText")
 _TEXT_MODELS = ("ForCausalLM", "LMHeadModel")
+_PICTURE_SETTINGS = {"data.image_column", "data.image_size", "data.question"}
 
 
 class _Request(BaseModel):
     data: DataSpec
     named: Keys
+    tries_reading: bool
+    """Whether to find out if the data can be read with its pictures and without them."""
 
 
 class _Found(BaseModel):
-    choice: PictureChoice | None
+    choice: PictureChoice | None = None
+    is_usable_as_text: bool = False
+    picture_error: str | None = None
+    """Why the pictures cannot be read. They are tried only if the data is usable as text."""
 
 
 _FIND = ChildFunction("p2pdiloco_daemon.cli.drafting.pictures", _Request, NoneType, _Found)
 
 
-def with_picture_task(options: DraftOptions, *, may_ask_hub: bool) -> DraftOptions:
+def with_picture_task(options: DraftOptions, file: Path) -> tuple[DraftOptions, list[str]]:
     """Sets the task to pictures if none is given, and both the model and the data have pictures.
 
-    A dataset on the hub is inspected only with `may_ask_hub`.
+    If such a run would be refused, and the text can be learnt alone, the task stays open and a
+    warning is returned. A dataset on the hub is inspected only if the spec `file` is new.
     """
     if options.task or not (options.model and options.data):
-        return options
+        return options, []
     data = data_of(options.data, None, is_own=options.own_data)
-    if data.dataset:  # In each case, the cheaper test comes first.
-        may_suit = may_ask_hub and _takes_pictures(options.model)
-        is_suitable = may_suit and _choice(data, options) is not None
-    else:
-        is_suitable = _choice(data, options) is not None and _takes_pictures(options.model)
-    return replace(options, task="pictures") if is_suitable else options
+    # Local data is quicker to inspect than the model, and a dataset is slower.
+    may_suit = not os.path.lexists(file) if data.dataset else has_pictures(options)
+    if not (may_suit and _takes_pictures(options.model)):
+        return options, []
+    is_wanted = bool(options.settings.keys() & _PICTURE_SETTINGS) or _is_picture_run(file)
+    found = _inspect(data, options, tries_reading=not is_wanted)
+    if found.choice is None:
+        return options, []
+    obstacle = _obstacle(options, found.choice) or found.picture_error
+    if obstacle and found.is_usable_as_text:
+        warning = (
+            "warning: the data names pictures, but only its text is learnt (--task pictures asks "
+            f"for the pictures, and --task chat or --task text for the text): {obstacle}"
+        )
+        return options, [warning]
+    return replace(options, task="pictures"), []
 
 
 def refuse_text_model(options: DraftOptions) -> None:
@@ -71,7 +91,7 @@ def refuse_text_model(options: DraftOptions) -> None:
     if options.task or options.columns or not (options.model and options.data):
         return
     data = data_of(options.data, None, is_own=options.own_data)
-    choice = _choice(data, options) if data.paths else None
+    choice = _inspect(data, options).choice if data.paths else None
     if choice is None or not choice.is_clear:
         return
     if not _has_architecture(config_of(options.model), _TEXT_MODELS):
@@ -80,17 +100,18 @@ def refuse_text_model(options: DraftOptions) -> None:
         has_no_use = choice.keys.get("completion_column") != data.text_column
     else:
         has_no_use = not choice.keys and read_error(data, Path()) is not None
-    if has_no_use:
+    if has_no_use and not is_usable_as_text(data, Path(), {}, choice):
         raise UserError(
             f"the data has pictures, but {options.model} reads only text; name a vision-language "
-            "model, such as --model HuggingFaceTB/SmolVLM-256M-Instruct"
+            "model, such as --model HuggingFaceTB/SmolVLM-256M-Instruct, or learn only text with "
+            "--task chat"
         )
 
 
 def has_pictures(options: DraftOptions) -> bool:
     """Returns whether the data is on this machine and has pictures."""
     data = data_of(options.data, None, is_own=options.own_data)
-    return bool(data.paths) and _choice(data, options) is not None
+    return bool(data.paths) and _inspect(data, options).choice is not None
 
 
 def picture_columns(options: DraftOptions) -> tuple[dict[str, object], list[str]]:
@@ -99,7 +120,7 @@ def picture_columns(options: DraftOptions) -> tuple[dict[str, object], list[str]
     Raises UserError if it is not clear which columns to learn from.
     """
     data = data_of(options.data, None, is_own=options.own_data)
-    choice = _choice(data, options) if options.data else None
+    choice = _inspect(data, options).choice if options.data else None
     if choice is None:  # `check` says what is wrong with the data, if anything is.
         return dict(options.columns), []
     if not choice.is_clear:
@@ -119,6 +140,27 @@ def picture_columns(options: DraftOptions) -> tuple[dict[str, object], list[str]
     return settings, notes
 
 
+def _is_picture_run(file: Path) -> bool:
+    """Returns whether the file describes such a run, which resumes without its picture files."""
+    with suppress(UserError):
+        return os.path.isfile(file) and read_spec_file(file).traits.takes_pictures
+    return False
+
+
+def _obstacle(options: DraftOptions, choice: PictureChoice) -> str | None:
+    """Returns why a run with pictures would be refused even if they can be read, or None."""
+    if not choice.is_clear:
+        return "it is not clear what to learn about them"
+    if options.adapter == "none":
+        return "pictures cannot be learnt with --adapter none"
+    if options.needs_text_model:
+        return "--gguf and --rollouts take no pictures"
+    folder = Path(os.path.expanduser(str(options.model)))
+    if folder.is_dir() and not any(folder.glob("*processor_config.json")):
+        return "the model's folder has no image processor"
+    return None
+
+
 def _takes_pictures(model: str) -> bool:
     """Returns whether the model's config is that of a vision-language model."""
     config = config_of(model)
@@ -133,24 +175,29 @@ def _has_architecture(config: Mapping[str, object], endings: tuple[str, ...]) ->
     return False
 
 
-def _choice(data: DataSpec, options: DraftOptions) -> PictureChoice | None:
-    """Returns the columns to use with the data's pictures, or None if no pictures are found.
+def _inspect(data: DataSpec, options: DraftOptions, *, tries_reading: bool = False) -> _Found:
+    """Finds the columns to use with the data's pictures. There is no choice without pictures.
 
     A dataset on the hub is read in a child process, unless `datasets` is imported already. The
     child has a deadline, and keeps the heavy imports out of this process.
     """
     given = [*options.columns, "data.image_column", "data.header"]
     named = {k.removeprefix("data."): options.settings[k] for k in given if k in options.settings}
-    request = _Request(data=data, named=named)
+    request = _Request(data=data, named=named, tries_reading=tries_reading)
     if not data.dataset or "datasets" in sys.modules:
-        return _find(request).choice
+        return _find(request)
     with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
-        return asyncio.run(call_in_child(_FIND, request, Timeouts(total_s=SURVEY_S))).choice
-    return None
+        return asyncio.run(call_in_child(_FIND, request, Timeouts(total_s=SURVEY_S)))
+    return _Found()
 
 
 def _find(request: _Request) -> _Found:
-    return _Found(choice=find_pictures(request.data, Path(), request.named))
+    data = request.data
+    choice = find_pictures(data, Path(), request.named)
+    if choice and request.tries_reading and is_usable_as_text(data, Path(), request.named, choice):
+        error = why_unreadable(data, Path(), choice) if choice.is_clear else None
+        return _Found(choice=choice, is_usable_as_text=True, picture_error=error)
+    return _Found(choice=choice)
 
 
 def _doubt(choice: PictureChoice) -> str:
@@ -159,7 +206,8 @@ def _doubt(choice: PictureChoice) -> str:
     return (
         f"it is not clear what to learn about the pictures in these columns:\n{columns}\n"
         "name the answer with --completion-column, a question with --prompt-column, and the "
-        f"pictures with --set data.image_column=NAME. For example: {_as_flags(choice.keys)}"
+        "pictures with --set data.image_column=NAME, or learn only text with --task chat. "
+        f"For example: {_as_flags(choice.keys)}"
     )
 
 

@@ -119,13 +119,15 @@ def _described(options: DraftOptions, file: Path) -> tuple[RunSpec, list[str]]:
     If `--model` is the output of an earlier training, this may write a merged model beside `file`.
     """
     start = find_start(options, file.parent)
+    notes = list(start.notes)
     if options.is_rl:
         draft = _rl_draft(start.options, file)
     else:
-        is_new = not os.path.lexists(file)
-        if is_new:
+        if not os.path.lexists(file):
             refuse_text_model(start.options)
-        draft = _data_draft(with_picture_task(start.options, may_ask_hub=is_new), file)
+        with_task, task_notes = with_picture_task(start.options, file)
+        notes += task_notes
+        draft = _data_draft(with_task, file)
     draft = start.applied_to(draft)
     if options.max_tokens:
         draft = _with_max_tokens(draft, options.max_tokens)
@@ -134,7 +136,6 @@ def _described(options: DraftOptions, file: Path) -> tuple[RunSpec, list[str]]:
     end = EndSpec(tokens=options.end_tokens, epochs=options.epochs)
     settings = {key: value for key, value in options.settings.items() if key not in COLUMN_KEYS}
     draft = with_settings(draft.model_copy(update={"end": end}), settings)
-    notes = list(start.notes)
     if not (draft.traits.has_sequences or options.task):
         notes.append(
             "the task is taken to be vision, which classifies images; --task chooses another"

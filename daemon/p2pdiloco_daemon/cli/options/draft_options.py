@@ -30,6 +30,8 @@ class DraftOptions:
     prompts: str | None = None
     end_tokens: int | None = None
     epochs: float | None = None
+    needs_text_model: bool = field(default=False, compare=False)
+    """Whether `train` has `--gguf` or `--rollouts`, which take no pictures."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The keys of the spec that `--set` and the flags of `settings.py` set, as `table.key`."""
 
@@ -49,6 +51,7 @@ class DraftOptions:
             prompts=arguments.prompts,
             end_tokens=arguments.end_tokens,
             epochs=arguments.epochs,
+            needs_text_model=any(getattr(arguments, name, None) for name in ("gguf", "rollouts")),
             settings=MappingProxyType(settings_in(arguments)),
         )
 
