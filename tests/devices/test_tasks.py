@@ -11,6 +11,7 @@ import torch
 
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.models.devices import AMPERE, VOLTA, DeviceTraits
+from p2pdiloco.registry import TASK_DEFINITIONS
 from p2pdiloco_daemon.doctor import comparisons, device_process, sample_runs
 from p2pdiloco_daemon.doctor.comparisons import compare_training, take_steps, weights_of
 from p2pdiloco_daemon.doctor.device_check import PARTS
@@ -19,6 +20,11 @@ from p2pdiloco_daemon.doctor.finding import Level
 from p2pdiloco_daemon.doctor.sample_runs import SampleRun
 
 Sample = Callable[[str], SampleRun]
+
+
+def test_each_task_with_a_learner_has_a_part(sample: Sample) -> None:
+    tested = {sample(part).spec.task_name for part in PARTS if part != "speed"}
+    assert tested == set(TASK_DEFINITIONS) - {"script"}
 
 
 @pytest.mark.parametrize("part", [each for each in PARTS if each != "speed"])
@@ -36,6 +42,8 @@ def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> N
         ("rollout", AMPERE, "bf16"),
         ("rl", VOLTA, "fp16"),
         ("chat", VOLTA, "fp16"),
+        ("dpo", AMPERE, "bf16"),
+        ("pictures", VOLTA, "fp16"),
         *(
             pytest.param(*case, marks=pytest.mark.exhaustive)
             for case in [
@@ -46,6 +54,8 @@ def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> N
                 ("resnet", AMPERE, "bf16"),
                 ("vit", VOLTA, "fp16"),
                 ("4bit", VOLTA, "4bit"),
+                ("dpo", VOLTA, "fp16"),
+                ("pictures", AMPERE, "bf16"),
             ]
         ),
     ],

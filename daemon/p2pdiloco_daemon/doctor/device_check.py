@@ -23,7 +23,19 @@ from p2pdiloco_daemon.system.processes.call import (
     call_in_child,
 )
 
-PARTS = ("text", "chat", "experts", "vit", "resnet", "rl", "rollout", "4bit", "speed")
+PARTS = (
+    "text",
+    "chat",
+    "dpo",
+    "pictures",
+    "experts",
+    "vit",
+    "resnet",
+    "rl",
+    "rollout",
+    "4bit",
+    "speed",
+)
 """The tests, in order. The slowest comes last, so that it cannot use up the others' time."""
 
 TOTAL_S = 120.0

@@ -34,6 +34,8 @@ WORKSPACE_BYTES = 100_000_000
 RUNS = {
     "text": sample_runs.text,
     "chat": sample_runs.chat,
+    "dpo": sample_runs.dpo,
+    "pictures": sample_runs.pictures,
     "speed": lambda folder: sample_runs.chat(folder, sample_runs.LARGE),
     "experts": sample_runs.experts,
     "vit": sample_runs.vit,

@@ -14,11 +14,13 @@ import numpy as np
 import torch
 from PIL import Image
 from pydantic import JsonValue
+from transformers import AutoConfig, AutoModelForImageTextToText, PreTrainedTokenizerFast
 
 from p2pdiloco.data.tokenizer import byte_tokenizer
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.accelerators import activate
 from p2pdiloco.models.fit import Precision, Preferences
+from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.recipes import fine_tuning, for_rl, with_defaults
@@ -69,6 +71,31 @@ _TEMPLATE = (
     "{% if add_generation_prompt %}assistant: {% endif %}"
 )
 _NUM_CHATS = 200
+
+_NUM_IMAGES = 60
+_IMAGE_SIDE = 16
+_TOWER: Config = {
+    "hidden_size": 32,
+    "intermediate_size": 32,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "image_size": _IMAGE_SIDE,
+    "patch_size": 4,
+}
+_PROCESSOR: Config = {
+    "processor_class": "Idefics3Processor",
+    "image_seq_len": 4,  # The model joins the 16 patches in squares of four.
+    "image_processor": {
+        "image_processor_type": "Idefics3ImageProcessor",
+        "size": {"longest_edge": _IMAGE_SIDE},
+        "max_image_size": {"longest_edge": _IMAGE_SIDE},
+    },
+}
+_PICTURE_TOKENS = ["<image>", "<fake_token_around_image>", "<global-img>", "<end_of_utterance>"]
+_PICTURE_TEMPLATE = _TEMPLATE.replace(
+    "{{ m.content }}",
+    "{% for p in m.content %}{{ '<image>' if p.type == 'image' else p.text }}{% endfor %}",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +159,46 @@ def chat(folder: Path, config: Config = TINY) -> RunSpec:
     return fine_tuning("chat", _write_checkpoint(folder, config), data, AdapterSpec(), 256)
 
 
+def dpo(folder: Path) -> RunSpec:
+    """Drafts DPO with LoRA, on pairs whose rejected answer is written backwards."""
+    rows = [
+        json.dumps({"prompt": question, "chosen": answer, "rejected": answer[::-1]})
+        for question, answer in _counting()
+    ]
+    (folder / "pairs.jsonl").write_text("\n".join(rows))
+    return RunSpec(
+        name="dpo",
+        defaults=DEFAULTS,
+        task="dpo",
+        model=ModelSpec(checkpoint=_write_checkpoint(folder, TINY)),
+        adapter=AdapterSpec(),
+        data=DataSpec(source="files", paths=("pairs.jsonl",), sequence_length=256),
+    )
+
+
+def pictures(folder: Path) -> RunSpec:
+    """Drafts LoRA on a vision-language model that names an image's brightest channel."""
+    rows = [
+        json.dumps({"image": str(path), "answer": f"Channel {path.parent.name} is the brightest."})
+        for path in _write_images(folder)
+    ]
+    (folder / "pictures.jsonl").write_text("\n".join(rows))
+    return RunSpec(
+        name="pictures",
+        defaults=DEFAULTS,
+        task="pictures",
+        model=ModelSpec(checkpoint=_write_picture_checkpoint(folder)),
+        adapter=AdapterSpec(),
+        data=DataSpec(
+            source="files",
+            paths=("pictures.jsonl",),
+            image_column="image",
+            completion_column="answer",
+            sequence_length=256,
+        ),
+    )
+
+
 def rl(folder: Path) -> RunSpec:
     """Drafts GRPO with LoRA and a KL penalty, on trajectories of two turns."""
     draft = fine_tuning("rl", _write_checkpoint(folder, TINY), DataSpec(), AdapterSpec(), 256)
@@ -141,13 +208,7 @@ def rl(folder: Path) -> RunSpec:
 
 def vit(folder: Path, preset: Preset = "tiny-vit") -> RunSpec:
     """Drafts a new classifier of images whose class is their brightest channel."""
-    rng = np.random.default_rng(0)
-    for number in range(60):
-        pixels = rng.integers(0, 200, (16, 16, 3), np.uint8)
-        pixels[..., number % 3] += 20
-        class_folder = folder / "images" / str(number % 3)
-        class_folder.mkdir(parents=True, exist_ok=True)
-        Image.fromarray(pixels).save(class_folder / f"{number}.png")
+    _write_images(folder)
     return RunSpec(
         name="vision",
         defaults=DEFAULTS,
@@ -173,11 +234,52 @@ def _counting() -> list[tuple[str, str]]:
     ]
 
 
-def _write_checkpoint(folder: Path, config: Config) -> str:
+def _write_images(folder: Path) -> list[Path]:
+    """Writes noisy images, sorted by their brightest channel. Returns their paths in `folder`."""
+    rng = np.random.default_rng(0)
+    paths = []
+    for number in range(_NUM_IMAGES):
+        channel = number % 3
+        pixels = rng.integers(0, 200, (_IMAGE_SIDE, _IMAGE_SIDE, 3), np.uint8)
+        pixels[..., channel] += 20
+        path = Path("images", str(channel), f"{number}.png")
+        (folder / path.parent).mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels).save(folder / path)
+        paths.append(path)
+    return paths
+
+
+def _chat_tokenizer(template: str) -> PreTrainedTokenizerFast:
     tokenizer = byte_tokenizer()
-    checkpoint = folder / "checkpoint"
     tokenizer.add_special_tokens({"eos_token": "<|end|>"})
-    tokenizer.chat_template = _TEMPLATE
+    tokenizer.chat_template = template
+    return tokenizer
+
+
+def _write_picture_checkpoint(folder: Path) -> str:
+    """Writes a tiny model of SmolVLM's family, with its processor."""
+    checkpoint = folder / "checkpoint"
+    tokenizer = _chat_tokenizer(_PICTURE_TEMPLATE)
+    tokenizer.add_tokens(_PICTURE_TOKENS, special_tokens=True)
+    tokenizer.save_pretrained(checkpoint)
+    (checkpoint / "processor_config.json").write_text(json.dumps(_PROCESSOR))
+    config = AutoConfig.for_model(
+        "idefics3",
+        text_config={**TINY, "eos_token_id": tokenizer.eos_token_id},
+        vision_config=dict(_TOWER),
+        image_token_id=tokenizer.convert_tokens_to_ids("<image>"),
+        pad_token_id=0,
+    )
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        model = load_model(AutoModelForImageTextToText, config)
+    model.to(torch.bfloat16).save_pretrained(checkpoint)
+    return str(checkpoint)
+
+
+def _write_checkpoint(folder: Path, config: Config) -> str:
+    checkpoint = folder / "checkpoint"
+    tokenizer = _chat_tokenizer(_TEMPLATE)
     tokenizer.save_pretrained(checkpoint)
     table = {**config, "eos_token_id": tokenizer.eos_token_id}
     model = build_model(ModelSpec(config=table), seed=0, sequence_length=256)
