@@ -59,7 +59,7 @@ def write_json(
     """Stores the figures as `path`.json, and records this commit and `settings` for `part`.
 
     Other parts keep their provenance. Without `settings`, they are recorded as null."""
-    stamp = {"commit": commit(), "settings": settings}
+    stamp = {"commit": commit(), "settings": _without_folders(settings)}
     if _git("status", "--porcelain", "--untracked-files=no", ".", ":!benchmarks/results"):
         stamp["note"] = "The working tree had uncommitted changes."
     text = _format({PROVENANCE: provenance(path) | {part: stamp}, **result})
@@ -112,6 +112,19 @@ def _format(value: object, level: int = 0) -> str:
 
 def _has_rows(values: Sequence[object]) -> bool:
     return any(isinstance(each, dict | list | tuple) for each in values)
+
+
+def _without_folders(value: object) -> object:
+    """Returns settings as plain JSON, with only the last part of each absolute path."""
+    if isinstance(value, str):
+        return Path(value).name if Path(value).is_absolute() else value
+    if isinstance(value, Mapping):
+        return {key: _without_folders(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_folders(each) for each in value]
+    if isinstance(value, int | float | None):
+        return value
+    return _without_folders(_plain(value))
 
 
 def _plain(value: object) -> object:

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.reporting import RESULTS, commit, provenance, read_json, write_json
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import ModelSpec, RunSpec
 
 COMMIT = re.compile(r"[0-9a-f]{7,40}")
+LOCAL_PATH = re.compile(r"(?<![\w.])/(?:home|root|tmp|work|Users)/[\w./-]+")
 
 
 @pytest.mark.parametrize("path", sorted(RESULTS.rglob("*.json")), ids=lambda path: path.stem)
@@ -33,6 +34,21 @@ def test_a_spec_is_stored_with_the_keys_that_it_left_out(tmp_path: Path) -> None
     assert stored["settings"]["spec"]["sync"]["inner_steps"] == spec.sync.inner_steps
     assert stored["settings"]["options"] == {"data": "rows.jsonl"}
     assert read_json(tmp_path / "result") == {"loss": [1.5]}
+
+
+def test_no_stored_result_names_a_folder_of_its_machine() -> None:
+    files = [path for path in RESULTS.rglob("*") if path.suffix in (".json", ".md")]
+    assert [found for path in files for found in LOCAL_PATH.findall(path.read_text())] == []
+
+
+def test_an_absolute_path_loses_its_folders_and_a_model_of_the_hub_does_not(tmp_path: Path) -> None:
+    local = str(tmp_path / "base")
+    spec = RunSpec(name="run", model=ModelSpec(checkpoint=local))
+    options = argparse.Namespace(models=(local, "owner/model"))
+    write_json(tmp_path / "result", {}, {"spec": spec, "options": options})
+    stored = provenance(tmp_path / "result")["all"]["settings"]
+    assert stored["spec"]["model"]["checkpoint"] == "base"
+    assert stored["options"] == {"models": ["base", "owner/model"]}
 
 
 def test_a_new_part_leaves_the_provenance_of_the_others(tmp_path: Path) -> None:
