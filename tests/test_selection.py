@@ -81,6 +81,29 @@ def test_the_tests_of_a_changed_file_are_drawn_first(changed: str) -> None:
     assert set(wanted) <= set(draw([*costly("test_a.py", 500), *wanted], "a", [changed]))
 
 
+@pytest.mark.parametrize(
+    ("changed", "folder"),
+    [
+        ("p2pdiloco/strategies/quorum/announcer.py", "library/strategies/quorum"),
+        ("daemon/p2pdiloco_daemon/node/reporter.py", "daemon/node"),
+        ("daemon/p2pdiloco_daemon/cli/runs/tries.py", "daemon/cli"),
+        ("bootstrap/p2pdiloco_bootstrap/http/peer_api.py", "bootstrap/http"),
+    ],
+)
+def test_the_tests_of_a_changed_folder_are_drawn_before_others(changed: str, folder: str) -> None:
+    wanted = costly(f"{folder}/test_b.py", 3)
+    assert set(wanted) <= set(draw([*costly("library/test_a.py", 500), *wanted], "a", [changed]))
+
+
+def test_a_changed_folder_leaves_time_for_the_changed_file_and_for_other_folders() -> None:
+    own = costly("library/compress/test_codec.py", 3)
+    beside = costly("library/compress/test_a.py", 100)
+    others = costly("integration/test_b.py", 500)
+    drawn = set(draw([*others, *beside, *own], "a", ["p2pdiloco/compress/codec.py"]))
+    assert set(own) <= drawn
+    assert len(drawn.intersection(beside)) > len(drawn.intersection(others)) > 0
+
+
 def test_other_promises_are_drawn_before_more_cases_of_one() -> None:
     variants = [case(f"test_a.py::test_many[{number}]", 10.0) for number in range(500)]
     promises = costly("test_a.py", 3)

@@ -24,6 +24,14 @@ class Pool(enum.Enum):
     OTHERS = "others"
 
 
+class Distance(enum.IntEnum):
+    """How far a test file is from a changed module. The nearest are drawn first."""
+
+    SAME_NAME = 0
+    SAME_FOLDER = 1
+    ELSEWHERE = 2
+
+
 BUDGETS_S = {Pool.TRAIN: 110.0, Pool.SEEDS: 30.0, Pool.DEVICES: 50.0, Pool.OTHERS: 240.0}
 """The time for each pool. `.ci/run` should take at most 15 minutes on two cores."""
 
@@ -32,6 +40,18 @@ QUICKEST_OF_FILE_MAX_S = 6.0
 
 RECENT_COMMITS = 10
 """The tests of the files that so many commits have changed are drawn first."""
+
+NEAR_CHANGES_SHARE = 0.75
+"""Those tests come first for this share of a pool's time. Whole folders of them could fill it, and
+the integration tests, which mirror no folder, would then never be drawn."""
+
+SOURCE_OF_TESTS = {
+    "tests/library": "p2pdiloco",
+    "tests/daemon": "daemon/p2pdiloco_daemon",
+    "tests/bootstrap": "bootstrap/p2pdiloco_bootstrap",
+    "tests/benchmarks": "benchmarks",
+}
+"""The folders of tests that mirror the source."""
 
 QUICK_S = 0.08
 EXHAUSTIVE_S = 2.0
@@ -83,13 +103,20 @@ def draw(cases: Sequence[Case], commit: str, changed_files: Iterable[str]) -> di
     """Returns the tests that this commit runs besides those of `always_run`, with their pools."""
     always = always_run(cases)
     candidates = [case for case in cases if case not in always]
-    left_s = dict(BUDGETS_S)
-    drawn = {}
-    for case in _in_drawing_order(candidates, commit, set(map(_subject, changed_files))):
-        pool = _pool_of(case)
-        if pool is not None and case.expected_s <= left_s[pool]:
-            left_s[pool] -= case.expected_s
-            drawn[case] = pool
+    distances = _distances({case.file for case in cases}, changed_files)
+    shuffled = _in_drawing_order(candidates, commit)
+    near = [case for case in shuffled if distances[case.file] is not Distance.ELSEWHERE]
+    near.sort(key=lambda case: distances[case.file])
+    spent_s = dict.fromkeys(Pool, 0.0)
+    drawn: dict[Case, Pool] = {}
+    for ordered, share in ((near, NEAR_CHANGES_SHARE), (shuffled, 1.0)):
+        for case in ordered:
+            pool = _pool_of(case)
+            if pool is None or case in drawn:
+                continue
+            if spent_s[pool] + case.expected_s <= share * BUDGETS_S[pool]:
+                spent_s[pool] += case.expected_s
+                drawn[case] = pool
     return drawn
 
 
@@ -144,15 +171,39 @@ def _pool_of(case: Case) -> Pool | None:
     return None
 
 
-def _in_drawing_order(cases: Iterable[Case], commit: str, changed: Set[str]) -> list[Case]:
-    """Shuffles the tests. Those of changed files come first, and each function's first case comes
-    before any function's second, so that the time is spent on different promises."""
+def _distances(test_files: Set[str], changed_files: Iterable[str]) -> dict[str, Distance]:
+    """Returns each test file's distance from the nearest change."""
+    test_folders = {PurePath(file).parent for file in test_files}
+    changed = list(changed_files)
+    subjects = {_subject(file) for file in changed}
+    folders = {_folder_of_tests(PurePath(file), test_folders) for file in changed}
+
+    def distance(file: str) -> Distance:
+        if _subject(file) in subjects:
+            return Distance.SAME_NAME
+        return Distance.SAME_FOLDER if PurePath(file).parent in folders else Distance.ELSEWHERE
+
+    return {file: distance(file) for file in test_files}
+
+
+def _folder_of_tests(module: PurePath, test_folders: Set[PurePath]) -> PurePath | None:
+    """Returns the folder of tests that mirrors a module's folder, or else the nearest above it."""
+    for tests, source in SOURCE_OF_TESTS.items():
+        if module.is_relative_to(source):
+            mirrored = tests / module.relative_to(source)
+            return next((folder for folder in mirrored.parents if folder in test_folders), None)
+    return None
+
+
+def _in_drawing_order(cases: Iterable[Case], commit: str) -> list[Case]:
+    """Shuffles the tests. Each function's first case comes before any function's second, so that
+    the time is spent on different promises."""
     shuffled = sorted(cases, key=lambda case: sha256(f"{commit} {case.id}".encode()).digest())
     num_seen: Counter[tuple[Pool | None, str]] = Counter()
     ranks = {}
     for case in shuffled:
         siblings = (_pool_of(case), case.function)
-        ranks[case] = (_subject(case.file) not in changed, num_seen[siblings])
+        ranks[case] = num_seen[siblings]
         num_seen[siblings] += 1
     return sorted(shuffled, key=ranks.__getitem__)
 
