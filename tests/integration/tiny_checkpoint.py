@@ -1,6 +1,8 @@
 """A small random chat model with a tokenizer of its own, and chats to train it on."""
 
+import json
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
@@ -53,3 +55,17 @@ def write_checkpoint(folder: Path, model: PreTrainedModel | None = None) -> Path
 def write_chats(path: Path, count: int = 100) -> Path:
     write_word_problems(path, count)
     return path
+
+
+def unseen_chats(num_seen: int = 100) -> list[list[dict[str, str]]]:
+    """Returns about 32 further chats, none of which `write_chats` writes for that count."""
+    with TemporaryDirectory() as folder:
+        lines = write_chats(Path(folder, "chats.jsonl"), num_seen + 32).read_text().splitlines()
+    rows = [json.loads(line) for line in lines[num_seen:] if line not in lines[:num_seen]]
+    return [
+        [
+            {"role": "user", "content": row["question"]},
+            {"role": "assistant", "content": row["answer"]},
+        ]
+        for row in rows
+    ]

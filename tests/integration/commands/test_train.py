@@ -11,8 +11,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from chat_loss import answer_loss
 from local_hub import TOKEN, local_hub
-from tiny_checkpoint import write_chats, write_checkpoint
+from tiny_checkpoint import unseen_chats, write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import (
     LEAVE_S,
@@ -58,6 +59,7 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         anna = NodeProcess(tmp_path / "anna", invite)
         stack.callback(anna.end)
         before = killed.until("merges", lambda status: status["completion"]["tokens_merged"])
+        assert anna.get()["node_name"] == "Anna"
         killed.kill()
 
         owner = started(stack, tmp_path, "again", [*words, "--rollouts"])
@@ -83,6 +85,8 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
     assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
     ours, hers = (tmp_path / name / "model.safetensors" for name in ("sums-model", "annas"))
     assert ours.read_bytes() == hers.read_bytes()
+    base_loss = answer_loss(tmp_path / "base", unseen_chats())
+    assert answer_loss(tmp_path / "sums-model", unseen_chats()) < base_loss - 0.1
 
 
 def serving_with_a_friend(stack: ExitStack, folder: Path, *more: str) -> PagedDaemon:
