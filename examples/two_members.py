@@ -33,7 +33,7 @@ TRAIN = [
     *("--invite", "anna", "--wait-for", "2", "--listen", "127.0.0.1", "--threads", str(THREADS)),
 ]
 JOIN_OPTIONS = [
-    *("--name", "anna", "--listen", "127.0.0.1:0", "--port", "0"),
+    *("--listen", "127.0.0.1:0", "--port", "0"),
     *("--threads", str(THREADS), "--serve-hours", "0"),
 ]
 INVITE = re.compile(rb"(p2pdiloco:[\w-]{40,})\s")

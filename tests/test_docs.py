@@ -93,7 +93,7 @@ def test_the_example_s_commands_are_valid() -> None:
     example = runpy.run_path(str(ROOT / "examples/two_members.py"))
     assert build_parser(["train"]).parse_args(example["TRAIN"]).wait_for == 2
     assert len(example["CHATS"].read_bytes().splitlines()) >= example["NUM_CHATS"]
-    assert build_parser(["join"]).parse_args(["join", *example["JOIN_OPTIONS"]]).name == "anna"
+    assert build_parser(["join"]).parse_args(["join", *example["JOIN_OPTIONS"]]).serve_hours == 0
 
 
 def test_the_example_keeps_away_from_the_user_s_runs(
