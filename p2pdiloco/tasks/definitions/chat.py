@@ -7,7 +7,7 @@ CHAT = TaskDefinition(
     task_class="tasks.chat:ChatTask",
     rows="chats",
     traits=TaskTraits(
-        encoder="data.chat.encoder:SplittingEncoder", marks_answers=True, splits_chats=True
+        encoder="data.splitting_encoder:SplittingEncoder", marks_answers=True, splits_chats=True
     ),
     least_protocol=PROTOCOL_VERSION,
 )
