@@ -49,6 +49,8 @@ LEARNING_RATE = 0.02
 PATIENCE = 2
 NUM_CHATS = {"overfits": 2, "improves": NUM_POINTS * STEPS_PER_POINT}
 NUM_SEEDS = {"overfits": 5, "improves": 20}
+FIRST_SEED = 100
+"""The rule was revised after a measurement on the seeds from 0, so those are not used."""
 GPU_TOKENS_PER_S = 1000
 """The assumed speed of training, from which the samples' sizes follow."""
 RUNS_S = {"paired, 5 minutes": 300.0, "paired, an hour": 3600.0}
@@ -138,7 +140,7 @@ def judge(curve: Curve, on_curve: int, on_result: int, is_paired: bool) -> dict[
     for point in range(1, last):
         if score(point, on_curve).loss < score(best, on_curve).loss:
             best = point
-        if not may_have_improved(score(best, on_curve), score(point, on_curve)):
+        if not may_have_improved(score(best, on_curve), score(point, on_curve), best + 1):
             conclusive.append(point)
         is_stopped |= evaluations_since(best, conclusive, len(curve)) >= PATIENCE
     if score(last, on_curve).loss < score(best, on_curve).loss:
@@ -154,10 +156,18 @@ def judge(curve: Curve, on_curve: int, on_result: int, is_paired: bool) -> dict[
 
 
 def measure(kind: str, seed: int) -> dict[str, Any]:
-    """Trains one run, and judges it by each rule."""
+    """Trains one run, and returns its verdicts by the name of their case."""
     with TemporaryDirectory() as folder:
         write_workload(Path(folder), NUM_CHATS[kind], seed)
         curve, size = train(Path(folder), seed)
+    print(kind, seed, flush=True)
+    if kind == "overfits":  # Halfway, the loss has risen by less than a nat.
+        halfway = by_each_rule(curve[: NUM_POINTS // 2], size)
+        return {kind: by_each_rule(curve, size), "overfits, ended halfway": halfway}
+    return {kind: by_each_rule(curve, size)}
+
+
+def by_each_rule(curve: Curve, size: HeldOutSize) -> dict[str, Any]:
     rules = {"0.6.0": judge(curve, size.num_standard, size.num_standard, is_paired=False)}
     sample_s = FORWARD_SHARE * size.num_standard * CHAT_TOKENS / GPU_TOKENS_PER_S
     for name, run_s in RUNS_S.items():
@@ -165,7 +175,6 @@ def measure(kind: str, seed: int) -> dict[str, Any]:
         on_result = size.count(result_share(run_s, sample_s, size))
         rules[name] = judge(curve, on_curve, on_result, is_paired=True)
     losses = [round(mean_loss(each), 4) for each in curve]
-    print(kind, seed, losses, flush=True)
     return {"losses": losses, "rules": rules}
 
 
@@ -196,8 +205,12 @@ def main() -> None:
     argparse.ArgumentParser(description=__doc__, formatter_class=formatter).parse_args()
     quiet_libraries()
     torch.set_num_threads(1)
-    runs = {kind: [measure(kind, seed) for seed in range(n)] for kind, n in NUM_SEEDS.items()}
-    settings = {"seeds": NUM_SEEDS, "patience": PATIENCE}
+    runs: dict[str, list[dict[str, Any]]] = {}
+    for kind, num_seeds in NUM_SEEDS.items():
+        for seed in range(FIRST_SEED, FIRST_SEED + num_seeds):
+            for case, verdicts in measure(kind, seed).items():
+                runs.setdefault(case, []).append(verdicts)
+    settings = {"seeds": NUM_SEEDS, "first_seed": FIRST_SEED, "patience": PATIENCE}
     write(RESULTS / "best_model", {**runs, **machine()}, report(runs), settings)
 
 

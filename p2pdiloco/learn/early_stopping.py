@@ -53,9 +53,6 @@ def swing_of_one_example(num_examples: int) -> float:
 def is_clearly_better(best: Evaluated, last: Evaluated, num_candidates: int = 1) -> bool:
     """Returns whether the best of `num_candidates` earlier models is clearly better than the last.
 
-    The lowest of many losses is partly luck, so the candidates divide the error rate (Bonferroni).
-    Neighbours on a dense curve are nearly one model, so no more than `COUNTED_MAX` count.
-
     A model with a lower accuracy never wins, since a classifier's loss often rises while its
     accuracy still improves.
     """
@@ -67,20 +64,19 @@ def is_clearly_better(best: Evaluated, last: Evaluated, num_candidates: int = 1)
     if rise is None:
         margin = max(CLEAR_NATS, CLEAR_SHARE * best.loss, swing_of_one_example(last.num_examples))
         return last.loss > best.loss + margin
-    error_rate = ERROR_RATE / min(max(1, num_candidates), COUNTED_MAX)
-    return rise.mean > NEGLIGIBLE_NATS and rise.lower_bound(error_rate) > 0
+    return rise.mean > NEGLIGIBLE_NATS and rise.lower_bound(_error_rate(num_candidates)) > 0
 
 
-def may_have_improved(best: Evaluated, last: Evaluated) -> bool:
+def may_have_improved(best: Evaluated, last: Evaluated, num_candidates: int = 1) -> bool:
     """Returns whether the sample leaves open that the last model is better than the best.
 
     Such an evaluation uses up no patience. One on a plateau does, since it rules out all but a
-    negligible gain.
+    negligible gain. The best model was the lowest of `num_candidates` when it was chosen.
     """
     if last.loss < best.loss:
         return True
     rise = paired_difference(last.examples, best.examples)
-    return rise is not None and rise.lower_bound(ERROR_RATE) < -NEGLIGIBLE_NATS
+    return rise is not None and rise.lower_bound(_error_rate(num_candidates)) < -NEGLIGIBLE_NATS
 
 
 def evaluations_since(best_tokens: int, evaluated_at: Iterable[int], end_tokens: int | None) -> int:
@@ -97,3 +93,11 @@ def evaluations_since(best_tokens: int, evaluated_at: Iterable[int], end_tokens:
             count += 1
             last_counted = tokens
     return count
+
+
+def _error_rate(num_candidates: int) -> float:
+    """Divides the error rate among the candidates (Bonferroni), since the lowest is partly luck.
+
+    Neighbours on a dense curve are nearly one model, so no more than `COUNTED_MAX` count.
+    """
+    return ERROR_RATE / min(max(1, num_candidates), COUNTED_MAX)

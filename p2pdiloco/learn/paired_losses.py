@@ -14,6 +14,8 @@ EXAMPLES_MIN = 3.0
 TOKEN_DEVIATION = 2.0
 """The standard deviation that is then assumed for each token's difference, in nats. It is cautious:
 about what a token's loss rises when a right prediction turns into a wrong one."""
+EXAMPLE_DEVIATION = 0.05
+"""The one that is assumed for the part that an example's tokens share, such as their topic."""
 
 
 class ExampleLoss(NamedTuple):
@@ -56,11 +58,13 @@ def paired_difference(
     mean = fmean(differences, weights)
     squared_weights = [weight**2 for weight in weights]
     num_effective = sum(weights) ** 2 / sum(squared_weights)
-    if num_effective < EXAMPLES_MIN:
-        return Difference(mean, TOKEN_DEVIATION / math.sqrt(sum(weights)), math.inf)
-    variance = fmean([(each - mean) ** 2 for each in differences], squared_weights)
     degrees_of_freedom = num_effective - 1
-    return Difference(mean, math.sqrt(variance / degrees_of_freedom), degrees_of_freedom)
+    variance = fmean([(each - mean) ** 2 for each in differences], squared_weights)
+    observed = math.sqrt(variance / degrees_of_freedom) if degrees_of_freedom else 0.0
+    if num_effective >= EXAMPLES_MIN:
+        return Difference(mean, observed, degrees_of_freedom)
+    assumed = math.sqrt(TOKEN_DEVIATION**2 / sum(weights) + EXAMPLE_DEVIATION**2 / num_effective)
+    return Difference(mean, max(observed, assumed), math.inf)
 
 
 def t_quantile(probability: float, degrees_of_freedom: float) -> float:

@@ -364,7 +364,9 @@ class Evaluator:
             self._record_failure(states, error)
             return
         assert self.best
-        scores = self._scores.followed_by(scored, may_have_improved(self.best, scored))
+        num_candidates = sum(at <= self.best.tokens for at, _ in self._scores.curve)
+        is_inconclusive = may_have_improved(self.best, scored, num_candidates)
+        scores = self._scores.followed_by(scored, is_inconclusive)
         if wanted.samples and not findings.problem:
             scores = scores.model_copy(update={"samples": findings.samples})
         self._diverged_epoch = None

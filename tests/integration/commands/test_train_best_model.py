@@ -13,8 +13,8 @@ from tests.integration.commands.test_train import command, started
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_long_chats_that_overfit_are_judged_on_16_and_export_the_best_model(tmp_path: Path) -> None:
-    more = ["--eval-data", str(tmp_path / "other.jsonl"), "--adapter", "none", "--lr", "0.01"]
-    words = command(tmp_path, *more, "--epochs", "200", "--batch-size", "1", "--threads", "1")
+    more = ["--eval-data", str(tmp_path / "other.jsonl"), "--adapter", "none", "--lr", "0.005"]
+    words = command(tmp_path, *more, "--epochs", "100", "--batch-size", "1", "--threads", "1")
     write_workload(tmp_path, num_chats=2, seed=0)  # replaces the command's model and chats
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", words)
