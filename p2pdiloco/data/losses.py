@@ -83,8 +83,11 @@ def length_advice(
     wanted = min(length, positions or length)
     in_memory = trainable(wanted) if trainable else wanted
     if in_memory != wanted:
-        limit = f"; it can train --max-length {in_memory} at most" if in_memory else ""
-        return [f"the long {what} need more memory than this machine has{limit}"]
+        limit = f", so it can train --max-length {in_memory} at most" if in_memory else ""
+        return [
+            f"{what} of up to {length} tokens need more memory than this machine has{limit}",
+            "`train --no-train` leaves the training to larger machines",
+        ]
     if positions and length > positions:
         return [
             (

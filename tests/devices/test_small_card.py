@@ -142,7 +142,7 @@ def train(
     monkeypatch.setenv("STAND_IN_ROW", "RDNA3")
     monkeypatch.setenv("STAND_IN_BYTES", str(CARD_BYTES))
     words = ["train", str(tmp_path / "long.toml"), "--model", str(tmp_path / "base")]
-    words += ["--data", str(tmp_path / "chats.jsonl"), "--end-tokens", "2000", "--no-evaluate"]
+    words += ["--data", str(tmp_path / "chats.jsonl"), "--end-tokens", "500", "--no-evaluate"]
     words += ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
     numbers = count()
 
@@ -187,7 +187,7 @@ def test_train_stops_before_the_invite_and_the_length_that_it_names_trains(
     train: Train, tmp_path: Path
 ) -> None:
     said = output_of(train("--max-length", str(LENGTH)), exit_code=2)
-    assert not any(line.startswith(PREFIX) for line in said.splitlines())
+    assert not re.search(rf"{PREFIX}\S", said), "an invite was printed"
     [length] = lengths_in(said)
     output_of(train("--max-length", str(length)))
     assert (tmp_path / "long-2-model/model.safetensors").exists()

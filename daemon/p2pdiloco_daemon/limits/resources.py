@@ -139,9 +139,9 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
     capacity = await _probed(capacity_of(options, free), spec, options)
     shortage = capacity.shortage(spec)
     if shortage:
-        ways = ", ".join(ways_to_fit(spec, options, shortage))
+        ways = ", ".join(ways_to_fit(spec, options, capacity.traits, shortage))
         problem = f"{shortage_text(shortage)}; {ways}, or join from a larger machine"
-        length = capacity.length_max(spec)
+        length = await asyncio.to_thread(capacity.length_max, spec)
         if length:
             problem += f". A run that its owner starts with --max-length {length} would fit"
         if not capacity.admits(spec):
@@ -305,7 +305,9 @@ def _devices(options: NodeOptions) -> tuple[str, ...]:
     return () if options.attaches else (options.device, *options.more_devices)
 
 
-def ways_to_fit(spec: RunSpec, options: NodeOptions, shortage: Shortage) -> list[str]:
+def ways_to_fit(
+    spec: RunSpec, options: NodeOptions, traits: DeviceTraits, shortage: Shortage
+) -> list[str]:
     """Returns the ways in which the user could make this run fit into memory."""
     wanted = options.preferences
     ways = ["raise --memory" if shortage.kind == "limit" else "close other programs"]
@@ -315,9 +317,11 @@ def ways_to_fit(spec: RunSpec, options: NodeOptions, shortage: Shortage) -> list
         if options.more_devices and not options.is_sharded and wanted.precision != "4bit":
             ways.insert(0, "add --shard")
         unfixed = Preferences(may_quantize=wanted.may_quantize)
-        least = learner_bytes(spec, smallest_fit(spec, unfixed))
-        if least < learner_bytes(spec, smallest_fit(spec, wanted)):
-            ways.append("let the node choose precision, micro-batch and gradient checkpointing")
+        least = learner_bytes(spec, smallest_fit(spec, unfixed, traits), traits)
+        if least < learner_bytes(spec, smallest_fit(spec, wanted, traits), traits):
+            ways.append(
+                "let the node choose --precision, --micro-batch and --gradient-checkpointing"
+            )
         if spec.adapter and not spec.rl and find_spec("bitsandbytes") is None:
             ways.append(f"let it quantize the base ({install_command('bitsandbytes')})")
     return ways

@@ -80,7 +80,7 @@ class OwnMachine:
             raise TooLong(length)
         if shortage is None:
             return []
-        ways = ", ".join(resources.ways_to_fit(spec, self.options, shortage))
+        ways = ", ".join(resources.ways_to_fit(spec, self.options, capacity.traits, shortage))
         remedy = f"--max-length {length} fits" if length else "A smaller --model may fit"
         problem = f"{resources.shortage_text(shortage)}. {remedy}; or {ways}"
         if capacity.admits(spec):
