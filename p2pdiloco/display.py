@@ -40,3 +40,11 @@ def rough_duration(s: float) -> str:
     else:
         unit_s = 3600
     return duration(max(1, unit_s * round(s / unit_s)))
+
+
+def estimated_duration(s: float) -> str:
+    """Formats a forecast like "3 min 25 s". Rounding changes one of 10 s or more by at most 5 %."""
+    if not 60 <= s < 600:
+        return rough_duration(s)
+    minutes, seconds = divmod(5 * round(s / 5), 60)
+    return f"{minutes} min {seconds} s" if seconds else f"{minutes} min"

@@ -52,9 +52,11 @@ def categories_of(questions: Sequence[Question]) -> list[str]:
     return list(dict.fromkeys(each.category for each in questions))
 
 
-def write_questions(path: Path, questions: Sequence[Question]) -> None:
+def write_questions(
+    path: Path, questions: Sequence[Question], columns: Sequence[str] = Question._fields
+) -> None:
     with path.open("w", newline="") as file:
-        csv.writer(file).writerows([Question._fields, *questions])
+        csv.writer(file).writerows([columns, *questions])
 
 
 @torch.no_grad()

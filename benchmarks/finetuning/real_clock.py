@@ -4,6 +4,7 @@
     python -m benchmarks.finetuning.real_clock FOLDER sft --cores 0
     python -m benchmarks.finetuning.real_clock FOLDER members --cores 1
     python -m benchmarks.finetuning.real_clock FOLDER members --cores 0 1
+    python -m benchmarks.finetuning.real_clock FOLDER forecast --cores 0 1 --seeds 0
 
 FOLDER has banking77-train.csv and banking77-test.csv of BANKING77 (PolyAI, CC BY 4.0).
 SmolLM2-135M-Instruct makes three epochs of every fourth training row of the first ten categories,
@@ -19,6 +20,11 @@ no evaluation. `tune` screens its attention and padding by the CPU time of a few
 tuning run with seed 0 for each RATE:BATCH. `sft` takes the setting with the least CPU time among
 those within a point of the best accuracy. So it is tuned on the test rows, which favours it.
 
+`forecast` compares the time that `train` prints with the time that it takes, by phase. Its members
+use loopback, so it needs no root, and the model is not scored. The job above is called `intents`.
+The job `answers` is one epoch of 160 problems of GSM8K (OpenAI, MIT), with 16 more held out. It
+needs gsm8k-train.jsonl and gsm8k-test.jsonl in FOLDER.
+
 The cores must be otherwise idle, but arms on different cores may run side by side. Each run is
 stored as it ends, and is not repeated; delete its entry in the `.json` to repeat it.
 """
@@ -28,6 +34,7 @@ import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
+from itertools import product
 from pathlib import Path
 from statistics import mean
 from tempfile import TemporaryDirectory
@@ -37,7 +44,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks import lab
-from benchmarks.finetuning.real_clock_job import SftArm, Workload
+from benchmarks.finetuning.real_clock_forecast import JOBS, forecast_report, read_job
+from benchmarks.finetuning.real_clock_job import PHASES, SftArm, Workload
 from benchmarks.finetuning.real_clock_members import UPLINK_MBIT, run_members
 from benchmarks.finetuning.real_clock_tuning import (
     SCREENING,
@@ -50,16 +58,12 @@ from benchmarks.finetuning.trl_setting import TrlSetting
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.learn.mixed_precision import fastest_precision
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 SEEDS = (0, 1, 2)
 SFT = "SFTTrainer"
 NUM_PARAMETERS = 135_000_000
-PHASES = {
-    "before_s": "until the first step",
-    "training_s": "training",
-    "after_s": "after the last step",
-}
 
 Part = tuple[str, dict[str, Any]]
 
@@ -123,8 +127,7 @@ def _runs(
     options: argparse.Namespace, workload: Workload, sft: SftArm | None, stored: Mapping[str, Any]
 ) -> Iterator[Part]:
     """Yields the runs of `sft`, or else of the members, that are not stored yet."""
-    num_cores = len(options.cores)
-    arm = SFT if sft else f"{num_cores} member{'s' if num_cores > 1 else ''}"
+    arm = SFT if sft else plural(len(options.cores), "member")
     for seed in options.seeds:
         if (name := f"{arm}, seed {seed}") in stored:
             continue
@@ -150,6 +153,20 @@ def _parts(options: argparse.Namespace, workload: Workload, path: Path) -> Itera
     return _runs(options, workload, _sft_arm(options, precision, stored), stored)
 
 
+def _compare_forecasts(options: argparse.Namespace) -> None:
+    """Makes and stores the runs of `forecast` that are not stored yet."""
+    path = options.output / "real_clock_forecast"
+    for job, seed in product(options.jobs, options.seeds):
+        name = f"{job}, {plural(len(options.cores), 'member')}, seed {seed}"
+        if name in read_json(path):
+            continue
+        workload = read_job(job, options.folder, is_tiny=options.tiny)
+        with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
+            figures = run_members(workload, seed, options.cores, Path(scratch), on_loopback=True)
+        stored = read_json(path) | {name: figures | machine()}
+        write(path, stored, forecast_report(stored), workload.facts(), name)
+
+
 def _sft_arm(options: argparse.Namespace, precision: str, stored: Mapping[str, Any]) -> SftArm:
     if options.setting and SCREENING in stored:
         return screened_arm(stored[SCREENING], precision, *options.setting)
@@ -170,7 +187,8 @@ def _arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("folder", type=Path)
-    parser.add_argument("part", choices=("tune", "sft", "members"))
+    parser.add_argument("part", choices=("tune", "sft", "members", "forecast"))
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=JOBS, help="for forecast")
     parser.add_argument("--cores", nargs="+", type=int, default=[0], help="one for each member")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument(
@@ -195,6 +213,9 @@ def main() -> None:
     for kind in (AutoTokenizer, AutoModelForCausalLM):
         kind.from_pretrained(CHAT_MODEL)  # fills the cache
     os.environ["HF_HUB_OFFLINE"] = "1"
+    if options.part == "forecast":
+        _compare_forecasts(options)
+        return
     workload = Workload.read(options.folder, is_tiny=options.tiny)
     path, settings = options.output / "real_clock", workload.facts() | {"uplink_mbit": UPLINK_MBIT}
     for name, figures in _parts(options, workload, path):

@@ -19,6 +19,11 @@ from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 NUM_CATEGORIES, TRAIN_STRIDE = 10, 4
 TINY_ROWS = 24
 TIMEOUT_S = 3600.0
+PHASES = {
+    "before_s": "until the first step",
+    "training_s": "training",
+    "after_s": "after the last step",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +33,7 @@ class Workload:
     train: list[Question]
     test: list[Question]
     epochs: int
+    columns: tuple[str, ...] = Question._fields
 
     @classmethod
     def read(cls, folder: Path, *, is_tiny: bool) -> "Workload":

@@ -181,7 +181,7 @@ def test_a_check_on_the_cpu_leaves_the_card_alone(
     with ledger.recording() as events:
         checked = try_draft(request)
     assert not events.counts
-    assert summary_rows(checked.report, draft, 2)["device"] == "the CPU, in float32"
+    assert summary_rows(checked.report, draft)["device"] == "the CPU, in float32"
 
 
 @pytest.mark.parametrize(

@@ -263,6 +263,7 @@ def _own_node(arguments: argparse.Namespace, *, chooses_length: bool) -> OwnNode
         rollouts=arguments.rollouts,
         rollout_backend=arguments.rollout_backend,
         limit_bytes=limits.memory_bytes,
+        num_threads=limits.threads,
         is_required=bool(_asked_of_node(arguments)),
         chooses_length=chooses_length,
     )

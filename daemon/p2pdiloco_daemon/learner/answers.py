@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from torch.nn.utils import parametrize
 
-from p2pdiloco.tasks.base import Task
+from p2pdiloco.tasks.base import Prompt, Task
 from p2pdiloco_daemon.learner.messages import Answers
 from p2pdiloco_daemon.system.memory import free_memory_bytes
 
@@ -23,14 +23,19 @@ ANSWERS_S = 45.0
 """The time limit for all answers of one model. Two models answer, so the owner waits up to 90 s."""
 
 
+def sample_prompts(task: Task) -> list[Prompt]:
+    """Returns the first few distinct held-out prompts."""
+    distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
+    return [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
+
+
 def answers_of(task: Task, model: "PreTrainedModel") -> Answers:
-    """Returns the model's answers to the first few distinct held-out prompts.
+    """Returns the model's answers to the `sample_prompts`.
 
     If there is ample memory, the float32 copies of a 16-bit base are cached, so that the weights
     are converted once and not for every token.
     """
-    distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
-    prompts = [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
+    prompts = sample_prompts(task)
     if not prompts:  # an image classifier, for example, cannot generate text
         return []
     float32_bytes = 4 * model.num_parameters()

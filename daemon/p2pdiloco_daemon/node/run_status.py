@@ -56,7 +56,7 @@ def completion(
         words += "; no end is set"
     elif speed:
         left_s = max(0, end - merged) / speed
-        words += f"; about {rough_duration(left_s)} left"
+        words += f"; about {rough_duration(left_s)} left to train"
     elif rate.is_stalled(now):
         words += "; time left is unknown, because merges have stalled"
     else:

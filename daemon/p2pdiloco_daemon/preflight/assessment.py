@@ -24,6 +24,8 @@ from p2pdiloco_daemon.preflight.machines import who_can_join
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, merge_costs, relayed_cost
 from p2pdiloco_daemon.preflight.pace import pace_of
 from p2pdiloco_daemon.preflight.run_writing import Built
+from p2pdiloco_daemon.preflight.time_report import TimeForecast
+from p2pdiloco_daemon.preflight.timing import Timings
 from p2pdiloco_daemon.workload.code_facts import CodeFacts
 
 BALANCING_WARNED = 0.1
@@ -37,22 +39,21 @@ class Tried:
     logit_difference: float
     step: report.StepFacts
     balancing_weight: float
+    timings: Timings | None
+    """None if the run's duration cannot be forecast."""
 
 
 def assess(
     spec: RunSpec,
     built: Built,
     inputs: Inputs,
-    num_members: int,
     *,
     tried: Tried | None,
+    time: TimeForecast | None,
     code: CodeFacts | None,
     gguf: report.GgufFacts | None,
 ) -> report.Report:
-    """Returns the report on a run for which the owner expects `num_members`.
-
-    `tried` is None if this machine cannot hold the model.
-    """
+    """Returns the report on a run. `tried` is None if this machine cannot hold the model."""
     step = tried.step if tried else None
     model_facts = _model_facts(spec, built, inputs, tried)
     needs = _needs(spec, step.precision if step else "float32")
@@ -85,6 +86,7 @@ def assess(
         relayed_merge=relayed_cost(spec, pace.step_s, pace.run_s, pace.least_steps),
         method=report.method_of(spec),
         end=report.end_of(spec),
+        time=time,
         outlook=outlook,
         gguf=gguf,
         warnings=[warning for warning in warnings if warning],

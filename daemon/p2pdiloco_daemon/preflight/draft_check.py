@@ -19,6 +19,7 @@ from contextlib import contextmanager, redirect_stdout, suppress
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -30,6 +31,7 @@ from p2pdiloco.errors import NotFiniteError, TooLittleMemoryError, UserError, on
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.limits.settings import spare_threads
 from p2pdiloco.models.accelerators import (
     activate,
     avoiding_fp16,
@@ -51,13 +53,16 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.preflight import report
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.limits.sensors import usable_cores
+from p2pdiloco_daemon.preflight import report, timing
 from p2pdiloco_daemon.preflight.assessment import Tried, assess, has_foreseeable_end, step_tokens_of
 from p2pdiloco_daemon.preflight.build import build_run
+from p2pdiloco_daemon.preflight.durations import is_evaluated, time_forecast
 from p2pdiloco_daemon.preflight.evaluation_forecast import keep_forecast
 from p2pdiloco_daemon.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.launch import DRAFT_CHECK, OUT_OF_MEMORY, CheckRequest
+from p2pdiloco_daemon.preflight.launch import DRAFT_CHECK, OUT_OF_MEMORY, CheckRequest, OwnNode
 from p2pdiloco_daemon.preflight.own_machine import OwnMachine, TooLong
 from p2pdiloco_daemon.preflight.room import NoRoom, Room, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
@@ -67,6 +72,7 @@ from p2pdiloco_daemon.preflight.step_room import (
     room_on_cpu,
     room_on_gpu,
 )
+from p2pdiloco_daemon.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.preflight.unsigned_keys import keep_unsigned_keys
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -125,21 +131,29 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
         shutil.rmtree(segments, ignore_errors=True)
     if spec.data.source == "own":  # the owner's data was only a private sample
         shutil.rmtree(files.data, ignore_errors=True)
-    if tried and has_foreseeable_end(spec):
-        _forecast_evaluations(spec, built, request.directory, tried.step)
-    found = assess(spec, built, inputs, request.num_members, tried=tried, code=code, gguf=gguf)
+    forecast = _forecast(spec, built, request, tried.timings) if tried and tried.timings else None
+    found = assess(spec, built, inputs, tried=tried, time=forecast, code=code, gguf=gguf)
     assert spec.genesis
     return report.Checked(genesis=spec.genesis, report=found)
 
 
-def _forecast_evaluations(
-    spec: RunSpec, built: Built, directory: Path, step: report.StepFacts
-) -> None:
-    """Stores the forecast of evaluation times, if the run carries held-out data."""
-    if spec.traits.has_held_out and spec.data.source != "own":
-        sample_tokens = open_task(spec, RunFiles.in_directory(directory)).score_tokens()
-        token_s = step.step_s / step_tokens_of(spec, built)
-        keep_forecast(spec, directory, token_s, sample_tokens)
+def _forecast(
+    spec: RunSpec, built: Built, request: CheckRequest, timings: timing.Timings
+) -> TimeForecast:
+    """Returns the forecast of the run's duration, and stores that of its evaluations."""
+    task = open_task(spec, RunFiles.in_directory(request.directory))
+    step_tokens = step_tokens_of(spec, built)
+    if is_evaluated(spec):
+        token_s = timings.batch.step_s / step_tokens
+        keep_forecast(spec, request.directory, token_s, task.score_tokens(), task.held_out_size())
+    return time_forecast(
+        task,
+        built.data,
+        timings,
+        step_tokens=step_tokens,
+        num_members=request.num_members,
+        elapsed_s=max(0.0, time.time() - request.began_at),
+    )
 
 
 def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: CheckRequest) -> Tried | None:
@@ -153,7 +167,7 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: CheckReques
     warnings = machine.require_fit(spec)
     wanted = _usable_precision(spec, built, request.hardware.precision)
     try:
-        tried = _try_on_best_device(spec, built, inputs, request.directory, wanted)
+        tried = _try_on_best_device(spec, built, inputs, request, wanted)
     except NotFiniteError as error:
         if wanted == "fp16":
             raise UserError(_NOT_FINITE_IN_FP16) from error
@@ -171,10 +185,10 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: CheckReques
 
 
 def _try_on_best_device(
-    spec: RunSpec, built: Built, inputs: Inputs, directory: Path, wanted: Precision | None
+    spec: RunSpec, built: Built, inputs: Inputs, request: CheckRequest, wanted: Precision | None
 ) -> Tried | None:
     """Tries the model on the GPU, or with a warning on the CPU, or else returns None."""
-    try_in = partial(_try_in_room, spec, built, inputs.workload, directory)
+    try_in = partial(_try_in_room, spec, built, inputs.workload, request)
     device = inputs.machine.options.device
     gpu_problem = ""
     if device != "cpu":
@@ -215,7 +229,7 @@ def _try_in_room(
     spec: RunSpec,
     built: Built,
     workload: WorkloadChecks,
-    directory: Path,
+    request: CheckRequest,
     room: Room,
     precision: Precision | None,
 ) -> Tried:
@@ -223,7 +237,8 @@ def _try_in_room(
 
     If `precision` is None, it uses the precision that a member would choose.
     """
-    task = open_task(spec, RunFiles.in_directory(directory))
+    task = open_task(spec, RunFiles.in_directory(request.directory))
+    began_at = time.perf_counter()
     if built.original_logits is not None:  # They came from the CPU, so the new logits must too.
         model = task.model()
         expected = built.original_logits
@@ -235,15 +250,23 @@ def _try_in_room(
             model, precision = load_model(task, room, may_round=not spec.rolls_out_exactly)
         with without_adapter(model):
             expected = task.probe(model)
+    load_s = time.perf_counter() - began_at
     balancing_weight = balancing_coefficient(model)
     # An adapter that resumes an earlier one changes the logits, so the comparison uses those from
     # before its weights are set.
     untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
-    set_weights(model, spec, genesis_anchors(directory, spec))
+    set_weights(model, spec, genesis_anchors(request.directory, spec))
     logits = task.probe(model) if untrained is None else untrained
     difference = require_same_logits(model, logits, expected)
     task.require_faithful(model)
-    step = _take_test_step(built, workload, task.files, model, room, precision)
+    stepped = _take_test_step(built, workload, task.files, model, room, precision)
+    step = stepped.facts
+    timings = None
+    if has_foreseeable_end(spec) and built.data:
+        timings = _time_training(built, request, stepped, model, load_s)
+        if timings.num_threads in (None, 1):  # `step` stands for a GPU or one thread.
+            step = step.model_copy(update=timings.batch._asdict())
+    del stepped  # frees the optimizer
     if workload.generates:
         # A generation engine gets its own model unless this one is held in float32.
         held = precision if precision in HALVES else room.precision
@@ -252,7 +275,7 @@ def _try_in_room(
             gc.collect()
             model = task.policy(held, room.device)
         workload.try_generating(spec, model, room.device)
-    return Tried(difference, step, balancing_weight)
+    return Tried(difference, step, balancing_weight, timings)
 
 
 def _segments_folder(request: CheckRequest) -> Path | None:
@@ -312,6 +335,16 @@ class _CountingStream:
         return np.tile(self._tokens, (batch_size, 1))
 
 
+class _TestStep(NamedTuple):
+    """The result of the test step, and the trainer that has taken it."""
+
+    facts: report.StepFacts
+    task: Task
+    trainer: LocalModel
+    warm_up_s: float
+    """The time from the loaded model to the start of that step."""
+
+
 def _take_test_step(
     built: Built,
     workload: WorkloadChecks,
@@ -319,12 +352,13 @@ def _take_test_step(
     model: PreTrainedModel,
     room: Room,
     precision: Precision | None,
-) -> report.StepFacts:
+) -> _TestStep:
     """Takes the test step, and returns its loss and its time, scaled to a whole batch.
 
     On a CPU it times a small part of a batch. On a GPU it times the second whole batch, because the
     first is slow. The fit is planned as a member would, in `precision` if that is given.
     """
+    began_at = time.perf_counter()
     activate(room.device, is_exact=built.spec.rolls_out_exactly)
     inner = built.spec.inner
     on_cpu = room.device == "cpu"
@@ -341,24 +375,53 @@ def _take_test_step(
         stream = _CountingStream(spec.data.sequence_length)
         trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), room.device, fit=fit)
     else:
-        trainer = task.trainer(model, "check", room.device, fit)
+        trainer = task.trainer(model, timing.CHECK_NODE, room.device, fit)
     if spec.traits.has_sequences:
         head_of(model)  # its first call runs a pass, which must not be timed as part of the step
+    if isinstance(trainer, InnerLoop):
+        trainer.tune_kernels(time.process_time)
     clock = time.process_time if on_cpu else time.perf_counter
-    overhead_s = 0.0
-    # With `critical_steps`, members choose their batch by the fixed cost of an update.
-    if inner.critical_steps and isinstance(trainer, InnerLoop):
-        prefix_tokens = task.prefix_tokens() if built.data else 0
-        overhead_s = trainer.measure_overhead_s(clock, prefix_tokens)
+    prefix_tokens = task.prefix_tokens() if built.data else 0
+    overhead_s = timing.time_overhead(built.spec, trainer, prefix_tokens, clock)
+    warm_up_s = time.perf_counter() - began_at
     loss, sample_s = _timed_steps(trainer, clock, num_steps=1 if on_cpu else 2)
     overhead_s = min(overhead_s, sample_s)
-    return report.StepFacts(
+    facts = report.StepFacts(
         loss=loss,
         step_s=overhead_s + (sample_s - overhead_s) * inner.batch_size / batch_size,
         overhead_s=overhead_s,
         device=room.device,
         precision=fit.precision,
     )
+    return _TestStep(facts, task, trainer, warm_up_s)
+
+
+def _time_training(
+    built: Built, request: CheckRequest, stepped: _TestStep, model: PreTrainedModel, load_s: float
+) -> timing.Timings:
+    """Times updates and sample answers with the threads that the owner's node will have."""
+    spec = built.spec
+    facts, task, trainer, warm_up_s = stepped
+    node = request.hardware.node or OwnNode()
+    num_threads = None
+    if facts.device == "cpu":
+        num_threads = node.num_threads or spare_threads(usable_cores())
+    rough = timing.BatchTime(facts.step_s, facts.overhead_s)
+    with timing.computing_with(num_threads) as clock:
+        if num_threads not in (None, 1):  # The test step had one thread.
+            overhead_s = timing.time_overhead(spec, trainer, task.prefix_tokens(), clock)
+            rough = timing.BatchTime(max(facts.step_s, overhead_s), overhead_s)
+        batch = timing.time_updates(
+            spec,
+            task,
+            trainer,
+            rough,
+            clock,
+            step_tokens=step_tokens_of(spec, built),
+            num_members=request.num_members,
+        )
+        token_s = timing.time_token(model, clock) if spec.traits.has_sequences else 0.0
+    return timing.Timings(batch, load_s, warm_up_s, num_threads, token_s)
 
 
 def _timed_steps(

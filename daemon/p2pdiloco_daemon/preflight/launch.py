@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from types import NoneType
 
-from pydantic import BaseModel, field_validator
+import psutil
+from pydantic import BaseModel, Field, field_validator
 from rich.console import Console
 
 from p2pdiloco.errors import UserError
@@ -37,7 +38,7 @@ OUT_OF_MEMORY = (
 
 
 class OwnNode(BaseModel, frozen=True):
-    """The options of the node that `train` will start, as far as they decide what fits."""
+    """The options of the node that `train` will start, as far as they decide memory and speed."""
 
     preferences: Preferences = Preferences()
     devices: str | None = None
@@ -47,6 +48,8 @@ class OwnNode(BaseModel, frozen=True):
     rollout_backend: str = TORCH
     limit_bytes: int | None = None
     """The value of `--memory`."""
+    num_threads: int | None = None
+    """The value of `--threads`."""
     is_required: bool = False
     """Whether the owner has given any option for the node, and so expects it to train."""
     chooses_length: bool = False
@@ -77,8 +80,10 @@ class CheckRequest(BaseModel):
     is_kept: bool = True
     """Whether the run will be served from the directory, and not only checked."""
     num_members: int = MEMBERS
-    """The expected number of members. The report warns if they are unlikely to beat one alone."""
+    """The expected number of members, for which the report forecasts the run's duration."""
     hardware: Hardware = ANY_HARDWARE
+    began_at: float = Field(default_factory=lambda: psutil.Process().create_time())
+    """The Unix time of the owner's command, from which that forecast counts."""
 
 
 DRAFT_CHECK = ChildFunction(

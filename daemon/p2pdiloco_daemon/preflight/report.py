@@ -28,6 +28,7 @@ from p2pdiloco_daemon.limits.estimates import plan_write_cache, save_period_s, s
 from p2pdiloco_daemon.preflight.machines import Admission
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, RELAY_MBIT, MergeCost, adapts
 from p2pdiloco_daemon.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, Prospect
+from p2pdiloco_daemon.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.workload.code_facts import CodeFacts
@@ -99,7 +100,7 @@ class StepFacts(BaseModel):
     """The result of the test step.
 
     On a GPU, that step trains on a whole batch. On a CPU, it uses one thread, and trains on one
-    example or a few images.
+    example or a few images. In a run with an end, further updates may refine its time.
     """
 
     loss: float
@@ -250,6 +251,8 @@ class Report(BaseModel):
     """The cost of merges if all traffic passes through a relay with an uplink of `RELAY_MBIT`."""
     method: Method
     end: EndFacts
+    time: TimeForecast | None = None
+    """How long `train` takes. It needs an end and a test step on real data, and RL has none."""
     outlook: list[Prospect] = []
     """The prospect of each kind of member. RL and runs without an end have none."""
     gguf: GgufFacts | None = None
@@ -272,6 +275,7 @@ class Report(BaseModel):
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
             "export": [self.gguf.line()] if self.gguf else [],
+            "time": self.time.lines() if self.time else [],
             "outlook": _outlook_lines(self.outlook),
             "warning": self.warnings,
         }
@@ -467,7 +471,7 @@ def _swarm_verdict(prospect: Prospect) -> str:
 
 
 def _outlook_lines(prospects: list[Prospect]) -> list[str]:
-    head = f"a rough estimate of whether {MEMBERS} members beat one of them alone:"
+    head = f"a rough estimate of whether {MEMBERS} members beat one of them alone, in steps only:"
     lines = []
     for each in prospects:
         # No group of any size would gain, so no forecast is shown.

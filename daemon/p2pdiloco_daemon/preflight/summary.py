@@ -4,7 +4,7 @@ from pathlib import PurePath
 
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.display import escaped, rough_duration
+from p2pdiloco.display import escaped
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.machines import gpus_that_join
 from p2pdiloco_daemon.preflight.report import DataFacts, Report, from_chats
@@ -18,7 +18,7 @@ PROMPT_CHARACTERS_MAX = 140
 takes half a line."""
 
 
-def summary_rows(report: Report, draft: RunSpec, num_members: int) -> dict[str, str]:
+def summary_rows(report: Report, draft: RunSpec) -> dict[str, str]:
     """Returns the summary by label: what is learnt, from which data, where, and for how long."""
     rows = {
         "model": what_is_trained(draft),
@@ -30,7 +30,7 @@ def summary_rows(report: Report, draft: RunSpec, num_members: int) -> dict[str, 
         "classes": _classes(report),
         "device": _device(report),
         "memory": _what_fits(report),
-        "time": _expected_time(report, num_members),
+        "time": _expected_time(report),
     }
     return {label: text for label, text in rows.items() if text}
 
@@ -149,13 +149,7 @@ def _device(report: Report) -> str:
     return f"{device}, in {report.step.precision}"
 
 
-def _expected_time(report: Report, num_members: int) -> str:
-    """Estimates the run's duration on this machine alone, and with `num_members` like it."""
+def _expected_time(report: Report) -> str:
     if report.end.tokens is None:
         return "until you run `p2pdiloco finish`"
-    if report.step is None or not report.outlook:
-        return "unknown until the first merges"
-    alone_s = report.outlook[0].alone_s
-    one = "one thread" if report.step.device == "cpu" else "this GPU"
-    together = f"{rough_duration(alone_s / num_members)} with {num_members} such members"
-    return f"about {rough_duration(alone_s)} on {one}, or {together}"
+    return report.time.summary() if report.time else "unknown until the first merges"

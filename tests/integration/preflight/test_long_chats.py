@@ -36,7 +36,7 @@ def test_the_report_and_the_summary_say_what_was_split(capsys: pytest.CaptureFix
     data = report.data
     assert data and data.validation_files
     assert data.validation_files.long_chats.num_pieces == data.num_held_out
-    rows = summary_rows(report, read_spec_file(Path("run.toml")), 2)
+    rows = summary_rows(report, read_spec_file(Path("run.toml")))
     examples = f"{data.num_examples} examples"
     assert rows["split"] == f"3 long chats into {examples}; 60 of 60 answers are whole"
     assert rows["data"].startswith(f"{examples} from 3 chats")

@@ -1,0 +1,91 @@
+"""The check forecasts a run from updates that stand for the whole data."""
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from tiny_checkpoint import write_checkpoint
+
+from benchmarks.finetuning.real_clock_forecast import printed_forecast
+from p2pdiloco.models.fit import Fit
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.recipes.drafts import fine_tuning
+from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks import open_task
+from p2pdiloco_daemon.preflight.draft_check import try_draft
+from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware, OwnNode
+from p2pdiloco_daemon.preflight.report import Checked
+from p2pdiloco_daemon.preflight.summary import summary_rows
+from p2pdiloco_daemon.preflight.timing import CHECK_NODE, BatchTime, time_updates
+
+CHATS = DataSpec(source="files", paths=("chats.jsonl",))
+LORA = with_defaults(fine_tuning("a", "base", CHATS, AdapterSpec(), 128))
+DRAFT = LORA.model_copy(update={"end": EndSpec(epochs=1)})
+ELAPSED_S = 100
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A checkpoint, and chats of which every fourth is far longer than the others."""
+    folder = tmp_path_factory.mktemp("owner")
+    write_checkpoint(folder / "base")
+    with (folder / "chats.jsonl").open("w") as file:
+        for number in range(120):
+            question = {"role": "user", "content": str(number)}
+            answer = {"role": "assistant", "content": "7" * (1 if number % 4 else 80)}
+            print(json.dumps({"messages": [question, answer]}), file=file)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def checked(folder: Path) -> Checked:
+    request = CheckRequest(
+        draft=DRAFT,
+        base=folder,
+        directory=folder / "run",
+        num_members=3,
+        hardware=Hardware(node=OwnNode(num_threads=2)),
+        began_at=time.time() - ELAPSED_S,
+    )
+    return Checked.model_validate_json(try_draft(request).model_dump_json())
+
+
+def test_the_forecast_begins_at_the_command_and_is_for_the_owners_threads(checked: Checked) -> None:
+    assert checked.report.time.alone.before_s > ELAPSED_S
+    summary = summary_rows(checked.report, DRAFT)["time"]
+    assert "on 2 threads" in summary and "with 3 such members" in summary
+    assert "until the model is saved" in summary and "plus any wait for friends" in summary
+
+
+def test_the_benchmark_reads_the_forecast_that_is_printed(checked: Checked) -> None:
+    output = "\n".join(checked.report.lines())
+    for each in (checked.report.time.alone, checked.report.time.together):
+        for phase, seconds in printed_forecast(output, each.num_members).items():
+            assert seconds == pytest.approx(getattr(each, phase), rel=0.05, abs=1)
+
+
+def test_a_short_and_a_long_example_forecast_the_same_batch(folder: Path, checked: Checked) -> None:
+    """The clock counts the tokens that the model reads, and the run affords one timed example."""
+    spec = DRAFT.with_genesis(checked.genesis)
+    task = open_task(spec, RunFiles.in_directory(folder / "run"))
+    model = task.model()
+    trainer = task.trainer(model, CHECK_NODE, "cpu", Fit("float32", 1))
+    trainer.step()
+    read: list[int] = []
+
+    def count(_: object, inputs: tuple[torch.Tensor]) -> None:
+        read.append(inputs[0].numel())
+
+    model.get_input_embeddings().register_forward_pre_hook(count)
+    data = checked.report.data
+    mean_batch = spec.inner.batch_size * data.num_tokens / data.num_examples
+    rough = BatchTime(step_s=1000, overhead_s=0)
+    for _ in range(12):
+        timed = time_updates(
+            spec, task, trainer, rough, lambda: sum(read), step_tokens=80, num_members=1
+        )
+        assert timed.step_s == pytest.approx(mean_batch, rel=0.25)
+    assert len(read) == 12 and max(read) > 3 * min(read)
