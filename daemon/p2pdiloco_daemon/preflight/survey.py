@@ -7,6 +7,7 @@ from itertools import islice, repeat
 from transformers import GenerationConfig, PretrainedConfig
 
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
+from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
 from p2pdiloco.data.examples import choose_encoder, nonempty, num_characters
 from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.records import Conversation, Record
@@ -79,7 +80,7 @@ def survey(request: SurveyRequest) -> Survey:
     if TRAITS[task].marks_answers and longest > length and not is_fixed:
         next_power_of_two = 1 << (longest - 1).bit_length()
         length = min(next_power_of_two, limit)
-        verb = "splits" if TRAITS[task].splits_chats and _has_several_answers(sample[0]) else "cuts"
+        verb = "splits" if TRAITS[task].splits_chats and _num_answers(sample[0]) > 1 else "cuts"
         notes.append(_length_note(length, longest, limit, positions, verb))
     targets: tuple[str, ...] = ()
     untrained = _untrained(inputs, config, judge.key_tokens()) if draft.adapter else []
@@ -95,7 +96,10 @@ def survey(request: SurveyRequest) -> Survey:
                 f"adapter.targets includes {head}, because the data has tokens that the "
                 f"model seems never to have learnt, such as {tokenizer.decode(untrained[:1])!r}"
             )
-    epochs = epochs_for(len(records)) if TRAITS[task].imitates_answers else FINE_TUNING_EPOCHS
+    num_examples = len(records)
+    if TRAITS[task].splits_chats:
+        num_examples = sum(_num_pieces(record, length) for record in records)
+    epochs = epochs_for(num_examples) if TRAITS[task].imitates_answers else FINE_TUNING_EPOCHS
     return Survey(
         task=draft.task,
         sequence_length=length,
@@ -130,9 +134,15 @@ def _even_sample(records: list[Record]) -> list[Record]:
     return records[num_skipped::stride]
 
 
-def _has_several_answers(record: Record) -> bool:
+def _num_answers(record: Record) -> int:
     messages = record.messages if isinstance(record, Conversation) else []
-    return sum(message["role"] == "assistant" for message in messages) > 1
+    return sum(message["role"] == "assistant" for message in messages)
+
+
+def _num_pieces(record: Record, length: int) -> int:
+    """Estimates the fewest examples into which a chat is split, without tokenizing it."""
+    num_filled = num_characters(record) // (USUAL_CHARACTERS_PER_TOKEN * length)
+    return max(1, min(num_filled, _num_answers(record)))
 
 
 def _length_note(length: int, longest: int, limit: int, positions: int | None, verb: str) -> str:

@@ -44,6 +44,14 @@ def test_the_report_and_the_summary_say_what_was_split(capsys: pytest.CaptureFix
     assert "--max-length" not in "".join(report.warnings)
 
 
+@pytest.mark.parametrize(("num_answers", "epochs"), [(2, 20), (1000, 3)])
+def test_one_huge_chat_is_not_repeated_like_small_data(num_answers: int, epochs: int) -> None:
+    chat = turns(*["Why?", "z" * 500] * num_answers)
+    Path("one.jsonl").write_text(json.dumps({"messages": chat}))
+    assert main([*NEW, "--data", "one.jsonl"]) == 0
+    assert read_spec_file(Path("run.toml")).end.epochs == epochs
+
+
 def test_a_members_own_chats_are_split(tmp_path: Path) -> None:
     assert main([*NEW, "--own-data", "--task", "chat"]) == 0
     run = with_defaults(read_spec_file(Path("run.toml")))
