@@ -91,6 +91,9 @@ class Features:
     """In adaptive rounds of `factored`, a sparse Mix2 averages a node with its partners of Mix1,
     instead of merging a few values of every member's outer gradient."""
 
+    counts_group_members: bool
+    """A two-stage merge is scaled by the members of its groups, and not by the number of groups."""
+
 
 @cache
 def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = False) -> Features:
@@ -133,4 +136,5 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         keeps_fast_pace=plans_rounds and since("0.6"),
         scales_outer_only=plans_rounds and since("0.6"),
         has_partner_mix2=since("0.6"),
+        counts_group_members=plans_rounds and since("0.7"),
     )

@@ -53,6 +53,7 @@ from p2pdiloco.optim.screening import cosine_of
 from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences, measured
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import DENSE, merge_density
+from p2pdiloco.protocol.group_record import GroupRecord
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.spec import RunSpec
@@ -114,6 +115,7 @@ class Replica:
         trend_decay: float = 0.0,
         mixes_codecs: bool = False,
         scales_outer_only: bool = False,
+        counts_group_members: bool = False,
     ) -> None:
         """Creates a replica that holds no state yet.
 
@@ -127,7 +129,8 @@ class Replica:
         `error_lookahead` the share that also stays in the learner's weights.
 
         With `autoscales`, the outer step grows with the number of members, and the last merge may
-        be dense. With `scales_outer_only`, it grows further, because the inner rates do not.
+        be dense. With `scales_outer_only`, it grows further, because the inner rates do not. With
+        `counts_group_members`, a group in a two-stage merge counts as its members, and not as one.
 
         `trend_decay` is the decay of the outer EMA, a moving average of the merged outer gradients
         that takes the place of the momentum. With 0 there is none.
@@ -152,6 +155,7 @@ class Replica:
         self._error_decay = error_decay
         self._autoscales = autoscales
         self._scales_outer_only = scales_outer_only
+        self._counts_group_members = counts_group_members
         self._trend_decay = trend_decay
         self.mixes_codecs = mixes_codecs and self.is_sparse
         self._may_be_dense = autoscales or self.mixes_codecs
@@ -197,15 +201,18 @@ class Replica:
         wire = wire_among(payload, self._wires_of(fragment))
         return EncodedVector(payload, self.fragments[fragment].size, wire)
 
-    def members_of(self, parts: Sequence[Contributor]) -> float:
+    def members_of(self, parts: Sequence[Contributor], groups: Sequence[GroupRecord] = ()) -> float:
         """Returns the effective number of members, which scales the outer step and the
         lookahead."""
-        return scaling.effective_members(parts) if self._autoscales else 1.0
+        if not self._autoscales:
+            return 1.0
+        return scaling.effective_members(parts, groups if self._counts_group_members else ())
 
-    def lookahead_after(self, parts: Sequence[Contributor]) -> float:
-        """Returns the share of its error buffer that a contributor keeps in its weights after a
-        merge of `parts`."""
-        factor = scaling.lookahead_factor(self.members_of(parts), self._trend_decay > 0)
+    def lookahead_after(self, record: Record) -> float:
+        """Returns the share of its error buffer that a contributor keeps in its weights after this
+        merge."""
+        members = self.members_of(record.contributors, record.groups)
+        factor = scaling.lookahead_factor(members, self._trend_decay > 0)
         return self._error_lookahead * factor
 
     def _rule_of(self, fragment: int, density: float | None = None) -> MergeRule:
@@ -421,7 +428,7 @@ class Replica:
         state = None
         rate = amendment_of(record.amendment).outer_learning_rate
         declared = record.norm if self.is_robust else None
-        members = self.members_of(record.contributors)
+        members = self.members_of(record.contributors, record.groups)
         try:
             with np.errstate(over="ignore", invalid="ignore"):
                 state = self._apply_to(base, payload, record.period_steps, rate, members, declared)
@@ -571,6 +578,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         trend_decay=spec.outer.trend_decay,
         mixes_codecs=spec.traits.rolls_out and spec.plans_rounds,
         scales_outer_only=spec.scales_outer_only,
+        counts_group_members=spec.features.counts_group_members,
     )
 
 

@@ -10,7 +10,8 @@ products and square roots, which IEEE 754 defines exactly.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from statistics import median_low
 from typing import Protocol
 
 STEPS_PER_PERIOD = 8
@@ -35,11 +36,39 @@ class Counters(Protocol):
     def steps(self) -> int: ...
 
 
-def effective_members(parts: Iterable[Counters]) -> float:
-    """Returns the number of equal learners whose merge has the same variance as that of `parts`."""
+class Group(Protocol):
+    """The tokens of each member behind one contribution to a two-stage merge."""
+
+    @property
+    def claims(self) -> Sequence[int]: ...
+
+
+def effective_members(parts: Iterable[Counters], groups: Sequence[Group] = ()) -> float:
+    """Returns the number of equal learners whose merge has the same variance as that of `parts`.
+
+    With one of `groups` for each part, a part is itself a mean of n learners, and has 1/n of the
+    variance. Otherwise each part counts as one learner.
+    """
     weights = [part.tokens * part.tokens / part.steps for part in parts]
+    sizes = _effective_sizes(groups) if len(groups) == len(weights) else [1.0] * len(weights)
     total = math.fsum(weights)
-    return min(MEMBERS_MAX, max(1.0, total * total / math.fsum(w * w for w in weights)))
+    variance = math.fsum(w * w / size for w, size in zip(weights, sizes, strict=True))
+    return min(MEMBERS_MAX, max(1.0, total * total / variance))
+
+
+def _effective_sizes(groups: Sequence[Group]) -> list[float]:
+    """Returns the number of equal learners that each group is worth.
+
+    An aggregator could invent members. Groups are drawn with sizes that differ by at most one, so
+    none counts for more than the median size plus one.
+    """
+    claims = [group.claims for group in groups]
+    most = median_low(map(len, claims)) + 1
+    sizes = []
+    for tokens in claims:
+        squares = sum(num * num for num in tokens)
+        sizes.append(min(most, sum(tokens) ** 2 / squares) if squares else 1.0)
+    return sizes
 
 
 def outer_factor(members: float, is_outer_only: bool = False) -> float:

@@ -16,6 +16,7 @@ gossip, in which partners mix their parameters without a synchronizer.
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.events import SnapshotInfo
+from p2pdiloco.protocol.group_record import GroupRecord
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.mixing_plan import Row
@@ -84,6 +85,7 @@ class MergeRound:
     `parts` lists the contributors, each of which is weighted by its steps and tokens. A run with
     `security.robust` bounds the contributions against each other, and clips the result to
     `norm_limit` unless that is 0. Without an `outer_learning_rate`, the rate in the spec applies.
+    In a two-stage round, `groups` has the members behind each of the `parts`.
 
     Answer: RoundMerged or MergeFailed.
     """
@@ -93,6 +95,7 @@ class MergeRound:
     density: float | None = None
     norm_limit: float = 0.0
     outer_learning_rate: float | None = None
+    groups: tuple[GroupRecord, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,12 +5,13 @@ from dataclasses import dataclass
 from p2pdiloco.features import Features, features_of
 from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.planning import scaling
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.planning.batch import BatchRule
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.deck import Deck
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX
+from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 
@@ -120,3 +121,8 @@ class NodeConfig:
     def features(self) -> Features:
         rules = self.adaptive.rules if self.adaptive else "0.3"
         return features_of(self.protocol_version, rules, self.adaptive is not None)
+
+    def effective_members(self, record: Record) -> float:
+        """Returns the number of equal learners that a merge is worth in this run."""
+        groups = record.groups if self.features.counts_group_members else ()
+        return scaling.effective_members(record.contributors, groups)

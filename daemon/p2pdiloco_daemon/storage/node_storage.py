@@ -314,7 +314,7 @@ class NodeStorage:
         wire = wire_among(payload, (self.replica.wire_of(p, DENSE), "sparse"))
         if wire == "sparse" or self.replica.mixes_codecs:
             tokens = record.tokens_of(self.me)
-            share = self.replica.lookahead_after(record.contributors)
+            share = self.replica.lookahead_after(record)
             self._errors[p] = self._errors[p].after(_round_of(record), tokens, payload, share)
         else:
             self._errors[p] = ErrorBuffer()

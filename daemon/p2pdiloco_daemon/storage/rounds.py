@@ -10,6 +10,7 @@ from p2pdiloco.optim.fragment_state import FragmentState, payload_digest
 from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
+from p2pdiloco.protocol.group_record import GroupRecord
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, period_of
 
@@ -124,6 +125,7 @@ class Rounds:
         density: float | None = None,
         norm_limit: float = 0.0,
         rate: float | None = None,
+        groups: Sequence[GroupRecord] = (),
     ) -> Merge:
         """Merges the contributions of `parts`, weighted by their steps and tokens, without
         committing.
@@ -133,7 +135,7 @@ class Rounds:
         round_ = self._round(round_id)
         deltas = round_.deltas(parts)
         round_.merge = await self._compute(
-            make_merge, self._replica, round_id, deltas, parts, density, norm_limit, rate
+            make_merge, self._replica, round_id, deltas, parts, density, norm_limit, rate, groups
         )
         return round_.merge
 
@@ -151,6 +153,7 @@ def make_merge(
     density: float | None,
     norm_limit: float,
     rate: float | None,
+    groups: Sequence[GroupRecord] = (),
 ) -> Merge:
     """Computes a merge and its state, without changing the replica.
 
@@ -167,7 +170,7 @@ def make_merge(
         norm = 0.0
         discounted = 0
     state = replica.apply(
-        p, round_id.version, payload, period_of(parts), rate, replica.members_of(parts)
+        p, round_id.version, payload, period_of(parts), rate, replica.members_of(parts, groups)
     )
     return Merge(payload, payload_digest(payload), state, norm, discounted)
 

@@ -46,7 +46,7 @@ def record_of(node: QuorumState, chain: Chain, round_: Round, merged: events.Rou
         reason=sentence(round_.reason),
         synchronizer=node.me,
         progress=_progress(node, chain.head, round_) if config.follows_progress else 0,
-        groups=tuple(filter(None, (round_.reports[part.peer].group for part in parts))),
+        groups=round_.group_records,
         amendment=round_.amendment,
         is_final=round_.is_final,
     )

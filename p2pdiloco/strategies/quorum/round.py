@@ -21,6 +21,7 @@ import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from p2pdiloco.protocol.group_record import GroupRecord
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.lineage import Attestation, Contributor
 from p2pdiloco.protocol.orders import Order
@@ -123,6 +124,11 @@ class Round:
             )
             for peer, got in sorted(self.pulled.items())
         )
+
+    @property
+    def group_records(self) -> tuple[GroupRecord, ...]:
+        """The group behind each of the `parts`. Empty unless the round has two stages."""
+        return tuple(filter(None, (self.reports[peer].group for peer in sorted(self.pulled))))
 
     def leave_out(self, peer: PeerId, reason: str) -> None:
         """Excludes a pulled contribution from the merge."""

@@ -22,7 +22,7 @@ from itertools import product
 from math import inf
 
 from p2pdiloco.pacing import schedule
-from p2pdiloco.planning import adaptive, scaling
+from p2pdiloco.planning import adaptive
 from p2pdiloco.planning.link_budget import DENSE, PERIOD_LONG_S, merge_density
 from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.planning.upload import HELPLESS_S
@@ -204,11 +204,11 @@ class QuorumState(CoreState):
         """Returns the swarm's size and the run's length. An endless run counts as half done."""
         num_members = self.count_members(self.ready_peers) + (self.ready or self.cannot_help)
         speeds = [speed for speed in (self.tokens_per_s, *(h.tokens_per_s for h in heard)) if speed]
-        merged = [r.chain.head.contributors for r in self.registers if r.chain and r.chain.head]
+        merged = [r.chain.head for r in self.registers if r.chain and r.chain.head]
         tokens = self.end_tokens or 2 * self.learner.run_tokens
         return adaptive.Scale(
             num_members=max(1, num_members),
-            effective_members=max(map(scaling.effective_members, merged), default=1.0),
+            effective_members=max(map(self.config.effective_members, merged), default=1.0),
             has_spreader=spreader_for(self, self.uplink_of(self.me)) is not None,
             own_step_s=self.step_s,
             batch_steps=self.config.batch_steps,

@@ -472,7 +472,9 @@ class Synchronizer:
         round_.amendment = next_amendment(node, chain)
         limit = node.trust.norm_limit(chain, round_)
         rate = amendment_of(round_.amendment).outer_learning_rate
-        return MergeRound(round_.id, round_.parts, round_.density, limit, rate)
+        return MergeRound(
+            round_.id, round_.parts, round_.density, limit, rate, round_.group_records
+        )
 
     def _members_needed(self, register: QuorumRegister, round_: Round) -> int:
         """Returns the quorum of a two-stage round, which for one period is half of the invited.

@@ -27,7 +27,7 @@ def share_to_keep(node: CoreState, register: FragmentProgress, is_slow: bool) ->
     periods += node.plan.stride - 1 if node.plan else 0
     are_few = register.steps <= periods * node.times.inner_steps
     was_offered = register.offered_for == head.version
-    members = scaling.effective_members(head.contributors) if node.config.autoscales else 1.0
+    members = node.config.effective_members(head) if node.config.autoscales else 1.0
     share = node.config.keep_in_flight * scaling.keep_factor(members)
     if node.config.features.keeps_fast_pace and node.config.autoscales:
         if node.cannot_help or not (was_offered or are_few):

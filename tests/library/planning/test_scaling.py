@@ -10,6 +10,7 @@ from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
 from p2pdiloco.planning.link_budget import DENSITY_MAX, DENSITY_MIN, LINK_SHARE, sparse_bytes
+from p2pdiloco.protocol.group_record import COUNTER_LIMIT, GROUP_MAX, GroupRecord, pack_members
 from p2pdiloco.protocol.lineage import TOKENS_MAX, Contributor
 
 LEAST = SyncTimes(inner_steps=6, num_fragments=6, overlap_steps=2, quorum=1, grace_factor=0.8)
@@ -49,6 +50,34 @@ def test_the_outer_step_grows_more_slowly_than_the_noise_of_a_merge_falls() -> N
 def test_any_counters_of_a_record_give_a_bounded_outer_step(counters) -> None:
     members = scaling.effective_members(Contributor("peer", *each) for each in counters)
     assert 1 <= members <= len(counters) * (1 + 1e-9)
+
+
+def group_of(claims: list[int]) -> GroupRecord:
+    return GroupRecord(pack_members({f"m{i}": num for i, num in enumerate(claims)}, ""), b"")
+
+
+def members_in_groups(*groups: list[int]) -> float:
+    """Counts the members of a two-stage merge, each of whose steps has one token."""
+    parts = [Contributor("aggregator", sum(claims), sum(claims)) for claims in groups]
+    return scaling.effective_members(parts, [group_of(claims) for claims in groups])
+
+
+@given(st.lists(st.lists(st.integers(1, 10**6), min_size=7, max_size=8), min_size=1, max_size=9))
+def test_two_stages_count_the_same_members_as_one(groups) -> None:
+    parts = [Contributor("peer", num, num) for claims in groups for num in claims]
+    assert members_in_groups(*groups) == pytest.approx(scaling.effective_members(parts))
+
+
+@given(st.integers(1, 1000))
+def test_an_aggregator_that_invents_members_adds_at_most_one(tokens: int) -> None:
+    assert members_in_groups([100] * 3, [100] * 3, [tokens] * GROUP_MAX) <= 10
+
+
+@given(st.lists(st.lists(st.integers(0, COUNTER_LIMIT - 1), min_size=1), max_size=3))
+def test_groups_that_do_not_match_their_parts_give_a_bounded_outer_step(groups) -> None:
+    parts = [Contributor("aggregator", 100, 1)] * 2
+    members = scaling.effective_members(parts, [group_of(claims) for claims in groups])
+    assert 2 <= members <= scaling.MEMBERS_MAX
 
 
 def test_a_card_takes_a_batch_that_leaves_a_period_a_handful_of_updates() -> None:

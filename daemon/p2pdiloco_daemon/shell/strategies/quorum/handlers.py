@@ -228,6 +228,7 @@ class QuorumHandlers(StrategyHandlers):
                 action.density,
                 action.norm_limit,
                 action.outer_learning_rate,
+                action.groups,
             )
         except P2PDilocoError as error:
             self._shell.report_damage(error)
