@@ -1,6 +1,6 @@
 """The settings of a node's core, which do not change while it runs."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pdiloco.features import Features, features_of
 from p2pdiloco.pacing.policies import TOKENS_FULL
@@ -48,6 +48,8 @@ class NodeConfig:
     rolls_out: bool = False
     """Whether learners train on a share of rollouts and then wait for the merge, as in RL."""
     protocol_version: int = PROTOCOL_VERSION
+    features: Features = field(default_factory=features_of)
+    """The spec's `features`. The default is that of a run of the first release."""
     adaptive: Payloads | None = None
     """The payloads' sizes, if rounds adapt to links and step times. `times` then holds minimums."""
     keep_in_flight: float = 0.0
@@ -116,11 +118,6 @@ class NodeConfig:
     def keeps_appointments(self) -> bool:
         """Whether a merge that pacing has put off shortens the next period."""
         return self.times.slack_steps > 0 and not self.fills_links
-
-    @property
-    def features(self) -> Features:
-        rules = self.adaptive.rules if self.adaptive else "0.3"
-        return features_of(self.protocol_version, rules, self.adaptive is not None)
 
     def effective_members(self, record: Record) -> float:
         """Returns the number of equal learners that a merge is worth in this run."""

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import assert_never
 
+from p2pdiloco.features import features_of
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.config import NodeConfig
@@ -182,8 +183,9 @@ class World(DataPlane):
 
     def _config(self, machine: Machine) -> NodeConfig:
         """Returns the config that the daemon would use, with the swarm's own sizes and partners."""
+        spec = self.swarm.spec
         return replace(
-            config_from_spec(self.swarm.spec, RUN_ID, machine.name),
+            config_from_spec(spec, RUN_ID, machine.name),
             name=machine.name,
             incarnation=machine.disk.incarnation,
             genesis_donors=() if machine.is_observer else (GENESIS_DONOR,),
@@ -194,6 +196,8 @@ class World(DataPlane):
             # stands for a host that is not shared.
             machine=int(machine.is_observer or machine.is_owners),
             adaptive=self.swarm.adaptive,
+            # A simulation may plan its rounds where a spec could not, and the other way round.
+            features=features_of(spec.protocol_version, spec.sync.rules, bool(self.swarm.adaptive)),
             gossip=self.swarm.gossip,
         )
 

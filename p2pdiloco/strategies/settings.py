@@ -32,6 +32,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         blocks=spec.sync.strategy == "diloco",
         rolls_out=spec.traits.rolls_out,
         protocol_version=spec.protocol_version,
+        features=spec.features,
         adaptive=payloads_of(spec) if spec.plans_rounds else None,
         keep_in_flight=float(spec.sync.keep_in_flight) if spec.overlaps_merges else 0.0,
         follows_progress=spec.sync.adaptive,

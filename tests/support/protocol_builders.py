@@ -9,8 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from p2pdiloco.features import features_of
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.schedule import SyncTimes
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId, RoundId
@@ -174,6 +176,8 @@ def make_node(
     rolls_out: bool = False,
     mixes_below_quorum: bool = False,
     takes_orders: bool = False,
+    protocol: int = PROTOCOL_VERSION,
+    adaptive: Payloads | None = None,
     **times: Any,
 ) -> Node:
     config = NodeConfig(
@@ -191,6 +195,9 @@ def make_node(
         blocks=blocks,
         rolls_out=rolls_out,
         mixes_below_quorum=mixes_below_quorum,
+        protocol_version=protocol,
+        features=features_of(protocol, adaptive.rules if adaptive else "0.3", bool(adaptive)),
+        adaptive=adaptive,
     )
     if takes_orders:
         config = replace(config, protocol_version=4, is_robust=not gossip, step_tokens_max=100)

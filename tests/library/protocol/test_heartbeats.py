@@ -1,7 +1,6 @@
 """Heartbeats spare a slow link, without hiding a death or delaying a round."""
 
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 from protocol_builders import TIMES, B, C, D, Script, training
@@ -17,10 +16,8 @@ SLOW, FAST = 0.015, 1.0
 
 
 def swarm(own_mb_s: float, version: int = 6) -> Script:
-    script = training(B, C, D)
+    script = training(B, C, D, protocol=version, adaptive=Payloads(num_values=1000, density=0.1))
     state = script.node.state
-    payloads = Payloads(num_values=1000, density=0.1)
-    state.config = replace(state.config, protocol_version=version, adaptive=payloads)
     state.uplink_mb_s = own_mb_s
     return script
 

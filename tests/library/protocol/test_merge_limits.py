@@ -6,6 +6,7 @@ import pytest
 from protocol_builders import RUN, A, B, C, D, FakeSigner, attested_record, protocol_4
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.features import features_of
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.protocol.lineage import Contributor
@@ -23,7 +24,11 @@ from p2pdiloco.protocol.merge_limits import (
 
 CONFIG, SIGNER = protocol_4().node.state.config, FakeSigner(A)
 H = CONFIG.times.inner_steps
-PLANNED = replace(CONFIG, protocol_version=6, adaptive=Payloads(num_values=1000, density=None))
+PLANNED = replace(
+    CONFIG,
+    features=features_of(6, plans_rounds=True),
+    adaptive=Payloads(num_values=1000, density=None),
+)
 
 
 def test_an_attestation_holds_only_for_its_counters_parent_and_run() -> None:
@@ -53,8 +58,8 @@ def test_steps_count_up_to_a_multiple_of_the_others(steps, counted) -> None:
     [
         ({}, 2000, 2000),
         ({}, 10**9, PLANNED_STEPS_MAX),
-        ({"protocol_version": 5}, 2000, STEPS_RATIO_MAX * H),
-        ({"adaptive": None}, 2000, STEPS_RATIO_MAX * H),
+        ({"features": features_of(5, plans_rounds=True)}, 2000, STEPS_RATIO_MAX * H),
+        ({"features": features_of(6, plans_rounds=False)}, 2000, STEPS_RATIO_MAX * H),
     ],
 )
 def test_a_lone_fast_member_counts_for_a_planned_period(changes, claimed, counted) -> None:
@@ -110,7 +115,7 @@ def test_the_norm_limit_follows_the_norms_slowly() -> None:
 def test_an_rl_step_without_advantages_keeps_the_limit(
     rolls_out: bool, protocol: int, norm: float, limit: float
 ) -> None:
-    config = replace(CONFIG, rolls_out=rolls_out, protocol_version=protocol)
+    config = replace(CONFIG, rolls_out=rolls_out, features=features_of(protocol))
     parent = replace(attested_record(), norm=norm, norm_limit=10.0)
     assert norm_limit_after(parent, config=config) == limit
 

@@ -1,7 +1,5 @@
 """A peer with uplink to spare passes the merges on, so that the synchronizer uploads one copy."""
 
-from dataclasses import replace
-
 import pytest
 from protocol_builders import BOOT, A, B, C, D, Script, head_of, make_record, training
 
@@ -20,10 +18,8 @@ DUE_S = SPREAD_S + 3 * OURS.payload_bytes / SLOW_MB_S / 1e6 + 0.1
 
 
 def slow_swarm(first_mb_s: float = 1.0, version: int = 6) -> Script:
-    script = training(B, C, D)
+    script = training(B, C, D, protocol=version, adaptive=Payloads(num_values=1000, density=0.1))
     state = script.node.state
-    payloads = Payloads(num_values=1000, density=0.1)
-    state.config = replace(state.config, protocol_version=version, adaptive=payloads)
     state.uplink_mb_s, script.now = SLOW_MB_S, 0.5
     script.beat(B, C, D, uplink_mb_s=SLOW_MB_S)
     script.beat(BOOT, uplink_mb_s=first_mb_s, ready=False, is_observer=True)

@@ -1,7 +1,5 @@
 """How the next merge spreads through a swarm too large for its synchronizer to serve everybody."""
 
-from dataclasses import replace
-
 import pytest
 from protocol_builders import (
     BOOT,
@@ -112,9 +110,9 @@ def test_on_slow_links_the_holders_double_and_the_bootstrap_peer_is_served_last(
 
     def turns_of(me: PeerId) -> list[PeerId]:
         others = sorted(everybody - {me})
-        script = training(*others, me=me)
-        state, payloads = script.node.state, Payloads(num_values=1000, density=0.1, rules="0.4")
-        state.config, state.uplink_mb_s = replace(state.config, adaptive=payloads), mb_s
+        payloads = Payloads(num_values=1000, density=0.1, rules="0.4")
+        script = training(*others, me=me, adaptive=payloads)
+        script.node.state.uplink_mb_s = mb_s
         script.now = 0.5
         script.beat(*others, uplink_mb_s=mb_s)
         script.node.strategy.synchronizer.announcer.announce(record, record.synchronizer)
