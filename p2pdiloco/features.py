@@ -85,6 +85,8 @@ class Features:
     passed down a tree while it arrives. The plan fills the uplinks and relays of that tree."""
     keeps_fast_pace: bool
     """No round is lengthened for a slow learner or uplink, and late work is weighted by its age."""
+    ends_by_merged_tokens: bool
+    """The rates count as decayed once the run's tokens are merged, even if our own count lags."""
     scales_outer_only: bool
     """With an outer EMA, only the outer step is scaled with the number of members."""
     has_partner_mix2: bool
@@ -134,6 +136,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         knows_prompt_defaults=protocol >= 10,
         streams_merges=plans_rounds and since("0.6"),
         keeps_fast_pace=plans_rounds and since("0.6"),
+        ends_by_merged_tokens=plans_rounds and since("0.6"),
         scales_outer_only=plans_rounds and since("0.6"),
         has_partner_mix2=since("0.6"),
         counts_group_members=plans_rounds and since("0.7"),

@@ -32,8 +32,6 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 NOT_IN_TIME = "ready, but not before the round closed"
 DISCOUNTED = "merged, but beyond the bounds on what counts"
 OLD_FENCE = "an old term or attempt"
-SNAPSHOT_S = 0.05
-"""The time from the end of an update until its snapshots have reached the daemon."""
 ATTEMPT_LEAP_MAX = 2**24
 """The largest jump in attempts that we accept.
 
@@ -74,25 +72,9 @@ def round_opened(
     offer.is_dense = message.is_dense
     offer.upstream = message.upstream
     register.offer = offer
-    offer.held_until = _end_of_update_in_time(node)
+    offer.held_until = node.stragglers.hold_answer_until() if node.is_slow else None
     prepare_if_possible(node, register)
     return None
-
-
-def _end_of_update_in_time(node: QuorumState) -> float | None:
-    """Returns until when a slow learner should hold back its answer, or None to answer at once.
-
-    It holds back if its current update ends within the time that the round waits for the fast
-    learners anyway. At the returned time it answers, whether or not the update has ended.
-    """
-    plan = node.plan
-    if not (plan and plan.keeps_fast_pace and node.is_slow):
-        return None
-    if node.is_ending or node.learner.is_resting:
-        return None
-    ends_at = node.learner.stepped_at + node.update_s
-    is_in_time = node.now < ends_at <= node.now + plan.lead_steps * plan.pace_s
-    return ends_at + SNAPSHOT_S if is_in_time else None
 
 
 def release_held_offers(node: QuorumState) -> None:
@@ -186,7 +168,7 @@ def _reason_not_to_offer(
     if node.standstill.is_stalled and not node.is_slow:  # A slow learner offers its last snapshot.
         return "the learner stands still"
     is_too_late = node.is_ending and not node.step_s  # Its first step would be overwritten.
-    answers_now = node.is_slow and _end_of_update_in_time(node) is None
+    answers_now = node.is_slow and node.stragglers.hold_answer_until() is None
     if (answers_now or is_too_late) and register.installed != register.version:
         return DeclineReason.NO_NEW_STEP
     return None
@@ -247,10 +229,8 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     # We grant a request for a dense contribution only if the run is ending here too.
     is_dense = offer.is_dense and node.ends_dense(register)
     density = node.density(register.index, is_dense=is_dense)
-    is_busy = node.config.features.keeps_fast_pace and node.now < node.learner.busy_until
-    is_stepping = not node.learner.is_resting or (is_busy and not node.learner.at_loop_end)
     # A slow learner in the middle of an update offers its last snapshot.
-    at_once = node.is_slow and is_stepping
+    at_once = node.is_slow and node.stragglers.is_in_update
     node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
 
 

@@ -5,7 +5,7 @@ next version, and whether a fragment's round is due.
 
 The *plan* is the period and the density that an adaptive run derives from the measured step times
 and uplinks. A lease names the elected synchronizer, with its term and attempt (`election.py`). The
-state also decides how our learner takes part if it is slow, and how the run's last merges are made.
+state also decides whether our learner counts as slow, and how the run's last merges are made.
 
 A *register* is what this node knows of one fragment. Its `chain` holds the merge records, of which
 the newest is the *head*, and its `fence` is the highest (term, attempt) seen. A *key* is one node's
@@ -32,10 +32,14 @@ from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
-from p2pdiloco.strategies.quorum import claims, election, stream_tree, work_in_flight
+from p2pdiloco.strategies.quorum import election, stream_tree
+from p2pdiloco.strategies.quorum.claims import SpeedCaps
+from p2pdiloco.strategies.quorum.older_claims import RelativeSpeedCaps
+from p2pdiloco.strategies.quorum.older_stragglers import PatientPolicy
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
 from p2pdiloco.strategies.quorum.speeds import Speeds
 from p2pdiloco.strategies.quorum.spreader import spreader_for
+from p2pdiloco.strategies.quorum.stragglers import StragglerPolicy, UnweightedPolicy
 from p2pdiloco.strategies.quorum.trust import OpenTrust, trust_of
 
 REST_MAX_S = 300.0
@@ -102,8 +106,6 @@ class QuorumState(CoreState):
     """The uplink in MB/s of each peer that could synchronize."""
     _seats: election.Seats = field(default_factory=election.Seats)
     """The candidates grouped by invite, in a run that counts by invite."""
-    _leads: claims.Leads = field(default_factory=dict)
-    """A cache of the members' speeds as their merges show them, which `replan` clears."""
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
     _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
     """For each fragment, a cached lease with the version and the fence that it follows from."""
@@ -128,6 +130,17 @@ class QuorumState(CoreState):
         """The policy on what this run signs, checks and bounds."""
         return trust_of(self, self.speeds)
 
+    @cached_property
+    def stragglers(self) -> StragglerPolicy:
+        """The policy on how our learner takes part in rounds that do not wait for it."""
+        if not self.config.features.keeps_fast_pace:
+            return PatientPolicy(self)
+        return StragglerPolicy(self) if self.config.autoscales else UnweightedPolicy(self)
+
+    @cached_property
+    def _speed_caps(self) -> SpeedCaps:
+        return SpeedCaps(self) if self.config.features.keeps_fast_pace else RelativeSpeedCaps(self)
+
     def merge_partners(self, ago_s: float = 0.0) -> list[tuple[str, Heartbeat]]:
         """Returns the invite and heartbeat of each other node that we could merge with.
 
@@ -151,7 +164,7 @@ class QuorumState(CoreState):
 
         This also takes the node out of the rounds, or back into them, depending on its uplink.
         """
-        self._leads.clear()
+        self._speed_caps.forget()
         if not self.config.adaptive:
             return
         ready = self.with_capped_speeds(self.membership.ready(self.now))
@@ -198,7 +211,7 @@ class QuorumState(CoreState):
         """
         if not self.has_several_invites:
             return ready
-        return claims.with_capped_speeds(self, ready, self._leads)
+        return self._speed_caps.apply(ready)
 
     def _scale(self, heard: Sequence[Heartbeat]) -> adaptive.Scale:
         """Returns the swarm's size and the run's length. An endless run counts as half done."""
@@ -269,7 +282,7 @@ class QuorumState(CoreState):
         if self.end_tokens is None:
             return False
         are_merged = self.is_ending and all(map(self.has_reached_end, self.registers))
-        if are_merged and self.config.features.keeps_fast_pace:
+        if are_merged and self.config.features.ends_by_merged_tokens:
             return True  # `run_tokens` lags behind the merge that has just ended the run.
         return self.learner.run_tokens >= self.end_tokens
 
@@ -311,17 +324,19 @@ class QuorumState(CoreState):
         is_outpaced = self.least_steps * self.step_s > self.plan.slow_step_s
         if self.is_ending:  # A step at a rate near zero is not worth the wait.
             has_decayed = self.config.decays and self._is_at_end() and not self.last_merge_s
-            may_leave_out = self.config.divides_batch or self.config.features.keeps_fast_pace
-            return is_outpaced and has_decayed and may_leave_out
+            return is_outpaced and has_decayed and self.stragglers.may_miss_last_round
         idle_s = self.now - self.learner.stepped_at
         is_stalled = idle_s > max(STALLED_MIN_S, STALLED_STEPS * self.update_s)
         return is_stalled or bool(self.learner.at_loop_end) or is_outpaced
 
     def share_to_keep(self, register: QuorumRegister) -> float:
-        return work_in_flight.share_to_keep(self, register, self.is_slow)
+        head = register.chain.head if register.chain else None
+        if not self.config.keep_in_flight or not head or head.parent != register.handed:
+            return 0.0
+        return self.stragglers.share_to_keep(register, head, self.is_slow)
 
     def should_skip_install(self, register: QuorumRegister) -> bool:
-        return self.is_slow and work_in_flight.should_skip_install(self, register)
+        return self.is_slow and self.stragglers.should_skip_install(register)
 
     def sits_out(self, round_id: RoundId) -> bool:
         """Returns whether our slow uplink makes us skip this round. The fragments take turns."""

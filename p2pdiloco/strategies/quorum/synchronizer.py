@@ -35,8 +35,9 @@ from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined, RoundOpened
 from p2pdiloco.protocol.witnesses import bystander
 from p2pdiloco.strategies.quorum import contributor, election, speed_limit, turns
-from p2pdiloco.strategies.quorum.announcer import Announcer
+from p2pdiloco.strategies.quorum.announcer import Announcer, StreamAnnouncer
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups
+from p2pdiloco.strategies.quorum.older_announcer import BinomialAnnouncer, StoreAndForwardAnnouncer
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
 from p2pdiloco.strategies.quorum.round import Pulled, Round, RoundStage
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -69,7 +70,7 @@ class Synchronizer:
 
     def __init__(self, node: QuorumState):
         self.node = node
-        self.announcer = Announcer(node)
+        self.announcer = _announcer_of(node)
         self.timing = timing_of(node)
         self.owned: list[QuorumRegister] = []
         """The fragments whose next version this node is elected to make; see `update_owned`."""
@@ -566,6 +567,13 @@ class Synchronizer:
             duration_s=node.now - round_.opened,
         )
         node.rounds.append(outcome)
+
+
+def _announcer_of(node: QuorumState) -> Announcer:
+    features = node.config.features
+    if features.streams_merges:
+        return StreamAnnouncer(node)
+    return BinomialAnnouncer(node) if features.tree_broadcast else StoreAndForwardAnnouncer(node)
 
 
 def _mismatch(report: ContributionReady, got: events.ContributionPulled) -> str | None:

@@ -1,0 +1,117 @@
+"""Decides how our learner takes part in rounds that do not wait for it.
+
+No round is lengthened for a straggler. A slow learner (`QuorumState.is_slow`) offers its last
+snapshot instead. Any learner keeps a share of its *work in flight*, which is the steps that it took
+while a merge was under way. `older_stragglers.py` has the policy of earlier rules.
+"""
+
+from p2pdiloco.planning import scaling
+from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.state import CoreState
+
+SLOW_PERIODS_KEPT = 4
+"""Where rounds fill the links, a slow learner keeps up to this many times H steps.
+
+Such rounds follow each other so closely that it misses most of them.
+"""
+SNAPSHOT_S = 0.05
+"""The time from the end of an update until its snapshots have reached the daemon."""
+
+
+class StragglerPolicy:
+    """Keeps the pace of the fast learners, and weights late work by its age."""
+
+    def __init__(self, node: CoreState) -> None:
+        self.node = node
+
+    @property
+    def may_miss_last_round(self) -> bool:
+        """Whether the run may end without a slow learner's last step, if its rate is near zero."""
+        return True
+
+    @property
+    def is_in_update(self) -> bool:
+        """Whether the learner is in an update. One that was told to rest finishes it first."""
+        learner = self.node.learner
+        is_finishing = self.node.now < learner.busy_until and not learner.at_loop_end
+        return not learner.is_resting or is_finishing
+
+    def hold_answer_until(self) -> float | None:
+        """Returns until when a slow learner holds back its answer, or None to answer at once.
+
+        It holds back if its current update ends within the time that the round waits for the fast
+        learners anyway. At the returned time it answers, whether or not the update has ended.
+        """
+        node = self.node
+        if not node.plan or node.is_ending or node.learner.is_resting:
+            return None
+        ends_at = node.learner.stepped_at + node.update_s
+        is_in_time = node.now < ends_at <= node.now + node.plan.lead_steps * node.plan.pace_s
+        return ends_at + SNAPSHOT_S if is_in_time else None
+
+    def should_skip_install(self, register: FragmentProgress) -> bool:
+        """Returns whether a slow learner has steps that missed this merge, and would miss the next.
+
+        A learner takes a merge only between updates, and can offer nothing until it has. If its
+        updates keep ending during one fragment's round, it would never be in those merges.
+        """
+        node = self.node
+        if node.config.mixes_below_quorum:
+            return False
+        if not node.plan or node.is_ending or node.learner.is_resting:
+            return False
+        if register.has_skipped_install or register.offer or register.offered_for:
+            return False
+        head = register.chain.head if register.chain else None
+        if head is None or head.tokens_of(node.me):
+            # The merge has our work from before a restart, which only an install settles.
+            return False
+        has_missed = register.steps > 0 and register.installed == register.version - 1
+        next_round_at = node.now + node.plan.period_s - node.plan.sync_s
+        return has_missed and node.learner.stepped_at + node.update_s > next_round_at
+
+    def share_to_keep(self, register: FragmentProgress, head: Record, is_slow: bool) -> float:
+        """Returns the share of its work in flight that the learner keeps when it gets `head`.
+
+        Learners mostly learn the same things, so work counts less with each merge that it misses,
+        and is dropped after a few.
+        """
+        node = self.node
+        was_offered = register.offered_for == head.version
+        if node.cannot_help or not (was_offered or self._has_few_steps(register)):
+            return 0.0
+        if register.installed != register.version - 1:
+            return 1.0  # All merges that arrive during one update count as one.
+        periods = node.update_s / node.plan.period_s if node.plan else 0.0
+        return self._usual_share(head) * scaling.age_factor(periods)
+
+    def _has_few_steps(self, register: FragmentProgress) -> bool:
+        node = self.node
+        periods = SLOW_PERIODS_KEPT if node.config.fills_links else 1
+        periods += node.plan.stride - 1 if node.plan else 0
+        return register.steps <= periods * node.times.inner_steps
+
+    def _usual_share(self, head: Record) -> float:
+        config = self.node.config
+        members = config.effective_members(head) if config.autoscales else 1.0
+        return config.keep_in_flight * scaling.keep_factor(members)
+
+
+class UnweightedPolicy(StragglerPolicy):
+    """Ignores the age of late work, in a run that scales no settings, such as that of a script."""
+
+    def should_skip_install(self, register: FragmentProgress) -> bool:
+        return False
+
+    def share_to_keep(self, register: FragmentProgress, head: Record, is_slow: bool) -> float:
+        """Lets a slow learner keep its few steps whole.
+
+        Any other learner drops a period that has missed its round, unless the batch is divided.
+        """
+        are_few = self._has_few_steps(register)
+        if is_slow and are_few:
+            return 1.0
+        was_offered = register.offered_for == head.version
+        is_kept = was_offered or (are_few and self.node.config.divides_batch)
+        return self._usual_share(head) if is_kept else 0.0
