@@ -170,7 +170,8 @@ def test_good_uplinks_take_turns_to_lead_and_a_slow_one_makes_no_dense_end(tmp_p
 
 @pytest.mark.parametrize("fault", ["wrong bytes", "silence"])
 def test_a_bad_forwarder_is_avoided_and_gets_nobody_banned(tmp_path: Path, fault: str) -> None:
-    swarm = swarm_of(tmp_path)
+    # In long terms, m0 might be the synchronizer throughout, and have nothing to forward.
+    swarm = swarm_of(tmp_path, {"term_merges": 1})
 
     def bad_body(digest: str) -> GrowingBody | None:
         right = swarm.nodes["m0"].storage.arriving_merges.get(digest)
