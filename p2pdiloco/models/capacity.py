@@ -175,10 +175,10 @@ def with_length(spec: RunSpec, length: int) -> RunSpec:
     """Returns a draft with this `data.sequence_length`, or a run whose examples are that long."""
     data = spec.data.model_copy(update={"sequence_length": length})
     genesis = spec.genesis
-    if not (genesis and genesis.manifest):
+    if not (genesis and genesis.manifest and spec.footprint):
         return spec.model_copy(update={"data": data})
     example_tokens = length * spec.traits.num_sequences
-    footprint = genesis.manifest.footprint.model_copy(update={"example_tokens_max": example_tokens})
+    footprint = spec.footprint.model_copy(update={"example_tokens_max": example_tokens})
     manifest = genesis.manifest.model_copy(update={"footprint": footprint})
     genesis = genesis.model_copy(update={"manifest": manifest})
     return spec.model_copy(update={"data": data, "genesis": genesis})

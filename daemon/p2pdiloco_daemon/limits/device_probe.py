@@ -3,31 +3,15 @@
 The probe creates a context on the GPU, so a daemon runs it as a child process.
 """
 
-from dataclasses import dataclass
-from types import NoneType
-
+from p2pdiloco.models.accelerators import row_of
 from p2pdiloco.models.devices import TABLE, DeviceTraits
-from p2pdiloco_daemon.system.processes.call import ChildFunction, serve
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeRequest:
-    """The learner's devices, and the size of the model's attention heads."""
-
-    devices: tuple[str, ...]
-    head_size: int
-
-
-DEVICE_PROBE = ChildFunction(
-    "p2pdiloco_daemon.limits.device_probe", ProbeRequest, NoneType, DeviceTraits
-)
+from p2pdiloco.models.fused_attention import probed_traits
+from p2pdiloco_daemon.limits.resources import DEVICE_PROBE, ProbeRequest
+from p2pdiloco_daemon.system.processes.call import serve
 
 
 def learner_traits(request: ProbeRequest) -> DeviceTraits:
     """Returns the probed traits of a single device, or the row of the weakest of several."""
-    from p2pdiloco.models.accelerators import row_of  # imported late: torch takes seconds
-    from p2pdiloco.models.fused_attention import probed_traits
-
     if len(request.devices) > 1:
         return max(map(row_of, request.devices), key=TABLE.index)
     return probed_traits(request.devices[0], request.head_size)

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from types import NoneType
@@ -32,7 +32,6 @@ from p2pdiloco.models.fit import (
 )
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.limits.device_probe import DEVICE_PROBE, ProbeRequest
 from p2pdiloco_daemon.limits.estimates import (
     DAEMON_FIXED_BYTES,
     MOMENTS_BYTES_PER_PARAMETER,
@@ -78,6 +77,19 @@ _OTHERS_SLOW_DOWN = "only %s of memory are free, so other programs may slow down
 _QUANTIZED = " with a 4-bit base"
 
 logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeRequest:
+    """The learner's devices, and the size of the model's attention heads."""
+
+    devices: tuple[str, ...]
+    head_size: int
+
+
+DEVICE_PROBE = ChildFunction(
+    "p2pdiloco_daemon.limits.device_probe", ProbeRequest, NoneType, DeviceTraits
+)
 
 
 def memory_to_join(

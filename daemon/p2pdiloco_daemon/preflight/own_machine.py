@@ -11,7 +11,7 @@ from p2pdiloco.models.fit import Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.device import choose_devices, count_gpus
 from p2pdiloco_daemon.limits import resources
-from p2pdiloco_daemon.limits.device_probe import ProbeRequest, learner_traits
+from p2pdiloco_daemon.limits.device_probe import learner_traits
 from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES, daemon_bytes
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight.launch import Hardware, OwnNode
@@ -47,7 +47,7 @@ class OwnMachine:
     def capacity(self, spec: RunSpec) -> Capacity:
         """Returns what the node can train, after probing its attention for the run's model."""
         devices = (self.options.device, *self.options.more_devices)
-        traits = learner_traits(ProbeRequest(devices, config_sizes(spec).head_size))
+        traits = learner_traits(resources.ProbeRequest(devices, config_sizes(spec).head_size))
         if self.avoids_fp16:
             traits = traits.without_fp16()
         return replace(resources.capacity_of(self.options, self._free), traits=traits)
