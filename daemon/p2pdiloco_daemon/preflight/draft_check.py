@@ -54,6 +54,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.learner.answers import sample_prompts
 from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.preflight import report, timing
 from p2pdiloco_daemon.preflight.assessment import Tried, assess, has_foreseeable_end, step_tokens_of
@@ -420,7 +421,8 @@ def _time_training(
             step_tokens=step_tokens_of(spec, built),
             num_members=request.num_members,
         )
-        token_s = timing.time_token(model, clock) if spec.traits.has_sequences else 0.0
+        answers = is_evaluated(spec) and sample_prompts(task)
+        token_s = timing.time_token(model, clock) if answers else 0.0
     return timing.Timings(batch, load_s, warm_up_s, num_threads, token_s)
 
 

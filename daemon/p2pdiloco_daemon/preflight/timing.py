@@ -22,6 +22,7 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.shortcuts import objection_to_trees
 from p2pdiloco.models.config_sizes import config_sizes
+from p2pdiloco.planning.adaptive import STEP_MIN_S
 from p2pdiloco.planning.link_budget import DENSITY_MAX
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
@@ -127,7 +128,7 @@ def time_updates(
         trainer.steer(rate_factor=0.0, batch_factor=num_steps)
         started = clock()
         trainer.step()
-        spent_s += clock() - started
+        spent_s += max(STEP_MIN_S, clock() - started)  # A coarse clock may not have moved.
         num_timed += num_steps * unit
         overhead_s = min(overhead_s, spent_s / num_updates)
         example_s = (spent_s - num_updates * overhead_s) / num_timed

@@ -9,17 +9,19 @@ import torch
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.finetuning.real_clock_forecast import printed_forecast
+from benchmarks.harness.families import FAMILIES
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import fine_tuning
-from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.preflight.draft_check import try_draft
 from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware, OwnNode
 from p2pdiloco_daemon.preflight.report import Checked
 from p2pdiloco_daemon.preflight.summary import summary_rows
-from p2pdiloco_daemon.preflight.timing import CHECK_NODE, BatchTime, time_updates
+from p2pdiloco_daemon.preflight.timing import CHECK_NODE, BatchTime, time_token, time_updates
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
 LORA = with_defaults(fine_tuning("a", "base", CHATS, AdapterSpec(), 128))
@@ -89,3 +91,20 @@ def test_a_short_and_a_long_example_forecast_the_same_batch(folder: Path, checke
         )
         assert timed.step_s == pytest.approx(mean_batch, rel=0.25)
     assert len(read) == 12 and max(read) > 3 * min(read)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("strategy", ["diloco", "gossip", "factored"])
+def test_every_strategy_has_a_forecast(strategy: str, folder: Path, tmp_path: Path) -> None:
+    draft = fine_tuning("a", "base", CHATS, AdapterSpec(), 128)
+    sync = SyncSpec.model_validate({"strategy": strategy}, context=AWAITS_RECIPE)
+    draft = draft.model_copy(update={"sync": sync, "end": EndSpec(epochs=9)})
+    request = CheckRequest(draft=with_defaults(draft), base=folder, directory=tmp_path)
+    forecast = try_draft(request).report.time
+    assert 0 < forecast.together.training_s < forecast.alone.training_s
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", FAMILIES)
+def test_every_family_takes_a_pass_over_one_token(kind: str) -> None:
+    assert time_token(FAMILIES[kind].model(), iter([0, 9, 10, 12, 20, 23]).__next__) == 2
