@@ -31,6 +31,8 @@ from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 Vector = npt.NDArray[np.float32]
 
 STEP_S = 0.5
+STEP_VARIABLE = "PACED_STEP_S"
+"""The environment variable that replaces `STEP_S`."""
 TOKENS_PER_STEP = 1000
 DRIFT = 1e-3
 """Of each parameter, in each step, either way: about what AdamW moves them by."""
@@ -135,4 +137,4 @@ def run_learner(control_fd: int, memory_fd: int, step_s: float = STEP_S) -> None
 
 
 if __name__ == "__main__":
-    run_learner(int(sys.argv[1]), int(sys.argv[2]))
+    run_learner(int(sys.argv[1]), int(sys.argv[2]), float(os.environ.get(STEP_VARIABLE, STEP_S)))

@@ -12,8 +12,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from released_code import COMMITS
 
+from benchmarks.harness.released_code import COMMITS
 from p2pdiloco_bootstrap.membership.certificate import check_certificate, unpack_certificate
 from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.cli.main import main

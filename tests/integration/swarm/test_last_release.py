@@ -5,10 +5,15 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
-from released_code import LAST_RELEASE, defaults_of, is_in_history, unpack_release
 
 from benchmarks.harness.daemons import NodeProcess
 from benchmarks.harness.launchers import FORKED, Executed
+from benchmarks.harness.released_code import (
+    LAST_RELEASE,
+    defaults_of,
+    is_in_history,
+    unpack_release,
+)
 from benchmarks.harness.small_run import SPEC
 from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from p2pdiloco.spec import DEFAULTS
