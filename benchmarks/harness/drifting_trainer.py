@@ -8,8 +8,9 @@ import numpy as np
 
 from benchmarks.harness.faulty_member import Fault
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.compress.norms import norm_of_parts
 from p2pdiloco.optim.fragments import Fragment, fragments_of
-from p2pdiloco.optim.merge import Vector, norm_of_parts
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.recipes.releases.legacy import (
     ADAPTIVE,

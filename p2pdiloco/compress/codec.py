@@ -14,12 +14,17 @@ same to the last bit on every machine; encoding need not be.
 """
 
 import io
+import math
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import zstandard
 
+from p2pdiloco.compress.norms import norm_of_parts, sum_of_squares
 from p2pdiloco.compress.quantize import QUANTIZERS, Bytes, Quantizer, Vector, WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE, Entries, bytes_per_value
 from p2pdiloco.errors import PayloadError
@@ -75,6 +80,13 @@ def decode(payload: bytes | bytearray | memoryview, num_values: int, wire: WireF
     return EncodedVector(payload, num_values, wire)[:]
 
 
+class _Totals(NamedTuple):
+    """The number of values that a sparse piece carries, and the sum of their squares."""
+
+    num_sent: int
+    squares: float
+
+
 class EncodedVector:
     """A payload that is decoded lazily, as it is sliced.
 
@@ -95,6 +107,22 @@ class EncodedVector:
         self._decompressor = zstandard.ZstdDecompressor(max_window_size=4 * PIECE_VALUES)
         self._last: tuple[int, Vector] | None = None
         """The last decoded piece is cached, since it may hold many small tensors."""
+        self._totals: dict[int, _Totals] = {}
+        """The totals of the sparse pieces that have been decoded, by index."""
+
+    @cached_property
+    def norm(self) -> float:
+        """The Euclidean norm. Sparse pieces that have been read are not decoded again for it."""
+        if not self.is_sparse:
+            return norm_of_parts(self.pieces())
+        return math.sqrt(sum(piece.squares for piece in self._all_totals()))
+
+    @property
+    def num_sent(self) -> int:
+        """The number of values that the payload carries."""
+        if not self.is_sparse:
+            return self.shape[0]
+        return sum(piece.num_sent for piece in self._all_totals())
 
     def __getitem__(self, span: slice) -> Vector:
         """Returns a new array of the values in `span`. Only the pieces in it are decoded."""
@@ -103,33 +131,50 @@ class EncodedVector:
         values = np.empty(stop - start, np.float32)
         # `first` is the index at which a piece begins. Only the first piece can precede `start`.
         for first in range(start - start % PIECE_VALUES, stop, PIECE_VALUES):
-            part = self._piece(first // PIECE_VALUES)[max(0, start - first) : stop - first]
+            part = self.piece(first // PIECE_VALUES)[max(0, start - first) : stop - first]
             values[max(0, first - start) :][: part.size] = part
         return values
 
     def pieces(self) -> Iterator[Vector]:
         """Yields all values, `PIECE_VALUES` at a time. The caller must not change them."""
-        return map(self._piece, range(len(self._frames)))
+        return map(self.piece, range(len(self._frames)))
 
-    def sent_values(self) -> Iterator[Vector]:
-        """Yields only the values that each piece carries, which suffice to compute a norm."""
-        if not self.is_sparse:
-            return self.pieces()
-        return (self.entries(index).values for index in range(len(self._frames)))
+    def piece(self, index: int) -> Vector:
+        """Returns the values of one piece. The caller must not change them."""
+        if self._last is None or self._last[0] != index:
+            self._last = index, self._decode(index)
+        return self._last[1]
 
     def entries(self, index: int) -> Entries:
         """Returns the nonzero entries of one piece of a sparse payload."""
         assert self.is_sparse
-        return SPARSE.entries(*self._packed(index))
+        entries = SPARSE.entries(*self._packed(index))
+        if index not in self._totals:
+            self._totals[index] = _Totals(entries.values.size, sum_of_squares(entries.values))
+        return entries
 
-    def _piece(self, index: int) -> Vector:
-        if self._last is None or self._last[0] != index:
-            self._last = index, self._quantizer.unpack(*self._packed(index))
-        return self._last[1]
+    def is_sent(self, index: int) -> npt.NDArray[np.bool_]:
+        """Returns for each value of a sparse piece whether the payload carries it."""
+        assert self.is_sparse
+        return SPARSE.is_sent(*self._packed(index))
+
+    def _all_totals(self) -> Iterator[_Totals]:
+        for index in range(len(self._frames)):
+            if index not in self._totals:
+                self.entries(index)
+            yield self._totals[index]
+
+    def _decode(self, index: int) -> Vector:
+        if self.is_sparse:
+            return self.entries(index).dense(self._size(index))
+        return self._quantizer.unpack(*self._packed(index))
+
+    def _size(self, index: int) -> int:
+        return min(PIECE_VALUES, self.shape[0] - index * PIECE_VALUES)
 
     def _packed(self, index: int) -> tuple[Bytes, int]:
         """Returns a piece's packed bytes and its number of values."""
-        size = min(PIECE_VALUES, self.shape[0] - index * PIECE_VALUES)
+        size = self._size(index)
         num_bytes = self._quantizer.packed_bytes(size)
         packed = _decompress(self._decompressor, self._frames[index], num_bytes, self.is_sparse)
         return np.frombuffer(packed, np.uint8), size

@@ -11,13 +11,15 @@ With a lookahead b, the learner continues from anchor - b * error, and so does n
 is still on its way (step-ahead error feedback, arXiv 2008.05823). Its outer gradient then contains
 b * error already, and the decay above becomes decay - b.
 
-The functions are elementwise, so they can be applied piece by piece. They modify no argument: after
-a round that was given up, the old error is still right.
+The functions are elementwise, so they can be applied piece by piece. None modifies the old error,
+which is therefore still right after a round that was given up.
 """
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pdiloco.compress.quantize import Vector
+from p2pdiloco.compress.sparse import Entries, gather
 
 
 def candidate_of(error: Vector, delta: Vector, decay: float) -> Vector:
@@ -31,3 +33,8 @@ def error_after(candidate: Vector, sent: Vector, merged: Vector) -> Vector:
     """Returns the new error buffer, given our decoded contribution and the merge that used it."""
     error: Vector = candidate - sent * (merged != 0)
     return error
+
+
+def subtract_merged(candidate: Vector, sent: Entries, is_merged: npt.NDArray[np.bool_]) -> None:
+    """Turns `candidate` into `error_after`, in time proportional to the number of values sent."""
+    np.subtract.at(candidate, sent.positions, sent.values * gather(is_merged, sent.positions))

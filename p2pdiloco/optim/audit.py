@@ -15,7 +15,7 @@ from p2pdiloco.compress.codec import EncodedVector, wire_among
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.optim.merge import MergeRule, norm_of_parts
+from p2pdiloco.optim.merge import MergeRule
 from p2pdiloco.optim.robust_merge import is_declared_norm, robust_merge
 from p2pdiloco.protocol.lineage import Record
 
@@ -49,14 +49,15 @@ def flaw_of_merge(
             right = robust_merge(deltas, parts, fragment, rule, wire, density, record.norm_limit)
     except PayloadError:
         return "it lists a contribution that cannot be merged"
+    is_identical = payload == right.payload  # Then neither has to be decoded again.
     try:
         claimed = EncodedVector(payload, fragment.size, wire)
-        if not is_declared_norm(norm_of_parts(claimed.sent_values()), record.norm):
+        if not is_declared_norm(right.norm if is_identical else claimed.norm, record.norm):
             return "its payload has another norm than it declares"
     except PayloadError:
         return "its payload is malformed"
     recomputed = EncodedVector(right.payload, fragment.size, wire)
-    if _distance(claimed, recomputed) > DISTANCE_MAX * right.norm:
+    if not is_identical and _distance(claimed, recomputed) > DISTANCE_MAX * right.norm:
         return "its payload is not the merge of its contributions"
     if record.discounted < right.discounted - len(parts):  # each part's count is rounded
         return "it counts tokens that its contributions do not show"

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.sparse import DENSITY_MIN
-from p2pdiloco.optim.merge import norm_of_parts, token_weight
+from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.planning.scaling import Counters
 
 OTHERS_MIN = 2
@@ -74,8 +74,7 @@ class Excess:
 
 def size_of(delta: EncodedVector) -> Size:
     """Returns the norm and the density of an encoded contribution."""
-    count = sum(each.size for each in delta.sent_values()) if delta.is_sparse else delta.shape[0]
-    return Size(norm_of_parts(delta.sent_values()), max(DENSITY_MIN, count / delta.shape[0]))
+    return Size(delta.norm, max(DENSITY_MIN, delta.num_sent / delta.shape[0]))
 
 
 def bounds_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Bound]:

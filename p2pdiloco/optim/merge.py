@@ -13,6 +13,7 @@ from typing import Protocol, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from p2pdiloco.compress.norms import norm_of_parts
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.registry import MERGE_RULES
 
@@ -22,7 +23,7 @@ Vector: TypeAlias = npt.NDArray[np.float32]
 MergeRule: TypeAlias = str
 
 _PIECE = 1 << 16
-"""The number of elements processed at once. As float64 they take 512 KiB, which fits the cache."""
+"""The number of elements processed at once, which fit the cache."""
 
 
 class Sliceable(Protocol):
@@ -100,13 +101,3 @@ def spans_of(slot: TensorSlot) -> Iterator[slice]:
 def norm(vector: Vector) -> float:
     """Returns the Euclidean norm, summed in float64. It is not finite if any value is not."""
     return norm_of_parts([vector])
-
-
-def norm_of_parts(parts: Iterable[Vector]) -> float:
-    """Returns the `norm` of the concatenation of `parts`."""
-    pieces = (
-        part[start : start + _PIECE].astype(np.float64)
-        for part in parts
-        for start in range(0, part.size, _PIECE)
-    )
-    return math.sqrt(sum(float(np.square(piece).sum()) for piece in pieces))

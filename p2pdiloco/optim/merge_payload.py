@@ -19,7 +19,7 @@ from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, merged_parts, with_shares
 from p2pdiloco.optim.normalized import factors_of
-from p2pdiloco.optim.senders import SenderSums
+from p2pdiloco.optim.senders import SenderSums, WeightedSums
 
 
 def merge_payload(
@@ -39,19 +39,20 @@ def merge_payload(
         return encode_parts(parts, fragment.size, wire, density)
     density = DENSITY_DEFAULT if density is None else density
     present, shares = with_shares(deltas, weights, fragment)
-    pieces = _sums(present, factors_of(shares) if rule == "normalized" else shares, fragment.size)
-    packed = (
-        SPARSE.pack(sums.mean() if rule == "senders" else sums.total, density, sums.total)
-        for sums in pieces
-    )
+    factors = factors_of(shares) if rule == "normalized" else shares
+    kind = SenderSums if rule == "senders" else WeightedSums
+    pieces = _sums(kind, present, factors, fragment.size)
+    packed = (SPARSE.pack(sums.mean(), density, sums.total) for sums in pieces)
     return payload_of(packed, fragment.size, wire)
 
 
-def _sums(deltas: Sequence[Sliceable], shares: Sequence[float], size: int) -> Iterator[SenderSums]:
+def _sums(
+    kind: type[WeightedSums], deltas: Sequence[Sliceable], shares: Sequence[float], size: int
+) -> Iterator[WeightedSums]:
     """Yields the weighted sums of the contributions, one piece of the codec at a time."""
     for index, start in enumerate(range(0, size, PIECE_VALUES)):
         stop = min(size, start + PIECE_VALUES)
-        sums = SenderSums(stop - start)
+        sums = kind(stop - start)
         for delta, share in zip(deltas, shares, strict=True):
             if isinstance(delta, EncodedVector) and delta.is_sparse:
                 sums.add_entries(delta.entries(index), share)

@@ -98,12 +98,21 @@ def outer_step(
     `delta` is the outer gradient: the old anchor minus the learners' value. A positive learning
     rate therefore moves the anchor towards the learners.
     """
+    stepped = np.empty_like(anchor), np.empty_like(momentum)
+    write_outer_step(anchor, momentum, delta, step, stepped)
+    return stepped
+
+
+def write_outer_step(
+    anchor: Vector, momentum: Vector, delta: Vector, step: OuterStep, out: tuple[Vector, Vector]
+) -> None:
+    """Writes the result of `outer_step` into `out`, which must not overlap the other vectors."""
     assert anchor.dtype == momentum.dtype == delta.dtype == np.float32
-    new_momentum = np.multiply(momentum, np.float32(step.momentum))
+    new_anchor, new_momentum = out
+    np.multiply(momentum, np.float32(step.momentum), out=new_momentum)
     fresh = delta if step.weight == 1.0 else np.multiply(delta, np.float32(step.weight))
     np.add(new_momentum, fresh, out=new_momentum)
-    new_anchor = np.multiply(new_momentum, np.float32(step.lookahead))
+    np.multiply(new_momentum, np.float32(step.lookahead), out=new_anchor)
     np.add(delta, new_anchor, out=new_anchor)
     np.multiply(new_anchor, np.float32(step.learning_rate), out=new_anchor)
     np.subtract(anchor, new_anchor, out=new_anchor)
-    return new_anchor, new_momentum

@@ -35,8 +35,8 @@ class Allocator:
     def collect(
         self, parts: Iterable[npt.NDArray[np.float32]], num_values: int
     ) -> npt.NDArray[np.float32]:
-        """Concatenates codec-sized pieces into a new vector, which must not be written
-        afterwards."""
+        """Concatenates codec-sized pieces into a new vector. If that `is_paged`, it must not be
+        written afterwards."""
         values = self.allocate(4 * num_values).view(np.float32)
         start = 0
         for part in parts:
@@ -69,10 +69,17 @@ def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
     For a float32 array, the views are the codec's pieces.
     """
     size = _PIECE_BYTES // values.itemsize
+    releases = is_paged(values)
     for start in range(0, values.size, size):
         yield values[start : start + size]
-        release(values[max(0, start - size) : start + size])  # a block may lie across two pieces
+        if releases:  # A block may lie across two pieces.
+            release(values[max(0, start - size) : start + size])
     release(values)  # a page fault maps the pages around it too
+
+
+def is_paged(values: npt.NDArray[Any]) -> bool:
+    """Returns whether the values are in a paged buffer, where each can be written only once."""
+    return isinstance(buffer_of(values), PagedBuffer)
 
 
 def buffer_of(values: npt.NDArray[Any] | memoryview) -> object:

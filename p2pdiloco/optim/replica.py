@@ -32,6 +32,7 @@ from p2pdiloco.compress.codec import (
     max_encoded_bytes,
     wire_among,
 )
+from p2pdiloco.compress.norms import norm_of_parts
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, DENSITY_MAX, DENSITY_MIN
 from p2pdiloco.errors import P2PDilocoError, PayloadError
@@ -44,9 +45,9 @@ from p2pdiloco.optim.fragment_state import (
     verify_digest,
 )
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm, norm_of_parts
+from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm
 from p2pdiloco.optim.merge_payload import merge_payload
-from p2pdiloco.optim.outer import OuterStep, outer_step
+from p2pdiloco.optim.outer import OuterStep, write_outer_step
 from p2pdiloco.optim.paging import Allocator, Buffer, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
 from p2pdiloco.optim.screening import cosine_of
@@ -295,7 +296,7 @@ class Replica:
         Raises PayloadError if the norm is too large, or is zero in a run that does not allow that.
         """
         delta = self.open(fragment, payload)
-        self._check_contributed_norm(fragment, norm_of_parts(delta.sent_values()))
+        self._check_contributed_norm(fragment, delta.norm)
         return delta
 
     def check_outer_gradient(self, fragment: int, delta: Vector) -> None:
@@ -331,7 +332,7 @@ class Replica:
         payload = self._merged(fragment, parts, density)
         wire = self.wire_of(fragment, density)
         merged = EncodedVector(payload, size, wire)
-        factor = self._clip_factor(norm_of_parts(merged.sent_values()), self._newest(fragment))
+        factor = self._clip_factor(merged.norm, self._newest(fragment))
         if factor == 1:
             return payload
         return encode_parts((p * factor for p in merged.pieces()), size, wire, density)
@@ -430,8 +431,7 @@ class Replica:
         declared = record.norm if self.is_robust else None
         members = self.members_of(record.contributors, record.groups)
         try:
-            with np.errstate(over="ignore", invalid="ignore"):
-                state = self._apply_to(base, payload, record.period_steps, rate, members, declared)
+            state = self._apply_to(base, payload, record.period_steps, rate, members, declared)
         finally:
             if state is None or state.digest != record.state_digest:
                 verify_digest(base)  # This raises StateDamagedError if our own state is to blame.
@@ -447,13 +447,7 @@ class Replica:
         declared_norm: float | None = None,
     ) -> FragmentState:
         fragment = base.fragment
-        version = base.version + 1
         delta = self.open(fragment, payload)
-        length = norm_of_parts(delta.sent_values())
-        # A merge may have twice a contribution's norm, because quantizing it again may lengthen it.
-        self._check_norm(length / 2, base)
-        if declared_norm is not None and not is_declared_norm(length, declared_norm):
-            raise PayloadError(f"a merge of norm {length:g}; its record says {declared_norm:g}")
         # Unless a sparse run mixes codecs, a dense payload is its last merge. Like a merge of
         # buffers, that is applied at a rate of 1 and without momentum, to give the learners' mean.
         is_last = delta.is_sparse != self.is_sparse and not self.mixes_codecs
@@ -461,23 +455,34 @@ class Replica:
         if rate is None:
             rate = self._outer_learning_rate
         rate = 1.0 if is_mean else rate * self._outer_factor(members)
-        if not self.stores_momentum:
-            parts = descended(base.anchor, delta, np.float32(rate))
-            anchor = self.scratch.collect(parts, base.anchor.size)
-            return make_state(fragment, version, anchor, NO_MOMENTUM)
-        if is_mean:
+        if is_mean or not self.stores_momentum:
             step = OuterStep.usual(rate, 0.0)
         else:
             step = self._outer_step(period_steps, rate, members)
+        with np.errstate(over="ignore", invalid="ignore"):
+            anchor, momentum = self._stepped(base, delta, step)
+        # The norm is checked after the step, which has decoded the payload and so measured it.
+        # A merge may have twice a contribution's norm, because quantizing it again may lengthen it.
+        self._check_norm(delta.norm / 2, base)
+        if declared_norm is not None and not is_declared_norm(delta.norm, declared_norm):
+            raise PayloadError(f"a merge of norm {delta.norm:g}; its record says {declared_norm:g}")
+        return make_state(fragment, base.version + 1, anchor, momentum)
+
+    def _stepped(
+        self, base: FragmentState, delta: EncodedVector, step: OuterStep
+    ) -> tuple[Vector, Vector]:
+        """Returns the next anchor and momentum. Raises PayloadError unless they are finite."""
+        if not self.stores_momentum:
+            parts = descended(base.anchor, delta, np.float32(step.learning_rate))
+            return self.scratch.collect(parts, base.anchor.size), NO_MOMENTUM
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
         inputs = zip(pieces(base.anchor), pieces(base.momentum), delta.pieces(), strict=True)
         outputs = zip(pieces(anchor), pieces(momentum), strict=True)
         for before, (new_anchor, new_momentum) in zip(inputs, outputs, strict=True):
-            stepped = outer_step(*before, step)
-            check_finite(*stepped)
-            new_anchor[:], new_momentum[:] = stepped
-        return make_state(fragment, version, anchor, momentum)
+            write_outer_step(*before, step, out=(new_anchor, new_momentum))
+            check_finite(new_anchor)  # It is finite only where the momentum is.
+        return anchor, momentum
 
     def _outer_factor(self, members: float) -> float:
         return scaling.outer_factor(members, self._scales_outer_only)

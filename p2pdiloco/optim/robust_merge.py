@@ -11,7 +11,7 @@ from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.bounds import Claim, bounds_of, size_of
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm_of_parts
+from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector
 from p2pdiloco.optim.merge_payload import merge_payload
 
 CLIP_TARGETS = (0.999, 0.99, 0.9, 0.5)
@@ -84,13 +84,13 @@ def _clip(
 ) -> tuple[bytes, float]:
     """Returns the payload, scaled down if its norm exceeds `limit`, and its resulting norm."""
     merged = EncodedVector(payload, size, wire)
-    norm = norm_of_parts(merged.sent_values())
+    norm = merged.norm
     if norm <= limit:
         return payload, norm
     for target in CLIP_TARGETS:
         scale = np.float32(target * limit / norm)
         clipped = encode_parts((piece * scale for piece in merged.pieces()), size, wire, density)
-        reached = norm_of_parts(EncodedVector(clipped, size, wire).sent_values())
+        reached = EncodedVector(clipped, size, wire).norm
         if reached <= limit:
             return clipped, reached
     raise PayloadError(f"a merge of norm {norm:g} cannot be clipped to {limit:g} in {wire}")

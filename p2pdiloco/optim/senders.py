@@ -25,22 +25,40 @@ def senders(
         yield sums.mean()
 
 
-class SenderSums:
-    """For each coordinate, the weighted sum of the values and the weight of their senders."""
+class WeightedSums:
+    """For each coordinate, the weighted sum of the values."""
 
     def __init__(self, size: int) -> None:
         self.total = np.zeros(size, np.float32)
-        self._weight = np.full(size, np.finfo(np.float32).smallest_normal, np.float32)
-        """The senders' weight. It starts above zero, so that the mean is 0 where nobody sent."""
 
     def add(self, values: Vector, share: float) -> None:
         self.total += values * np.float32(share)
-        self._weight += (values != 0) * np.float32(share)
 
     def add_entries(self, entries: Entries, share: float) -> None:
         """Like `add`, in time proportional to the number of values sent."""
         np.add.at(self.total, entries.positions, entries.values * np.float32(share))
+
+    def mean(self) -> Vector:
+        """Returns the mean over all members, in which a value that was not sent is zero."""
+        return self.total
+
+
+class SenderSums(WeightedSums):
+    """For each coordinate, the weighted sum of the values and the weight of their senders."""
+
+    def __init__(self, size: int) -> None:
+        super().__init__(size)
+        self._weight = np.full(size, np.finfo(np.float32).smallest_normal, np.float32)
+        """The senders' weight. It starts above zero, so that the mean is 0 where nobody sent."""
+
+    def add(self, values: Vector, share: float) -> None:
+        super().add(values, share)
+        self._weight += (values != 0) * np.float32(share)
+
+    def add_entries(self, entries: Entries, share: float) -> None:
+        super().add_entries(entries, share)
         np.add.at(self._weight, entries.positions, np.float32(share))
 
     def mean(self) -> Vector:
+        """Returns each coordinate's mean over its senders."""
         return self.total / self._weight

@@ -7,6 +7,7 @@ import numpy as np
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.error_feedback import candidate_of
+from p2pdiloco.compress.sparse import gather
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.paging import pieces
@@ -40,7 +41,7 @@ def descended(anchor: Vector, delta: EncodedVector, rate: np.float32) -> Iterato
         if delta.is_sparse:
             positions, values = delta.entries(index)
             stepped = piece.copy()
-            changed = stepped.take(positions) - values * rate
+            changed = gather(stepped, positions) - values * rate
             stepped[positions] = changed
         else:
             stepped = changed = piece - delta[start : start + piece.size] * rate

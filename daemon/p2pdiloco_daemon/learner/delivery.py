@@ -65,11 +65,15 @@ class Delivery:
 
         The learner then adds keep * local, which gives weights + keep * (local - `kept_since`).
         """
-        for destination, piece in zip(pieces(target), self.weights.pieces(), strict=True):
-            np.copyto(destination, piece)
+        pairs = zip(pieces(target), self.weights.pieces(), strict=True)
         if isinstance(self.command, Install) and self.kept_since:
-            for destination, piece in zip(pieces(target), self.kept_since.pieces(), strict=True):
-                destination -= np.float32(self.command.keep) * piece
+            keep = np.float32(self.command.keep)
+            for (destination, piece), since in zip(pairs, self.kept_since.pieces(), strict=True):
+                np.multiply(since, keep, out=destination)
+                np.subtract(piece, destination, out=destination)
+        else:
+            for destination, piece in pairs:
+                np.copyto(destination, piece)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,10 @@ from typing import TypeAlias
 import numpy as np
 
 from p2pdiloco.compress.codec import EncodedVector, wire_among
-from p2pdiloco.compress.error_feedback import error_after
+from p2pdiloco.compress.error_feedback import error_after, subtract_merged
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.optim.paging import Buffer, pieces
+from p2pdiloco.optim.paging import Buffer, is_paged, pieces
 from p2pdiloco.optim.replica import DENSE_WIRE, SparseGradient
 from p2pdiloco.protocol.ids import RoundId
 
@@ -32,25 +32,31 @@ OfferName: TypeAlias = tuple[RoundId, int]
 """How a merge record identifies an offer: by its round, and by our tokens in that round."""
 
 
-@dataclass(frozen=True, slots=True)
 class Remainder:
     """The part of an offer that a merge has left unapplied.
 
-    It is computed when it is read, so a commit costs nothing.
+    It is computed when it is first read, so a commit costs nothing, and then overwrites the offer's
+    candidate. A paged candidate cannot be overwritten, so each read computes its remainder anew.
     """
 
-    offer: SparseGradient
-    merge: Buffer
+    def __init__(self, offer: SparseGradient, merge: Buffer) -> None:
+        self._values = offer.candidate
+        self._payloads = offer.payload, merge
+        self._num_overwritten = 0
+        """The number of leading pieces of `_values` that hold the remainder."""
 
     def __iter__(self) -> Iterator[Vector]:
-        """Yields the remainder in the codec's pieces. Call it in the worker thread."""
-        candidate = self.offer.candidate
-        sent, merged = (
-            EncodedVector(each, candidate.size, _wire_of(each)).pieces()
-            for each in (self.offer.payload, self.merge)
-        )
-        for each in zip(pieces(candidate), sent, merged, strict=True):
-            yield error_after(*each)
+        """Yields the codec's pieces, which must not be changed. Call it in the worker thread."""
+        size = self._values.size
+        sent, merged = (EncodedVector(each, size, _wire_of(each)) for each in self._payloads)
+        for index, piece in enumerate(pieces(self._values)):
+            if is_paged(self._values):
+                piece = piece.copy()
+                _subtract_merged(piece, index, sent, merged)
+            elif index == self._num_overwritten:
+                _subtract_merged(piece, index, sent, merged)
+                self._num_overwritten += 1
+            yield piece
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,12 +111,20 @@ class ErrorBuffer:
         """
         if not tokens:
             return ErrorBuffer(self.error, self.lookahead)
-        offer = self._offers.get((round_id, tokens))
+        offer = self._offers.pop((round_id, tokens), None)  # The remainder will overwrite it.
         if offer is None or "sparse" not in (_wire_of(offer.payload), _wire_of(merge)):
             # Between dense payloads the error is mere rounding, which would make a zero step look
             # real.
             return ErrorBuffer(None, lookahead)
         return ErrorBuffer(Remainder(offer, merge), lookahead)
+
+
+def _subtract_merged(piece: Vector, index: int, sent: EncodedVector, merged: EncodedVector) -> None:
+    """Turns a piece of a candidate into that piece of its remainder."""
+    if sent.is_sparse and merged.is_sparse:
+        subtract_merged(piece, sent.entries(index), merged.is_sent(index))
+    else:
+        piece[:] = error_after(piece, sent.piece(index), merged.piece(index))
 
 
 def _wire_of(payload: Buffer) -> WireFormat:

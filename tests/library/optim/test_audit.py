@@ -8,7 +8,7 @@ import pytest
 
 from p2pdiloco.compress import codec
 from p2pdiloco.compress.codec import EncodedVector, decode, encode
-from p2pdiloco.optim import bounds, rda
+from p2pdiloco.optim import rda
 from p2pdiloco.optim import robust_merge as merging
 from p2pdiloco.optim.audit import flaw_of_merge
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
@@ -49,13 +49,13 @@ def test_other_rounding_and_another_zstd_convict_nobody(
         inputs, error = inputs_of(wire, seed), 1 + (seed - 1) * 1e-9
         with monkeypatch.context() as other:
             other.setattr(codec, "_ZSTD_LEVEL", 9)
-            for module, name in (
-                (bounds, "norm_of_parts"),
-                (merging, "norm_of_parts"),
-                (rda, "norm"),
+            for module, name, power in (
+                (codec, "norm_of_parts", 1),
+                (codec, "sum_of_squares", 2),
+                (rda, "norm", 1),
             ):
                 exact = getattr(module, name)
-                other.setattr(module, name, lambda x, f=exact, error=error: f(x) * error)
+                other.setattr(module, name, lambda x, f=exact, error=error**power: f(x) * error)
             record, payload = merged(inputs, rule, wire, limit)
         assert flaw_of_merge(record, payload, inputs, FRAGMENT, rule, wire, DENSITY) is None
 

@@ -5,7 +5,7 @@ import pytest
 
 from p2pdiloco.compress.codec import PIECE_VALUES, EncodedVector, decode, encode
 from p2pdiloco.optim.fragments import Fragment, plan_fragments
-from p2pdiloco.optim.merge import merge, norm, norm_of_parts
+from p2pdiloco.optim.merge import merge, norm
 from p2pdiloco.optim.merge_payload import merge_payload
 from p2pdiloco.planning.link_budget import merge_density
 
@@ -33,7 +33,7 @@ def test_payloads_of_unlike_densities_merge_like_their_values() -> None:
     values = [each[:] for each in coded]
     assert merge_payload(coded, [5, 1], *rest) == merge_payload(values, [5, 1], *rest)
     assert merge_payload(coded, [5, 0], *rest) == payloads[0]
-    assert norm_of_parts(coded[0].sent_values()) == pytest.approx(norm(values[0]))
+    assert coded[0].norm == pytest.approx(norm(values[0]))
 
 
 @pytest.mark.parametrize(
