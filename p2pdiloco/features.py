@@ -95,6 +95,8 @@ class Features:
 
     counts_group_members: bool
     """A two-stage merge is scaled by the members of its groups, and not by the number of groups."""
+    uses_blake3: bool
+    """The digests of states are made with BLAKE3."""
 
 
 @cache
@@ -140,4 +142,5 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         scales_outer_only=plans_rounds and since("0.6"),
         has_partner_mix2=since("0.6"),
         counts_group_members=plans_rounds and since("0.7"),
+        uses_blake3=since("0.7"),
     )

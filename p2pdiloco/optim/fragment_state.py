@@ -4,8 +4,10 @@ import hashlib
 import struct
 from dataclasses import dataclass
 from itertools import chain
+from typing import NamedTuple
 
 import numpy as np
+from blake3 import blake3
 
 from p2pdiloco.errors import P2PDilocoError, PayloadError
 from p2pdiloco.optim.merge import Vector
@@ -14,8 +16,20 @@ from p2pdiloco.optim.vector_pieces import check_finite
 
 NO_MOMENTUM: Vector = np.empty(0, np.float32)
 
-_MAGIC = b"PDS1"
-_MAGIC_NO_MOMENTUM = b"PDS2"
+
+class _Format(NamedTuple):
+    """What the magic of a packed state says, so that a file can be checked without the spec."""
+
+    has_momentum: bool = True
+    uses_blake3: bool = False
+
+
+_MAGICS = {
+    _Format(has_momentum=True, uses_blake3=False): b"PDS1",
+    _Format(has_momentum=False, uses_blake3=False): b"PDS2",
+    _Format(has_momentum=True, uses_blake3=True): b"PDS3",
+    _Format(has_momentum=False, uses_blake3=True): b"PDS4",
+}
 _HEADER = struct.Struct("<4sIQQ")
 """The magic, fragment, version and number of values. The anchor and momentum follow as float32."""
 
@@ -43,37 +57,47 @@ class FragmentState:
     """The outer optimizer's state. It is empty in a run that stores no momentum."""
     digest: str
     """See `state_digest`."""
+    uses_blake3: bool = False
+    """The run's feature of that name, which selects the hash."""
 
 
-def genesis(fragment: int, anchor: Vector, stores_momentum: bool = True) -> FragmentState:
+def genesis(
+    fragment: int, anchor: Vector, stores_momentum: bool = True, uses_blake3: bool = False
+) -> FragmentState:
     """Returns version 0 of a fragment: a copy of the starting weights, and zero or no momentum."""
     momentum = np.zeros(anchor.size, np.float32) if stores_momentum else NO_MOMENTUM
-    return make_state(fragment, 0, anchor.astype(np.float32), momentum)
+    return make_state(fragment, 0, anchor.astype(np.float32), momentum, uses_blake3)
 
 
-def make_state(fragment: int, version: int, anchor: Vector, momentum: Vector) -> FragmentState:
+def make_state(
+    fragment: int, version: int, anchor: Vector, momentum: Vector, uses_blake3: bool = False
+) -> FragmentState:
     """Takes ownership of the arrays, makes them read-only and digests them."""
     anchor.setflags(write=False)
     momentum.setflags(write=False)
-    digest = state_digest(fragment, version, anchor, momentum)
-    return FragmentState(fragment, version, anchor, momentum, digest)
+    digest = state_digest(fragment, version, anchor, momentum, uses_blake3)
+    return FragmentState(fragment, version, anchor, momentum, digest, uses_blake3)
 
 
 def make_finite_state(
-    fragment: int, version: int, anchor: Vector, momentum: Vector
+    base: FragmentState, version: int, anchor: Vector, momentum: Vector
 ) -> FragmentState:
-    """Like `make_state`, but raises PayloadError for values that are not finite."""
+    """Makes a later state of `base`. Raises PayloadError for values that are not finite."""
     check_finite(anchor, momentum)
-    return make_state(fragment, version, anchor, momentum)
+    return make_state(base.fragment, version, anchor, momentum, base.uses_blake3)
 
 
-def state_digest(fragment: int, version: int, anchor: Vector, momentum: Vector) -> str:
+def state_digest(
+    fragment: int, version: int, anchor: Vector, momentum: Vector, uses_blake3: bool
+) -> str:
     """Returns the state's digest in hex, as merge records and the run spec list it.
 
-    The hash is BLAKE2b-256. The newer format without momentum uses SHA-256, which most CPUs compute
-    in hardware.
+    Runs that do not use BLAKE3 have BLAKE2b-256, or SHA-256 if they store no momentum.
     """
     head = b"state" + struct.pack("<IQ", fragment, version)
+    if uses_blake3:
+        # BLAKE3 is fastest on input that is aligned with its tree, so each array is hashed apart.
+        return blake3(head + _blake3_of(anchor) + _blake3_of(momentum)).hexdigest()
     hasher = hashlib.blake2b(head, digest_size=32) if momentum.size else hashlib.sha256(head)
     for piece in chain(pieces(anchor), pieces(momentum)):
         hasher.update(piece.data)
@@ -82,7 +106,8 @@ def state_digest(fragment: int, version: int, anchor: Vector, momentum: Vector) 
 
 def verify_digest(state: FragmentState) -> None:
     """Raises StateDamagedError if the state's arrays no longer match its digest."""
-    if state_digest(state.fragment, state.version, state.anchor, state.momentum) != state.digest:
+    arrays = state.anchor, state.momentum
+    if state_digest(state.fragment, state.version, *arrays, state.uses_blake3) != state.digest:
         raise StateDamagedError(state)
 
 
@@ -98,12 +123,12 @@ def packed_state_bytes(num_values: int, stores_momentum: bool = True) -> int:
 
 def num_packed_values(buffer: Buffer) -> int:
     """Returns the number of values that a packed state has room for."""
-    return max(0, len(buffer) - _HEADER.size) // (8 if _has_momentum(buffer) else 4)
+    return max(0, len(buffer) - _HEADER.size) // (8 if _format_of(buffer).has_momentum else 4)
 
 
 def state_parts(state: FragmentState) -> tuple[Buffer, ...]:
     """Returns the packed state as buffers to write in order, without copying the arrays."""
-    magic = _MAGIC if state.momentum.size else _MAGIC_NO_MOMENTUM
+    magic = _MAGICS[_Format(state.momentum.size > 0, state.uses_blake3)]
     header = _HEADER.pack(magic, state.fragment, state.version, state.anchor.size)
     return header, *(part.data.cast("B") for part in (state.anchor, state.momentum) if part.size)
 
@@ -120,14 +145,14 @@ def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) ->
     size is checked before the values are read.
     """
     view = memoryview(buffer).cast("B")
-    has_momentum = _has_momentum(view)  # the digest tells the two formats apart
-    num_bytes = packed_state_bytes(num_values, has_momentum)
+    form = _format_of(view)  # The digest tells the formats apart.
+    num_bytes = packed_state_bytes(num_values, form.has_momentum)
     if len(view) != num_bytes:
         raise PayloadError(
             f"a packed state of {len(view)} bytes; {num_values} values take {num_bytes}"
         )
     magic, got_fragment, version, count = _HEADER.unpack_from(view)
-    expected = _MAGIC if has_momentum else _MAGIC_NO_MOMENTUM
+    expected = _MAGICS[form]
     if (magic, got_fragment, count) != (expected, fragment, num_values):
         raise PayloadError(
             f"a packed state with header {magic!r}, fragment {got_fragment}, {count} values; "
@@ -136,12 +161,21 @@ def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) ->
     values = np.frombuffer(view, np.float32, offset=_HEADER.size)
     anchor = values[:num_values]
     momentum = values[num_values:]
-    state = make_state(fragment, version, anchor, momentum)
+    state = make_state(fragment, version, anchor, momentum, form.uses_blake3)
     if state.digest != digest:
         raise PayloadError(f"a packed state with digest {state.digest}; expected {digest}")
     check_finite(anchor, momentum)
     return state
 
 
-def _has_momentum(packed: Buffer) -> bool:
-    return bytes(packed[: len(_MAGIC)]) != _MAGIC_NO_MOMENTUM
+def _format_of(packed: Buffer) -> _Format:
+    """Returns the format that the magic names. `unpack_state` refuses an unknown magic."""
+    named = (form for form, magic in _MAGICS.items() if bytes(packed[: len(magic)]) == magic)
+    return next(named, _Format())
+
+
+def _blake3_of(values: Vector) -> bytes:
+    hasher = blake3()
+    for piece in pieces(values):
+        hasher.update(piece.data.cast("B"))
+    return hasher.digest()

@@ -108,6 +108,7 @@ class Replica:
         paced_inner_steps: int | None = None,
         allows_zero: bool = False,
         stores_momentum: bool = True,
+        uses_blake3: bool = False,
         density: float = DENSITY_DEFAULT,
         error_decay: float = 1.0,
         error_lookahead: float = 0.0,
@@ -142,6 +143,7 @@ class Replica:
         assert stores_momentum or outer_momentum == trend_decay == 0
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
+        self.uses_blake3 = uses_blake3
         self.is_sparse = is_sparse(wire)
         self.is_robust = is_robust
         self.scratch = Allocator()
@@ -172,7 +174,12 @@ class Replica:
         return held if len(held) == len(self._states) else None
 
     def put(self, state: FragmentState) -> None:
-        """Makes `state` the fragment's current state. Raises PayloadError if its size is wrong."""
+        """Makes `state` the fragment's current state. Raises as `check_format` does."""
+        self.check_format(state)
+        self._states[state.fragment] = state
+
+    def check_format(self, state: FragmentState) -> None:
+        """Raises PayloadError unless the state has the size and the hash function of this run."""
         size = self.fragments[state.fragment].size
         momentum_size = size if self.stores_momentum else 0
         if state.anchor.shape != (size,) or state.momentum.shape != (momentum_size,):
@@ -180,7 +187,8 @@ class Replica:
                 f"a state of {state.anchor.size} values for fragment {state.fragment}; "
                 f"expected {size}, {'with' if momentum_size else 'without'} momentum"
             )
-        self._states[state.fragment] = state
+        if state.uses_blake3 != self.uses_blake3:
+            raise PayloadError(f"a state of fragment {state.fragment} with another run's hash")
 
     def wire_of(self, fragment: int, density: float | None = None) -> WireFormat:
         """Returns the codec for the fragment's payloads at this density.
@@ -466,7 +474,7 @@ class Replica:
         self._check_norm(delta.norm / 2, base)
         if declared_norm is not None and not is_declared_norm(delta.norm, declared_norm):
             raise PayloadError(f"a merge of norm {delta.norm:g}; its record says {declared_norm:g}")
-        return make_state(fragment, base.version + 1, anchor, momentum)
+        return make_state(fragment, base.version + 1, anchor, momentum, self.uses_blake3)
 
     def _stepped(
         self, base: FragmentState, delta: EncodedVector, step: OuterStep
@@ -575,6 +583,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         paced_inner_steps=spec.sync.inner_steps if spec.sync.slack_steps else None,
         allows_zero=spec.traits.may_send_zero or spec.features.merges_zeros,
         stores_momentum=spec.stores_momentum,
+        uses_blake3=spec.features.uses_blake3,
         density=spec.sync.density,
         error_decay=spec.sync.error_decay,
         error_lookahead=spec.sync.error_lookahead,

@@ -27,7 +27,7 @@ def write_first_states(
     for fragment in plan_fragments(shapes, draft.sync.num_fragments, embeddings, buffers):
         tensors = [state[slot.name].detach().numpy() for slot in fragment.slots]
         anchor = np.concatenate(tensors, axis=None)
-        digest = write_genesis(directory, fragment.index, anchor, draft.stores_momentum)
+        digest = write_genesis(directory, fragment.index, anchor, draft)
         digests.append(digest)
     return GenesisSpec(
         num_parameters=sum(tensor.numel() for tensor in state.values()),

@@ -29,7 +29,7 @@ def write_first_states(request: FirstStatesRequest) -> list[int]:
     for fragment, signed_digest in zip(tensors.fragments, spec.genesis.state_digests, strict=True):
         anchor = np.empty(fragment.size, np.float32)
         tensors.read(fragment.index, anchor)
-        digest = write_genesis(files.base, fragment.index, anchor, spec.stores_momentum)
+        digest = write_genesis(files.base, fragment.index, anchor, spec)
         if digest != signed_digest:
             genesis_path(files.base, fragment.index).unlink()
             differing.append(fragment.index)

@@ -177,6 +177,7 @@ class CatchUpHandlers:
             state = unpack_state(data, fragment, size, digest)
             if state.version != info.version:  # The digest was offered under another version.
                 raise PayloadError(f"a state of v{state.version}; expected v{info.version}")
+            replica.check_format(state)
             checked.append(state)
 
         try:

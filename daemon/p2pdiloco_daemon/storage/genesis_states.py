@@ -48,11 +48,9 @@ def take_built(
         return None
 
 
-def write_genesis(
-    directory: Path, fragment: int, anchor: Vector, stores_momentum: bool = True
-) -> str:
+def write_genesis(directory: Path, fragment: int, anchor: Vector, spec: RunSpec) -> str:
     """Writes version 0 of a fragment, and returns the state's digest."""
-    state = genesis(fragment, anchor, stores_momentum)
+    state = genesis(fragment, anchor, spec.stores_momentum, spec.features.uses_blake3)
     path = genesis_path(directory, fragment)
     path.parent.mkdir(parents=True, exist_ok=True)
     write_whole(path, b"", state_parts(state))

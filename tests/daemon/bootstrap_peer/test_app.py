@@ -61,7 +61,7 @@ MEMBERS_ONLY = RELEASED.model_copy(update={"security": SecuritySpec(members_only
 def options_of(
     draft: RunSpec, directory: Path, manifest: Manifest | None = None
 ) -> BootstrapPeerOptions:
-    digests = (write_genesis(directory, 0, np.ones(8, np.float32)),)
+    digests = (write_genesis(directory, 0, np.ones(8, np.float32), draft),)
     tensors = (TensorLayout(name="w", shape=(8,)),)
     genesis = GenesisSpec(
         num_parameters=8, tensors=tensors, state_digests=digests, manifest=manifest

@@ -64,7 +64,7 @@ class GossipOuterStep:
     ) -> FragmentState:
         state = self._base(action)
         after = continuation.finish(_worker(state), local, self._settings.momentum)
-        return make_finite_state(action.fragment, action.version, after.start, after.momentum)
+        return make_finite_state(state, action.version, after.start, after.momentum)
 
     def cut(self, mix: MixId, local: Vector, partners: tuple[PeerId, ...]) -> Swap:
         """Encodes the outer gradient. We mix it as decoded, so that the whole group agrees."""
@@ -102,7 +102,7 @@ class GossipOuterStep:
         gradient = part.put(unmixed, mixed_part)
         rate = action.outer_learning_rate or settings.learning_rate
         after = finish_round(_worker(state), mixed, gradient, rate, settings.momentum)
-        finished = make_finite_state(p, action.version, after.start, after.momentum)
+        finished = make_finite_state(state, action.version, after.start, after.momentum)
         if error is not None:
             self._errors[p] = action.version, error
         return finished
@@ -142,7 +142,7 @@ class GossipOuterStep:
             settings.outer_parts[action.fragment],
             settings.mix_step,
         )
-        return make_finite_state(action.fragment, action.version, start, gossiped.momentum)
+        return make_finite_state(state, action.version, start, gossiped.momentum)
 
     def average(self, action: FinishRound) -> FragmentState:
         """Returns the mean of the last mix. Vectors add as decoded and in the order of names, so
@@ -160,7 +160,7 @@ class GossipOuterStep:
         for member in members:
             mean += decode(payloads[member], mean.size, wire)
         mean /= np.float32(len(members))
-        return make_finite_state(action.fragment, action.version, mean, np.zeros_like(mean))
+        return make_finite_state(state, action.version, mean, np.zeros_like(mean))
 
     def _with_error(self, mix: MixId, gradient: Vector) -> Vector:
         match self._errors.get(mix.fragment):
