@@ -85,6 +85,16 @@ def test_the_length_that_is_named_is_the_one_that_is_chosen_and_the_card_takes_t
     assert report.step.device == DEVICE
 
 
+def test_a_script_still_starts_a_run_for_the_others_unless_it_asks_for_the_node(
+    tmp_path: Path,
+) -> None:
+    report = check(tmp_path, OwnNode(is_unattended=True)).report
+    [warning] = [each for each in report.warnings if "only the other members will train" in each]
+    with pytest.raises(UserError, match="cannot train") as refusal:
+        check(tmp_path, OwnNode(is_unattended=True, is_required=True))
+    assert lengths_in(warning) == lengths_in(refusal.value) != []
+
+
 def test_an_owner_who_does_not_train_is_told_that_the_step_was_the_cpu_s(tmp_path: Path) -> None:
     report = check(tmp_path, None).report
     assert report.step.device == "cpu" and "are the CPU's, because" in "".join(report.warnings)
@@ -186,7 +196,7 @@ def test_train_chooses_a_length_and_resumes_with_it_when_less_is_free(
 def test_train_stops_before_the_invite_and_the_length_that_it_names_trains(
     train: Train, tmp_path: Path
 ) -> None:
-    said = output_of(train("--max-length", str(LENGTH)), exit_code=2)
+    said = output_of(train("--max-length", str(LENGTH), "--device", DEVICE), exit_code=2)
     assert not re.search(rf"{PREFIX}\S", said), "an invite was printed"
     [length] = lengths_in(said)
     output_of(train("--max-length", str(length)))

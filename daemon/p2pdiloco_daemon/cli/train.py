@@ -29,6 +29,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
 from p2pdiloco_daemon.cli import bootstrap, join
+from p2pdiloco_daemon.cli.drafting.column_questions import has_keyboard
 from p2pdiloco_daemon.cli.export import GGUF_TYPES, gguf_type
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.options.draft_flags import add_draft_options
@@ -265,6 +266,7 @@ def _own_node(arguments: argparse.Namespace, *, chooses_length: bool) -> OwnNode
         limit_bytes=limits.memory_bytes,
         num_threads=limits.threads,
         is_required=bool(_asked_of_node(arguments)),
+        is_unattended=not has_keyboard(),
         chooses_length=chooses_length,
     )
 

@@ -52,6 +52,8 @@ class OwnNode(BaseModel, frozen=True):
     """The value of `--threads`."""
     is_required: bool = False
     """Whether the owner has given any option for the node, and so expects it to train."""
+    is_unattended: bool = False
+    """Whether the command has no terminal, so that nobody could correct it."""
     chooses_length: bool = False
     """Whether the check may lower `data.sequence_length`, because the owner has given none."""
 

@@ -85,8 +85,9 @@ class OwnMachine:
         problem = f"{resources.shortage_text(shortage)}. {remedy}; or {ways}"
         if capacity.admits(spec):
             return [f"{resources.MAY_RUN_OUT}: {problem}"]
-        # An owner who has no GPU, and has asked nothing of the node, relies on the other members.
-        if self.options.device == "cpu" and not node.is_required:
+        # An owner without a GPU may rely on the other members, and so may a script.
+        may_rely_on_others = self.options.device == "cpu" or node.is_unattended
+        if may_rely_on_others and not node.is_required:
             return [f"only the other members will train: {problem}"]
         raise UserError(
             f"this machine cannot train: {problem}, or add --no-train to leave the training to the "
