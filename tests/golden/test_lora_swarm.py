@@ -21,7 +21,7 @@ from benchmarks.convergence.workloads import install
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.optim import replica, robust_merge
 from p2pdiloco.optim.merge_payload import merge_payload
-from p2pdiloco.optim.outer import outer_step
+from p2pdiloco.optim.outer import write_outer_step
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, EndSpec
 from p2pdiloco.spec.signed import SignedSpec
@@ -86,11 +86,11 @@ def test_the_swarm_reaches_its_known_loss(run: SampleRun, seed: int) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("factor", [0.0, -1.0, 0.5, 2.0])
 def test_an_outer_step_of_the_wrong_size_misses_that_loss(run: SampleRun, factor: float) -> None:
-    def wrong_step(anchor, momentum, delta, step):
+    def wrong_step(anchor, momentum, delta, step, out):
         scaled = replace(step, learning_rate=factor * step.learning_rate)
-        return outer_step(anchor, momentum, delta, scaled)
+        write_outer_step(anchor, momentum, delta, scaled, out)
 
-    with patch.object(replica, "outer_step", wrong_step):
+    with patch.object(replica, "write_outer_step", wrong_step):
         assert final_loss(run) != EXPECTED_LOSS
 
 
