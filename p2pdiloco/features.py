@@ -1,7 +1,7 @@
 """The features of a run, which follow from the versions in its signed spec.
 
 A run keeps the behaviour of the release that signed it, so that old and new nodes can train
-together. Only this module compares versions. All other code asks for a feature by name.
+together. Other code asks for a feature by name, instead of comparing versions.
 """
 
 from dataclasses import dataclass

@@ -41,21 +41,7 @@ from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 PROTOCOL_VERSION = 1
 """The protocol version of a run that uses no later feature. A node speaks its run's version."""
 PROTOCOL_VERSION_MAX = 11
-"""The newest protocol version that this release speaks. See also `p2pdiloco.features`.
-
-- Version 2 lets a run carry files.
-- Version 3 adds sparse payloads, adaptive rounds and two-stage merges.
-- Version 4 adds the owner's orders and robust merges.
-- Version 5 adds RL with end tokens, chats, and the owner's own tasks.
-- Version 6 adds rates that decay towards the end, and settings that follow the swarm.
-- Version 7 counts members by invite.
-- Version 8 adds a common start, the outer EMA, and the rules of 0.4.
-- Version 9 adds the rules of 0.5.
-- Version 10 adds the critical batch and the rules of 0.6.
-- Version 11 adds the rules of 0.7.
-
-The *rules* of a release are its way of timing the rounds, which a run selects with `sync.rules`.
-"""
+"""The newest protocol version that this release speaks. `spec/versions.py` says what needs it."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
 SIGHTINGS_MAX = 64

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from PIL import Image
+from tests.support.released_code import is_in_history, unpack_release
 
 from p2pdiloco.data.columns import Keys, exchange
 from p2pdiloco.data.reader import read_records
@@ -18,7 +19,6 @@ from p2pdiloco_daemon.cli.drafting.columns import settled_columns
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.cli.train_spec import spec_file_for
 from tests.integration.tiny_vlm import write_vlm
-from tests.support.released_code import is_in_history, unpack_release
 
 
 def lines(line: str, header: str = "") -> str:
