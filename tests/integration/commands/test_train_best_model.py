@@ -9,6 +9,8 @@ import pytest
 from benchmarks.finetuning.best_model import write_workload
 from tests.integration.commands.test_train import command, started
 
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
+
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
