@@ -434,6 +434,8 @@ def _sample_share(facts: Facts, costs: Costs) -> float:
     if not costs.standard_sample_s:  # A child loads the model each time, so less would save little.
         affordable = max(affordable, min(present, STANDARD_SAMPLE))
     if facts.has_curve:
+        # A new curve has only the time that is left.
+        affordable = min(affordable, curve_share(facts.left_s, standard_sample_s, facts.held_out))
         return affordable if affordable >= GROWTH_RATIO * present else present
     if not facts.has_base:
         return affordable

@@ -130,3 +130,10 @@ def test_a_short_run_on_short_examples_keeps_to_the_standard_sample() -> None:
     assert result_share(480, 13, held_out) == 1
     times = forecast_evaluations(300, 13, held_out)
     assert 0 < times.during_s < 0.08 * 300 and 2 * 13 < times.after_s < 3 * 13
+
+
+@pytest.mark.parametrize(("left_s", "sample_share"), [(100, 4), (3600, 16)])
+def test_a_curve_begins_anew_only_with_time_left_for_it(left_s: float, sample_share: int) -> None:
+    costs = Costs(elapsed_s=3600, spent_s=0, standard_sample_s=1)
+    facts = Facts(costs=costs, held_out=LONG_CHATS, left_s=left_s, has_base=True, has_curve=True)
+    assert next_evaluation(replace(facts, sample_share=4), NOW).sample_share == sample_share
