@@ -161,7 +161,7 @@ def measure(kind: str, seed: int) -> dict[str, Any]:
         write_workload(Path(folder), NUM_CHATS[kind], seed)
         curve, size = train(Path(folder), seed)
     print(kind, seed, flush=True)
-    if kind == "overfits":  # Halfway, the loss has risen by less than a nat.
+    if kind == "overfits":  # Halfway, the loss has risen by about a nat or less.
         halfway = by_each_rule(curve[: NUM_POINTS // 2], size)
         return {kind: by_each_rule(curve, size), "overfits, ended halfway": halfway}
     return {kind: by_each_rule(curve, size)}
