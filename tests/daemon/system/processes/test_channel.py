@@ -74,7 +74,7 @@ def test_every_field_is_a_kind_the_channel_checks() -> None:
     kinds = (*get_args(Command), *get_args(Message))
     types = {field.type for kind in kinds for field in dataclasses.fields(kind)}
     optional = {each | None for each in (int, bytes, tuple[float, float], tuple[float, int])}
-    assert types == {int, float, str, bool, bytes, *optional}
+    assert types == {int, float, str, bool, bytes, tuple[int, int, bool], *optional}
 
 
 @pytest.mark.parametrize(
