@@ -5,6 +5,7 @@ It declares the requests and replies of `draft_check`, `survey` and `gguf_check`
 
 import asyncio
 import signal
+import time
 from contextlib import suppress
 from pathlib import Path
 from types import NoneType
@@ -84,7 +85,7 @@ class CheckRequest(BaseModel):
     num_members: int = MEMBERS
     """The expected number of members, for which the report forecasts the run's duration."""
     hardware: Hardware = ANY_HARDWARE
-    began_at: float = Field(default_factory=lambda: psutil.Process().create_time())
+    began_at: float = Field(default_factory=time.time)
     """The Unix time of the owner's command, from which that forecast counts."""
 
 
@@ -136,6 +137,7 @@ def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> None:
 
 def check_draft(request: CheckRequest, forkserver: Forkserver | None = None) -> Checked:
     """Builds and tests the run in a child process. Raises UserError if it cannot be trained."""
+    request = request.model_copy(update={"began_at": psutil.Process().create_time()})
     try:
         with interruptible(), queuing_children():
             check = call_in_child(DRAFT_CHECK, request, forkserver=forkserver, shares_stderr=True)

@@ -1,12 +1,15 @@
-"""A draft reaches the child that fits it to the data, although its recipe is not applied yet."""
+"""What the children of the preflight check receive from the command."""
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
+import psutil
 import pytest
 
-from p2pdiloco.spec import DEFAULTS
+from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.preflight.launch import SurveyRequest
+from p2pdiloco_daemon.preflight import launch
+from p2pdiloco_daemon.preflight.launch import CheckRequest, SurveyRequest
 from p2pdiloco_daemon.system.processes.call import _decode, _encode
 
 
@@ -22,3 +25,14 @@ def test_a_key_that_only_fits_with_the_recipe_reaches_the_survey(tmp_path: Path,
 
     assert arrived == request
     assert arrived.draft.sync.model_fields_set == request.draft.sync.model_fields_set
+
+
+def test_the_check_is_told_when_the_command_began(monkeypatch: pytest.MonkeyPatch) -> None:
+    call_in_child = AsyncMock()
+    monkeypatch.setattr(launch, "call_in_child", call_in_child)
+    launch.check_draft(CheckRequest(draft=RunSpec(name="run"), directory=Path()))
+    _, request = call_in_child.call_args.args
+
+    arrived = _decode(CheckRequest, _encode(CheckRequest, request, exclude_unset=True))
+
+    assert arrived.began_at == pytest.approx(psutil.Process().create_time(), abs=1)
