@@ -2,7 +2,8 @@
 
 A learner stops training while it evaluates, so its evaluations share a *budget*, which is a share
 of the time since its first step. An evaluation that can wait starts only once the budget covers it,
-so the share is kept whenever the run ends.
+so the share is kept whenever the run ends. Only a long run with a known end borrows from its later
+budget, so that a large sample does not delay its first results.
 
 The evaluations of the merged model during a run are the *points* of its *curve*, and the *base* is
 the model before training. A *check* evaluates unwitnessed work, which is merges that no second
@@ -19,7 +20,7 @@ the owner's node, which is then *lent*, or else evaluates in a *child* process.
 
 import enum
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 SHORT_RUN_S = 420.0
@@ -37,6 +38,10 @@ LONG_RUN_SHARE = 0.04
 We plan for four fifths of that, to leave a margin for an evaluation that takes longer than the
 last.
 """
+BORROWING_RUN_S = 2 * LONG_RUN_S
+"""A run must be expected to last this long to borrow, since early estimates are often too high."""
+BORROWED_EVALUATIONS = 3
+"""A run borrows for the base and two points."""
 FORWARD_SHARE = 0.5
 """The cost of evaluating a token, relative to training on it. Without an adapter it is a third."""
 CHILD_START_S = 10.0
@@ -54,6 +59,10 @@ That is as many as early stopping can count.
 """
 PAUSE_S_MAX = 60.0
 """A sample grows only until it pauses a learner this long, since merges and checks wait for it."""
+CHILD_POINT_S_MAX = 4 * PAUSE_S_MAX
+"""A child gives up a sample that has grown for a faster learner, if it needs longer than this."""
+RESULT_S_MAX = 1200.0
+"""A result's sample grows only until a model takes this long, which covers 256 chats of 4 s."""
 RESULT_EXAMPLES_MIN = 16
 """A result uses at least this many examples if the run has them, however long that takes."""
 RESULT_SHARE_MIN = 0.01
@@ -76,6 +85,8 @@ CORRECTION_RATIO = 1.5
 """The base is evaluated again if its time shows that the sample's size is off by this factor."""
 GROWTH_RATIO = 4.0
 """A curve begins anew once the run can afford a sample this much larger, as after an extension."""
+LAST_GROWTH_RATIO = 2.0
+"""This is enough for the step that takes a run without an end to its largest sample."""
 
 POINT_PERIOD_S = 60.0
 POINT_PROGRESS = 0.1
@@ -190,7 +201,10 @@ class Facts:
     """None while the learner that will evaluate is starting."""
     held_out: HeldOutSize = UNKNOWN_SIZE
     child_sample_s: float = 0.0
-    """The time of the standard sample in a child that has loaded the model, or 0 if unknown."""
+    """The time of the standard sample in a child that has loaded the model.
+
+    It is 0 if the time is unknown, or if a learner evaluates.
+    """
     result_share: float = STANDARD_SAMPLE
     """The sample of the final result. It matters only once the run has ended."""
     is_check_waiting: bool = False
@@ -286,14 +300,18 @@ def next_evaluation(facts: Facts, now: float) -> Decision:
     """
     if facts.is_check_waiting:
         return Decision(Job.CHECK, "unwitnessed work waits for its check")
+    is_too_large = is_too_large_for_child(facts.sample_share, facts.child_sample_s)
     if facts.lacks_result:
         # This share is only for the curve's last point, which must match the earlier ones.
-        last_point = facts.sample_share if facts.has_curve else facts.result_share
+        continues_curve = facts.has_curve and not is_too_large
+        last_point = facts.sample_share if continues_curve else facts.result_share
         return Decision(Job.FINAL, "the run has ended", last_point)
     if facts.costs is None:
         return Decision(None, "this machine's learner is starting")
     if facts.may_prepare:
         return Decision(Job.PREPARATION, "the learner is idle, so it prepares the final result")
+    if is_too_large:
+        return _smaller_curve(facts, facts.costs, now)
     if facts.is_rolled_back and facts.has_new_model:
         return Decision(Job.CURVE, "the owner has ordered a rollback", facts.sample_share)
     wanted = _wanted_evaluation(facts, facts.costs, now)
@@ -349,8 +367,13 @@ def result_share(run_s: float, standard_sample_s: float, held_out: HeldOutSize) 
     if not standard_sample_s:
         return held_out.least_result_share
     share_of_time = max(RESULT_SHARE_MIN, RESULT_SHARE_MAX * min(1.0, run_s / UNATTENDED_RUN_S))
-    affordable = held_out.rounded(share_of_time * run_s / standard_sample_s)
+    affordable = held_out.rounded(min(RESULT_S_MAX, share_of_time * run_s) / standard_sample_s)
     return max(held_out.least_result_share, affordable)
+
+
+def is_too_large_for_child(sample_share: float, child_sample_s: float) -> bool:
+    """Returns whether a child is too slow to continue a curve on this sample."""
+    return sample_share > STANDARD_SAMPLE and sample_share * child_sample_s > CHILD_POINT_S_MAX
 
 
 def longest_pause_share(standard_sample_s: float) -> float:
@@ -398,6 +421,21 @@ def _up_to(limit: float, sample_share: float) -> float:
     return limit if sample_share >= SAMPLE_SHARE_MAX * limit else sample_share
 
 
+def _smaller_curve(facts: Facts, costs: Costs, now: float) -> Decision:
+    """Begins a curve that the child can keep up, unless the learner may soon be back.
+
+    The child waits for as long as one point would have taken it, so a short pause keeps the curve.
+    """
+    if costs.elapsed_s < facts.sample_share * facts.child_sample_s:
+        return Decision(None, "the curve's sample takes too long without this machine's learner")
+    if not facts.has_new_model:
+        return Decision(None, "there is no new merged model")
+    if now < facts.last_point_at + POINT_PERIOD_S:
+        return Decision(None, "the last evaluation is recent")
+    sample_share = facts.held_out.rounded(longest_pause_share(facts.child_sample_s))
+    return Decision(Job.CURVE, "the child process needs a smaller sample", sample_share)
+
+
 def _wanted_evaluation(facts: Facts, costs: Costs, now: float) -> Decision:
     """Returns the evaluation that is due, whether or not the budget covers it."""
     sample_share = _sample_share(facts, costs)
@@ -415,10 +453,26 @@ def _wanted_evaluation(facts: Facts, costs: Costs, now: float) -> Decision:
 
 def _is_paid_for(wanted: Decision, facts: Facts, costs: Costs) -> bool:
     """Returns whether the budget covers the wanted evaluation."""
-    if wanted.job is Job.BASE and costs.elapsed_s < EARLY_S:
-        return costs.affords(wanted.sample_share, SHORT_RUN_SHARE)
     run_s = math.inf if facts.left_s is None else costs.elapsed_s + facts.left_s
-    return costs.affords(wanted.sample_share, time_share(run_s))
+    is_early_base = wanted.job is Job.BASE and costs.elapsed_s < EARLY_S
+    share_of_time = SHORT_RUN_SHARE if is_early_base else time_share(run_s)
+    due_s = costs.spent_s - _borrowed_s(wanted.sample_share, run_s, costs)
+    return replace(costs, spent_s=due_s).affords(wanted.sample_share, share_of_time)
+
+
+def _borrowed_s(sample_share: float, run_s: float, costs: Costs) -> float:
+    """Returns how far the next evaluation may overdraw the budget, which falls to 0 at the end.
+
+    The loan covers what the first evaluations cost beyond the standard sample.
+    """
+    if not BORROWING_RUN_S <= run_s < math.inf:
+        return 0.0
+    extra_s = max(0.0, sample_share - STANDARD_SAMPLE) * costs.standard_sample_s
+    # A curve with few points must not spend most of them at its start.
+    each_s = min(extra_s, LONG_RUN_SHARE * run_s / AMPLE_EVALUATIONS)
+    loan_s = BORROWED_EVALUATIONS * each_s * (1 - costs.elapsed_s / run_s)
+    # The base still waits until a standard sample is paid for, while the speeds settle.
+    return min(loan_s, costs.spent_s + extra_s)
 
 
 def _sample_share(facts: Facts, costs: Costs) -> float:
@@ -430,13 +484,19 @@ def _sample_share(facts: Facts, costs: Costs) -> float:
     standard_sample_s = costs.standard_sample_s or facts.child_sample_s
     if facts.left_s is None or not standard_sample_s:
         return present
-    affordable = curve_share(costs.elapsed_s + facts.left_s, standard_sample_s, facts.held_out)
+    has_end = math.isfinite(facts.left_s)
+    run_s = costs.elapsed_s + facts.left_s if has_end else max(LONG_RUN_S, costs.elapsed_s)
+    affordable = curve_share(run_s, standard_sample_s, facts.held_out)
+    if not has_end:
+        affordable = max(affordable, STANDARD_SAMPLE)
     if not costs.standard_sample_s:  # A child loads the model each time, so less would save little.
         affordable = max(affordable, min(present, STANDARD_SAMPLE))
     if facts.has_curve:
         # A new curve has only the time that is left.
-        affordable = min(affordable, curve_share(facts.left_s, standard_sample_s, facts.held_out))
-        return affordable if affordable >= GROWTH_RATIO * present else present
+        largest = curve_share(facts.left_s, standard_sample_s, facts.held_out)
+        affordable = min(affordable, largest)
+        ratio = LAST_GROWTH_RATIO if not has_end and affordable == largest else GROWTH_RATIO
+        return affordable if affordable >= ratio * present else present
     if not facts.has_base:
         return affordable
     # Only the base has been evaluated, so the size can still be corrected, but only once.

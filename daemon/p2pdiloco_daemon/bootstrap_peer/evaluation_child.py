@@ -279,6 +279,7 @@ def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None
     report(found)
     # The findings so far are sent again as heartbeats, which the parent's watchdog waits for.
     with heartbeats(lambda: report(found)):
+        found = found._replace(held_out=UNKNOWN_SIZE if model is None else task.held_out_size())
         began_at = time.monotonic()
         if request.has_anchors:
             sizes = [fragment.size for fragment in fragments_of(signed.spec)]
@@ -291,9 +292,7 @@ def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None
         num_losses = request.has_anchors + request.wanted.base
         if num_losses and model is not None:
             each_s = (time.monotonic() - began_at) / num_losses
-            found = found._replace(
-                held_out=task.held_out_size(), standard_sample_s=each_s / found.sample_share
-            )
+            found = found._replace(standard_sample_s=each_s / found.sample_share)
         if request.wanted.samples and request.has_anchors and model is not None:
             set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
             before = answers_of(task, model)

@@ -21,11 +21,13 @@ from typing import NamedTuple, Protocol
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
+    STANDARD_SAMPLE,
     Costs,
     Decision,
     Facts,
     HeldOutSize,
     Job,
+    is_too_large_for_child,
     longest_pause_share,
     next_evaluation,
     result_share,
@@ -77,6 +79,10 @@ class _Interrupted(Exception):
     """A child process was ended, because an urgent evaluation needs its memory."""
 
 
+class _LearnerLeft(Exception):
+    """The learner for which a sample was chosen has gone, so the schedule must choose again."""
+
+
 class EvaluationLoop:
     """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses."""
 
@@ -100,8 +106,9 @@ class EvaluationLoop:
         self._child_spent_s = 0.0
         self._was_interrupted = False
         self._last_costs = Costs(elapsed_s=0.0, spent_s=0.0, standard_sample_s=0.0)
-        self._result_shares: dict[HeldOutSize, float] = {}
-        """The last choice of the result's sample, by the size of the data that was known then."""
+        self._is_planned_for_learner = False
+        self._result_shares: dict[tuple[HeldOutSize, bool, bool], float] = {}
+        """The last choice of the result's sample, by what was known of the data and executor."""
 
     async def check(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates unwitnessed work ahead of all other jobs. Returns None if this machine
@@ -125,8 +132,9 @@ class EvaluationLoop:
             await self._pause()
             self._evaluator.tend_best_model()
             self._note_speed()
-            self._count_time_of_child(_now() - polled_at)
+            self._count_time(_now() - polled_at)
             polled_at = _now()
+            self._is_planned_for_learner = not self._executors.uses_child
             costs = await self._costs()
             self._last_costs = costs or self._last_costs
             decision = next_evaluation(self._facts(costs), _now())
@@ -136,6 +144,8 @@ class EvaluationLoop:
             except _Interrupted:
                 logger.info("the evaluation is put off for a more urgent one")
                 self._was_interrupted = True
+            except _LearnerLeft:
+                logger.info("the evaluation is planned again, without this machine's learner")
 
     async def _pause(self) -> None:
         """Waits for the next poll or a wake-up. It does not wait while a check is queued."""
@@ -145,8 +155,10 @@ class EvaluationLoop:
                     await self._wake_up.wait()
         self._wake_up.clear()
 
-    def _count_time_of_child(self, seconds: float) -> None:
-        """Adds to the time that earns the child its budget, once the run has begun."""
+    def _count_time(self, seconds: float) -> None:
+        """Adds to the run's length, and to the time that earns the child its budget."""
+        if self._is_training() and not self._node.state.awaits_start:
+            self._evaluator.trained_s += seconds
         has_begun = self._is_training() or self._node.strategy.tokens_merged > 0
         if self._executors.uses_child and has_begun:
             self._child_elapsed_s += seconds
@@ -165,7 +177,7 @@ class EvaluationLoop:
         return Facts(
             costs=costs,
             held_out=self._executors.held_out,
-            child_sample_s=self._executors.child_sample_s,
+            child_sample_s=self._child_sample_s(),
             result_share=self._result_share(),
             is_check_waiting=bool(self._checks),
             lacks_result=node.condition is Condition.FINISHED and not evaluator.is_up_to_date,
@@ -183,21 +195,28 @@ class EvaluationLoop:
             progress=new_tokens / (node.state.end_tokens or math.inf),
         )
 
-    def _result_share(self) -> float:
-        """Returns the sample of the result, which is never smaller than that of the curve.
+    def _child_sample_s(self) -> float:
+        return self._executors.child_sample_s if self._executors.uses_child else 0.0
 
-        The choice is kept while the run ends, so that the base can be evaluated in advance.
+    def _result_share(self) -> float:
+        """Returns the sample of the result, which is at least that of a curve that can go on.
+
+        The choice is kept while the run ends, so that the base can be evaluated in advance. It is
+        made again for another executor, and once the speed or the data's size becomes known.
         """
         node = self._node
         held_out = self._executors.held_out
         is_ending = node.state.end.is_drained or node.condition is Condition.FINISHED
-        if not is_ending or held_out not in self._result_shares:
-            # The elapsed time begins anew at a restart, while the merged tokens do not.
-            merged_s = node.strategy.tokens_merged / fmean(self._speeds) if self._speeds else 0.0
-            run_s = max(self._last_costs.elapsed_s, merged_s)
-            sample_s = self._last_costs.standard_sample_s or self._executors.child_sample_s
-            self._result_shares = {held_out: result_share(run_s, sample_s, held_out)}
-        return max(self._result_shares[held_out], self._evaluator.scores.sample_share)
+        uses_child = self._executors.uses_child
+        sample_s = self._child_sample_s() if uses_child else self._last_costs.standard_sample_s
+        known = (held_out, uses_child, sample_s > 0)
+        if not is_ending or known not in self._result_shares:
+            run_s = max(self._last_costs.elapsed_s, self._evaluator.trained_s)
+            self._result_shares = {known: result_share(run_s, sample_s, held_out)}
+        on_curve = self._evaluator.scores.sample_share
+        if is_too_large_for_child(on_curve, self._child_sample_s()):
+            return self._result_shares[known]
+        return max(self._result_shares[known], on_curve)
 
     def _preparations(self) -> list[EvaluationOptions]:
         """Returns the work on the base that an idle learner can do ahead of the final result.
@@ -250,12 +269,18 @@ class EvaluationLoop:
         return max(0, end_tokens - self._node.strategy.tokens_merged) / fmean(self._speeds)
 
     async def _carry_out(self, decision: Decision) -> None:
+        if decision.job in (Job.FINAL, Job.BASE, Job.CURVE) and self._must_time_child():
+            wanted = EvaluationOptions(base=True, is_urgent=decision.job.is_urgent)
+            with suppress(*Expected):  # The job itself then meets the failure, and reports it.
+                await self._evaluate_interruptibly((), wanted)
+            if self._child_sample_s():
+                return  # The schedule decides again, with the child's speed.
         match decision.job:
             case Job.CHECK:
                 await self._answer(self._checks.popleft())
             case Job.FINAL:
                 await self._evaluator.evaluate_final(
-                    self._evaluate_interruptibly, decision.sample_share, self._result_share
+                    self._evaluate_for_result, decision.sample_share, self._result_share
                 )
             case Job.BASE:
                 await self._add_base(decision.sample_share)
@@ -263,6 +288,11 @@ class EvaluationLoop:
                 await self._add_point(decision.sample_share)
             case Job.PREPARATION:
                 await self._prepare()
+
+    def _must_time_child(self) -> bool:
+        """Whether a child of unknown speed would get a sample that has grown."""
+        has_grown = self._evaluator.scores.sample_share > STANDARD_SAMPLE
+        return has_grown and self._executors.uses_child and not self._child_sample_s()
 
     async def _prepare(self) -> None:
         """Tries the next preparation once. If it fails, the final evaluation repeats and reports
@@ -306,6 +336,29 @@ class EvaluationLoop:
         self._last_point_tokens = tokens
         self._last_point_epoch = epoch
 
+    async def _evaluate_for_result(
+        self, anchors: Sequence[Vector], wanted: EvaluationOptions
+    ) -> Findings:
+        """Evaluates the anchors, and notes the speed, which a restarted learner did not know."""
+        findings = await self._evaluate_interruptibly(anchors, wanted)
+        self._last_costs = await self._costs() or self._last_costs
+        return findings
+
+    async def _evaluate_in_learner(
+        self, anchors: Sequence[Vector], wanted: EvaluationOptions
+    ) -> Findings:
+        """Evaluates the anchors, and raises `_LearnerLeft` if a child would take them over."""
+        work = asyncio.create_task(self._executors.evaluate(anchors, wanted))
+        try:
+            while not work.done():
+                if self._executors.uses_child:
+                    raise _LearnerLeft
+                await asyncio.wait((work,), timeout=POLL_S)
+            return work.result()
+        finally:
+            if work.cancel():
+                await asyncio.wait((work,))
+
     async def _evaluate_interruptibly(
         self, anchors: Sequence[Vector], wanted: EvaluationOptions
     ) -> Findings:
@@ -317,6 +370,8 @@ class EvaluationLoop:
         if self._was_interrupted:
             self._was_interrupted = False
             wanted = wanted._replace(is_urgent=True)
+        if self._is_planned_for_learner and wanted.sample_share > STANDARD_SAMPLE:
+            return await self._evaluate_in_learner(anchors, wanted)
         if wanted.is_urgent or not self._executors.uses_child:
             return await self._executors.evaluate(anchors, wanted)
         work = asyncio.create_task(self._executors.evaluate(anchors, wanted))

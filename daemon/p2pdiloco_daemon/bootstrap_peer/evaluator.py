@@ -24,6 +24,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.early_stopping import (
+    Evaluated,
     evaluations_since,
     is_clearly_better,
     may_have_improved,
@@ -93,6 +94,8 @@ class Evaluator:
         self._curves = curves
         self._path = directory / SCORES_FILE
         self._scores = read_scores(directory)
+        self.trained_s = self._scores.trained_s
+        """How long this peer has seen members train. The loop adds to it, and results save it."""
         # The best model and the kept states divide one share of the disk's write budget.
         share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
         self._keeper = BestKeeper(directory, storage, share)
@@ -188,7 +191,7 @@ class Evaluator:
         return self._node.state.epoch, sum(state.version for state in states)
 
     def _compare_with_best(
-        self, states: Sequence[FragmentState], best: ScoredModel | None, last: HeldOutScore
+        self, states: Sequence[FragmentState], best: ScoredModel | None, last: Evaluated
     ) -> None:
         """Records for `export` if the best model is clearly better than the model in `states`.
 
@@ -252,17 +255,23 @@ class Evaluator:
 
         One evaluation serves both purposes unless `result_share` gives a larger sample. It is asked
         again afterwards, since a peer's first evaluation tells it how many examples there are.
+        Only the result's sample can have an earlier model exported in place of a finite final one.
         """
         self._is_concluding = True
         try:
             is_result = sample_share >= result_share()
             await self._evaluate(evaluate, self._options(sample_share)._replace(samples=is_result))
             states = self._held_states()
-            if sample_share < result_share() and self._is_evaluated(states):
-                try:
-                    await self._evaluate_result(states, evaluate, result_share())
-                except Expected as error:
-                    self._record_failure(states, error)
+            newest = self._scores.newest
+            if not (newest and self._is_evaluated(states)):
+                return
+            if newest.sample_share >= result_share():
+                self._compare_with_best(states, self.best, newest)
+                return
+            try:
+                await self._evaluate_result(states, evaluate, result_share())
+            except Expected as error:
+                self._record_failure(states, error)
         finally:
             self._is_concluding = False
 
@@ -319,6 +328,7 @@ class Evaluator:
 
     def _record(self, scores: Scores, tokens: int, score: HeldOutScore) -> None:
         """Adopts `scores` and saves them, and adds the new result to the TensorBoard curves."""
+        scores = scores.model_copy(update={"trained_s": self.trained_s})
         self._scores = scores.with_precision(score, self._scores)
         disk = self._storage.disk
         disk.save("scores", write_model, self._path, self._scores)
@@ -373,9 +383,6 @@ class Evaluator:
         self.problem = None
         self._compared_digests = scored.digests if wanted.samples else ()
         self._record(scores, tokens, score)
-        # A part of the standard sample is too little evidence for exporting another model.
-        if scored.sample_share >= STANDARD_SAMPLE:
-            self._compare_with_best(states, self.best, score)
         self._log(scored)
 
     async def _anchors_of(self, states: Sequence[FragmentState]) -> tuple[list[Vector], bool]:
@@ -405,6 +412,10 @@ class Evaluator:
         """
         newest = self._scores.newest
         assert newest
+        # Without answers the result counts as missing, so an interrupted one is begun again.
+        self._compared_digests = ()
+        self._scores = self._scores.model_copy(update={"samples": None})
+        self._storage.disk.save("scores", write_model, self._path, self._scores)
         anchors, _ = await self._anchors_of(states)
         wanted = self._options(sample_share)._replace(base=True, samples=True)
         findings = await evaluate(anchors, wanted)

@@ -17,6 +17,7 @@ import math
 import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from enum import Enum
 from pathlib import Path
 from typing import TypeVar
@@ -141,7 +142,8 @@ class OwnLearner:
         if costs is None:
             # A node of 0.5.0 or earlier keeps its own budget, and says BUSY while that is spent.
             return Costs(0.0 if self._is_busy else math.inf, spent_s=0.0, standard_sample_s=0.0)
-        return costs
+        # A learner that was restarted after the last step keeps no account of its evaluations.
+        return replace(costs, standard_sample_s=costs.standard_sample_s or self._check_s)
 
     async def _ask_for_size(self) -> None:
         held_out = await self._reply_to(Request.SIZE, [HeldOutSize])

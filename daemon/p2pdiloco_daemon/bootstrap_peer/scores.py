@@ -47,6 +47,8 @@ class Scores(BaseModel, frozen=True):
     """The result on a larger sample, if `newest` was final and the run had time for one."""
     inconclusive: tuple[int, ...] = ()
     """The tokens of the curve's points that may be better than the best model before them."""
+    trained_s: float = 0.0
+    """How long the peer had seen members train at the last evaluation. It sizes the result."""
 
     def on_sample(self, sample_share: float) -> "Scores":
         """Returns these results if they are of this sample, and otherwise empty ones."""

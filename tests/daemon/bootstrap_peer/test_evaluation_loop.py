@@ -16,6 +16,7 @@ from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
     FORWARD_SHARE,
+    RESULT_S_MAX,
     UNKNOWN_SIZE,
     Costs,
     HeldOutSize,
@@ -34,6 +35,7 @@ from p2pdiloco_daemon.bootstrap_peer.evaluation_loop import EvaluationLoop
 from p2pdiloco_daemon.bootstrap_peer.evaluator import Evaluator
 from p2pdiloco_daemon.bootstrap_peer.scores import Scores, read_scores
 from p2pdiloco_daemon.learner.messages import HeldOutScore
+from p2pdiloco_daemon.status.progress_line import losses_of
 from tests.daemon.bootstrap_peer.test_evaluator import BASE_LOSS, SAMPLES, Run
 
 STEP_S = 2.0
@@ -302,6 +304,68 @@ def test_a_rise_within_the_noise_uses_up_no_patience(
     chats.spread = spread
     chats.train([*np.linspace(1.0, 0.99, 50), *[1.05] * 100], ends=False)
     assert bool(chats.follow([]).num_evaluations_since_best) == is_counted
+
+
+def finish(run: TrainingRun, within_s: float) -> Evaluator:
+    """Restarts the peer and its learner after the last merge, when the members have gone."""
+    run.node.condition = Condition.FINISHED
+    run.members = []
+    run.account = TimeAccount()
+    run.held_out = UNKNOWN_SIZE
+    return run.play(lambda *_: asyncio.sleep(within_s))
+
+
+def test_only_a_complete_result_has_an_earlier_model_exported(chats: LongChats) -> None:
+    chats.train([1.0] * 150 + [5.0] * 150, ends=False)
+    interrupted = finish(chats, within_s=20)
+    assert interrupted.scores.newest.tokens == chats.node.strategy.tokens_merged
+    assert interrupted.scores.sample_share >= 1
+    assert read_scores(chats.directory).beaten is None
+    assert "on 16 examples" in finish(chats, within_s=200).status().earlier_model
+
+
+def test_a_restart_at_the_end_does_not_shrink_the_result(chats: LongChats) -> None:
+    chats.train(falling(1800), ends=False)
+    assert finish(chats, within_s=600).status().num_examples == 100
+
+
+def test_the_tokens_of_a_friend_who_has_left_do_not_lengthen_the_result(chats: LongChats) -> None:
+    chats.node.strategy.tokens_merged = 10**7
+    assert chats.train(falling(150)).status().num_examples == 16
+
+
+def test_the_bar_the_page_and_the_summary_end_with_the_same_figures(chats: LongChats) -> None:
+    page = chats.train(falling(150)).status()
+    assert (page.base_loss, page.loss, page.num_examples) == (9, 2, 16)
+    assert page.comparison.endswith("9.0000 before training, 2.0000 after, on 16 examples")
+    status = SimpleNamespace(
+        overview=SimpleNamespace(evaluation=page), run=SimpleNamespace(scored_on="held-out")
+    )
+    assert list(losses_of(status)) == ["held-out loss 2.000 on 16 examples"]
+
+
+@pytest.mark.parametrize("leaves_after_s", [0, 1.5], ids=["before the result", "during it"])
+def test_a_slow_child_does_not_inherit_the_sample_of_a_fast_learner(
+    chats: LongChats, leaves_after_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def evaluate(anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        await asyncio.sleep(3)
+        chats.standard_sample_s = 100.0
+        findings = await LongChats.evaluate(chats, anchors, wanted._replace(is_final=True))
+        chats.child_sample_s = chats.standard_sample_s
+        return findings
+
+    async def leave(*_: object) -> None:
+        await asyncio.sleep(leaves_after_s)
+        chats.uses_child = True
+        await asyncio.sleep(3 * RESULT_S_MAX)
+
+    chats.standard_sample_s = 0.01
+    assert chats.train([1.0] * 75 + [5.0] * 75, ends=False).status().curve_num_examples == 100
+    monkeypatch.setattr(chats, "evaluate", evaluate)
+    chats.node.condition = Condition.FINISHED
+    status = chats.play(leave).status()
+    assert status.comparison.endswith("5.0000 after, on 16 examples") and status.earlier_model
 
 
 def test_scores_of_0_6_open() -> None:

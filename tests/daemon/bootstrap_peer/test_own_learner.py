@@ -188,6 +188,15 @@ def test_the_node_tells_its_costs_and_evaluates_the_part_that_is_asked_for(play:
     play(scene)
 
 
+def test_one_evaluation_gives_the_speed_of_a_learner_without_steps(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node():
+            await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=2.0))
+            assert (await machine.own.learner_costs()).standard_sample_s == 1.5
+
+    play(scene)
+
+
 def test_the_beats_tell_a_released_bootstrap_peer_when_the_budget_covers_a_score(
     play: Play,
 ) -> None:

@@ -1,5 +1,6 @@
 """One order of priority decides all evaluations, and only scores of one sample are compared."""
 
+import math
 from dataclasses import replace
 
 import pytest
@@ -137,3 +138,53 @@ def test_a_curve_begins_anew_only_with_time_left_for_it(left_s: float, sample_sh
     costs = Costs(elapsed_s=3600, spent_s=0, standard_sample_s=1)
     facts = Facts(costs=costs, held_out=LONG_CHATS, left_s=left_s, has_base=True, has_curve=True)
     assert next_evaluation(replace(facts, sample_share=4), NOW).sample_share == sample_share
+
+
+NIGHT_S = 8 * 3600
+
+
+def schedule(run_s: int, has_end: bool = True) -> list[tuple[int, float]]:
+    """Returns the start and the sample of each evaluation in a run on long chats."""
+    evaluations = []
+    facts = Facts(costs=None, held_out=LONG_CHATS)
+    spent_s = 0.0
+    for now in range(0, run_s, 10):
+        left_s = run_s - now if has_end else math.inf
+        facts = replace(facts, costs=Costs(now, spent_s, CHAT_S), left_s=left_s)
+        job, _, share = next_evaluation(facts, now)
+        if job and now >= facts.last_point_at:
+            evaluations.append((now, share))
+            spent_s += share * CHAT_S
+            facts = replace(
+                facts,
+                sample_share=share,
+                has_base=True,
+                has_curve=job is Job.CURVE,
+                last_point_at=now + share * CHAT_S,
+            )
+    return evaluations
+
+
+@pytest.mark.parametrize("has_end", [True, False])
+def test_a_night_gets_its_first_results_early_and_keeps_to_its_budget(has_end: bool) -> None:
+    times, shares = zip(*schedule(NIGHT_S, has_end), strict=True)
+    assert times[0] <= 60 and times[1] <= 200 and times[-1] > 0.9 * NIGHT_S
+    assert sorted(set(shares)) == ([15] if has_end else [1, 4, 15])
+    assert sum(shares) * CHAT_S <= 0.04 * NIGHT_S
+
+
+def test_a_short_run_borrows_nothing() -> None:
+    facts = Facts(costs=Costs(10, spent_s=0, standard_sample_s=0.2), held_out=LONG_CHATS)
+    assert next_evaluation(replace(facts, left_s=580), NOW).job is None
+    assert next_evaluation(replace(facts, left_s=3600), NOW).job is Job.BASE
+
+
+def test_a_slow_machine_does_not_spend_hours_on_the_result_of_a_night() -> None:
+    assert result_share(NIGHT_S, 60, LONG_CHATS) == 20
+
+
+def test_a_slow_child_waits_for_the_learner_before_it_begins_a_smaller_curve() -> None:
+    facts = Facts(costs=Costs(100, 0, 0), held_out=LONG_CHATS, child_sample_s=30, sample_share=15)
+    assert "without this machine's learner" in next_evaluation(facts, NOW).reason
+    later = next_evaluation(replace(facts, costs=Costs(450, 0, 0)), NOW)
+    assert (later.job, later.sample_share) == (Job.CURVE, 2)
