@@ -2,7 +2,7 @@
 
 People ignore secrets and installed packages, but also the data itself, because it is large. So an
 ignored file is left out, with two exceptions. What the owner names is read. And if no data would be
-left, the rule that hides the data is waived, while all other rules still hold.
+left in any of the paths, the rule that hides the data is waived, while all other rules still hold.
 """
 
 import os
@@ -13,6 +13,7 @@ from pathlib import Path
 
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
+from p2pdiloco.files.by_products import WORKBOOK, by_products
 from p2pdiloco.files.exclusions import TABLE_ENDINGS
 from p2pdiloco.files.gitignore import IgnoreRules, Rule
 
@@ -20,9 +21,21 @@ IGNORED = "ignored by git (.gitignore); name it in --data (data.paths) to train 
 
 _NAMED = "git ignores this (.gitignore), but it is trained on because it is named"
 _UNREADABLE = "these ignore rules cannot be read, so the files that they name are not left out"
+_MOSTLY_IGNORED = (
+    "git ignores most of what looks like data (.gitignore), so that is not trained on; to train on "
+    "it, name its files in --data (data.paths)"
+)
 
-_ROW_ENDINGS = (TABLE_ENDINGS - {".json", ".zip"}) | {".xlsx"}
-"""The endings that nearly always mean data. JSON is as often a program's settings."""
+_OTHER_TEXT_WEIGHT = 0.01
+"""What a byte counts in a file without a data ending. A build's output then weighs less than the
+data, and a corpus of source code still weighs more than a JSON file of settings."""
+_NEVER_DATA = re.compile(
+    r"venv|node_modules|site-packages|.*\.env"
+    r"|(.*[-_. ])?(secret|password|credential|api[-_]?key)s?(\.\w+)*",
+    re.IGNORECASE,
+)
+"""The names of installed packages and of secrets, for whose sake no rule is waived."""
+_MARKS_AN_ENVIRONMENT = ("pyvenv.cfg", "conda-meta")
 _DATA_ENDINGS = TABLE_ENDINGS | {".xlsx", ".txt", ".md", ".tar", ".tgz", ".gz", ".xz", ".zst"}
 _NO_DATA_ENDINGS = {".toml", ".dvc", ".log", ".pdf"}
 """The endings of files that lie beside data, such as a run's spec, and that may begin like text."""
@@ -34,14 +47,11 @@ Walk = Callable[[], Iterable[Path]]
 class IgnoredFiles:
     """The filter of one walk through the data's folders."""
 
-    def __init__(self, named: Collection[Path] = ()) -> None:
+    def __init__(self, named: Collection[Path] = (), split: str = "train") -> None:
         self.rules = IgnoreRules()
         self._named = named
+        self._split = split
         self._left_out: dict[Path, tuple[Rule, Walk]] = {}
-
-    @property
-    def has_left_out(self) -> bool:
-        return bool(self._left_out)
 
     def leaves_out(self, path: Path, report: DataReport, contents: Walk) -> bool:
         """Returns whether the walk must pass over `path`, and reports that once.
@@ -61,30 +71,84 @@ class IgnoredFiles:
 
         The data is text, unless `is_image` is given, which tells images by their names.
         """
-
-        def is_data(file: Path) -> bool:
-            return is_image(file.name) if is_image else _may_hold_text(file)
-
-        while not any(map(is_data, walk())):
-            hidden = defaultdict[Rule, list[Path]](list)
-            for rule, contents in self._left_out.values():
-                for file in filter(is_data, contents()):
-                    # A rule such as `secrets.yaml` is not waived even if there is nothing else.
-                    if is_image or "*" in rule.text or _has_ending(file, _DATA_ENDINGS):
-                        hidden[rule].append(file)
-            if not hidden:
+        while True:  # Each turn waives a rule.
+            kept, hidden = self._kept_and_hidden(list(walk()), is_image)
+            candidates = self._waivable(kept, hidden)
+            if not candidates:
                 break
-            waived = [max(hidden, key=lambda rule: _rank_as_data(hidden[rule]))]
+            waived = [max(candidates, key=lambda rule: _weight(hidden[rule]))]
             if is_image:  # One set of images often has several endings.
-                waived = [rule for rule in hidden if _FOR_AN_ENDING.fullmatch(rule.text)] or waived
+                waived = [r for r in candidates if _FOR_AN_ENDING.fullmatch(r.text)] or waived
             for rule in waived:
                 what = f"git ignores all of the data, so the rule {rule.text} is not applied"
                 report.warn(escaped(what), escaped(str(rule.file)))
             self.rules.waived.update(waived)
             self._left_out.clear()
         self._left_out.clear()
-        for file in self.rules.unreadable:
+        lost = [file for files in hidden.values() for file in files]
+        if _weight(lost) > _weight(kept):
+            report.warn(_MOSTLY_IGNORED, escaped(str(max(lost, key=os.path.getsize))))
+        for file in dict.fromkeys(self.rules.unreadable):
             report.warn(_UNREADABLE, escaped(str(file)))
+
+    def _kept_and_hidden(
+        self, found: list[Path], is_image: Callable[[str], bool] | None
+    ) -> tuple[list[Path], dict[Rule, list[Path]]]:
+        """Returns the data that a walk has found, and the data that each rule has hidden from it.
+
+        Both are empty if nothing that is hidden could be data.
+        """
+        rule_of = self._hidden_files()
+        for file in found:  # One path may name what another leaves out.
+            rule_of.pop(file, None)
+        if not rule_of:
+            return [], {}
+        if is_image:
+            data = [file for file in (*found, *rule_of) if is_image(file.name)]
+        else:
+            data = self._text_data(found, rule_of)
+        hidden = defaultdict[Rule, list[Path]](list)
+        for file in data:
+            if file in rule_of:
+                hidden[rule_of[file]].append(file)
+        return [file for file in data if file not in rule_of], hidden
+
+    def _hidden_files(self) -> dict[Path, Rule]:
+        """Maps the files that were left out to their rules, except for packages and secrets."""
+        rule_of = {}
+        for path, (rule, contents) in self._left_out.items():
+            is_environment = any(os.path.exists(path / name) for name in _MARKS_AN_ENVIRONMENT)
+            if is_environment or _NEVER_DATA.fullmatch(path.name):
+                continue
+            for file in contents():
+                if not any(map(_NEVER_DATA.fullmatch, file.relative_to(path).parts)):
+                    rule_of[file] = rule
+        return rule_of
+
+    def _text_data(self, found: list[Path], rule_of: dict[Path, Rule]) -> list[Path]:
+        """Returns the found and hidden files that look like data, unlike logs and test splits."""
+        texts = list(filter(_may_hold_text, found))
+        files = texts + [f for f in rule_of if _has_data_ending(f) and _may_hold_text(f)]
+        no_data = {
+            file
+            for file, (cause, place) in by_products(files, os.listdir, self._split).items()
+            if not (cause == WORKBOOK or file in self._named or self.rules.leads_to_root(place))
+        }
+        if not texts:
+            # A rule such as `local.yaml` is not waived even if there is nothing else.
+            others = (f for f in rule_of if "*" in rule_of[f].text and not _has_data_ending(f))
+            files += filter(_may_hold_text, others)
+        return [file for file in files if file not in no_data]
+
+    def _waivable(self, kept: list[Path], hiding: Collection[Rule]) -> list[Rule]:
+        """Returns the rules that may be waived, which is none if git leaves in some of the data.
+
+        If the data so far is only read because it is named, its own rules are those of the data.
+        """
+        if not kept:
+            return list(hiding)
+        own = {self.rules.excluding(file) if file in self._named else None for file in kept}
+        return [] if None in own else [rule for rule in hiding if rule in own]
 
 
 def warn_of_named(paths: Sequence[Path], report: DataReport) -> None:
@@ -93,17 +157,18 @@ def warn_of_named(paths: Sequence[Path], report: DataReport) -> None:
     That is so for a folder, and for ignored files among others, as a shell's `*` gives them.
     """
     rules = IgnoreRules()
-    ignored = [path for path in paths if rules.covers(path)]
+    ignored = [path for path in paths if rules.covering(path)]
     for path in ignored:
         if len(ignored) < len(paths) or os.path.isdir(path):
             report.warn(_NAMED, escaped(str(path)))
 
 
-def _rank_as_data(files: Sequence[Path]) -> tuple[bool, int]:
-    """Prefers files that are mostly tables, and then the larger ones."""
-    num_bytes = sum(map(os.path.getsize, files))
-    table_bytes = sum(os.path.getsize(file) for file in files if _has_ending(file, _ROW_ENDINGS))
-    return 2 * table_bytes > num_bytes, num_bytes
+def _weight(files: Iterable[Path]) -> float:
+    """Returns the size of the files, in which those without a data ending count for little."""
+    return sum(
+        os.path.getsize(file) * (1 if _has_data_ending(file) else _OTHER_TEXT_WEIGHT)
+        for file in files
+    )
 
 
 def _may_hold_text(file: Path) -> bool:
@@ -114,8 +179,8 @@ def _may_hold_text(file: Path) -> bool:
             start = stream.read(512)
     except OSError:
         return True  # The reader reports it.
-    return bool(start) and (b"\0" not in start or _has_ending(file, _DATA_ENDINGS))
+    return bool(start) and (b"\0" not in start or _has_data_ending(file))
 
 
-def _has_ending(file: Path, endings: Collection[str]) -> bool:
-    return any(ending.lower() in endings for ending in file.suffixes)
+def _has_data_ending(file: Path) -> bool:
+    return any(ending.lower() in _DATA_ENDINGS for ending in file.suffixes)

@@ -19,6 +19,10 @@ _MOSTLY_LEFT_OUT = (
     "the files that are left out as logs, test data or workbooks are larger than all that is read; "
     "to train on them, name them in --data (data.paths)"
 )
+_ALL_IGNORED = (
+    "nothing is read from this path, because git ignores its files (.gitignore); to train on them, "
+    "name them in --data (data.paths)"
+)
 _UNFILTERED = (
     "the folder is read as a dataset, which may include what git ignores (.gitignore); move out "
     "what must not be trained on"
@@ -48,17 +52,26 @@ def find_files(
     """
     located = (locate(pattern, base) for pattern in patterns)
     named = {path for path in located if path}
-    if sifts:
+    ignored = IgnoredFiles(named, split) if sifts else None
+
+    def walk(notes: DataReport) -> Iterator[Path]:
+        for pattern in patterns:
+            yield from _expand(pattern, base, notes, split, ignored)
+
+    if ignored:
         warn_of_named(sorted(named), report)
+        for folder in filter(os.path.isdir, named):
+            ignored.rules.add_root(folder)
+        ignored.keep_data(lambda: walk(DataReport()), report)
     files: dict[tuple[int, int], Path] = {}
-    for pattern in patterns:
-        ignored = IgnoredFiles(named) if sifts else None
-        for path in _expand(pattern, base, report, split, ignored):
-            identity = _identity(path)
-            if identity in files:
-                report.skip("the same file a second time", shown(path))
-            else:
-                files[identity] = path
+    for path in walk(report):
+        identity = _identity(path)
+        if identity in files:
+            report.skip("the same file a second time", shown(path))
+        else:
+            files[identity] = path
+    if patterns and not files:
+        raise _not_found(patterns[0], base, report)
     return list(files.values())
 
 
@@ -87,7 +100,8 @@ def _expand(
 ) -> list[Path]:
     """Returns the data files of one path, folder or glob pattern.
 
-    Without the filter `ignored`, nothing is sifted out. Raises UserError if there are no files.
+    Without the filter `ignored`, nothing is sifted out. Raises UserError if there are no files,
+    unless the filter has left some out.
     """
     path = locate(pattern, base)
     if path is not None and not path.is_dir():
@@ -95,22 +109,14 @@ def _expand(
         if cause:
             raise UserError(f"{shown(path)}: {cause}; name another file")
         return [path]
-
-    def walk(notes: DataReport) -> list[Path]:
-        search = Search(notes, split, ignored)
-        found = list(search.below(path, ())) if path else search.glob(pattern, base)
-        return _data_files_among(found, pattern, notes, split, sifts=ignored is not None)
-
-    if ignored:
-        if path:
-            ignored.rules.add_root(path)
-        ignored.keep_data(lambda: walk(DataReport()), report)
-    files = walk(report)
-    if files:
-        return files
-    if path:
-        raise UserError(f"{shown(path)}: the folder has no data files{skipped_lines(report)}")
-    raise _not_found(pattern, base, report)
+    search = Search(report, split, ignored)
+    found = list(search.below(path, ())) if path else search.glob(pattern, base)
+    files = _data_files_among(found, pattern, report, split, sifts=ignored is not None)
+    if not files:
+        if not search.has_ignored:
+            raise _not_found(pattern, base, report)
+        report.warn(_ALL_IGNORED, shown(pattern))
+    return files
 
 
 def _data_files_among(
@@ -143,7 +149,10 @@ def _total_bytes(files: Sequence[PurePath]) -> int:
 
 
 def _not_found(pattern: str, base: Path, report: DataReport) -> UserError:
-    """Returns the error for a path that does not exist, or a pattern that matches no data."""
+    """Returns the error for a path that does not exist, or a folder or pattern without data."""
+    folder = locate(pattern, base)
+    if folder:
+        return UserError(f"{shown(folder)}: the folder has no data files{skipped_lines(report)}")
     what = "no file matches" if _is_glob(pattern) else "no such file or folder"
     is_absolute = os.path.isabs(os.path.expanduser(pattern))
     where = "" if is_absolute else f" in {base.absolute()} or the working directory"
@@ -158,6 +167,8 @@ class Search:
         self._report = report
         self._split = split
         self._ignored = ignored
+        self.has_ignored = False
+        """Whether the walk has left out anything because git ignores it."""
         self._visited: set[tuple[tuple[int, int], tuple[str, ...]]] = set()
 
     def glob(self, pattern: str, base: Path) -> list[Path]:
@@ -170,7 +181,7 @@ class Search:
             if self._ignored:
                 self._ignored.rules.add_root(start)
             found = set(self.below(start, whole.relative_to(start).parts))
-            if found or (self._ignored and self._ignored.has_left_out):
+            if found or self.has_ignored:
                 return sorted(found)
         return []
 
@@ -210,9 +221,11 @@ class Search:
         """Returns whether a path that could match is left out because git ignores it."""
         if self._ignored is None or (parts and parts != ("**",) and not os.path.isdir(path)):
             return False
-        return self._ignored.leaves_out(
+        is_ignored = self._ignored.leaves_out(
             path, self._report, lambda: Search(DataReport(), self._split).below(path, parts)
         )
+        self.has_ignored |= is_ignored
+        return is_ignored
 
     def names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
         """Returns the sorted names in a folder, or reports why it is skipped and returns none."""

@@ -60,7 +60,7 @@ def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]
     if is_saved or not path.is_dir():
         return file_sources([name], base, report, data.split)
     names = dataset_files(str(path.absolute()), data)
-    return file_sources(_not_ignored(names, path, report), base, report, data.split)
+    return file_sources(_not_ignored(names, path, report, data.split), base, report, data.split)
 
 
 def file_sources(
@@ -98,10 +98,10 @@ def unreadable(name: str, error: OSError) -> UserError:
     return UserError(f"{shown(name)}: cannot be read: {error.strerror}")
 
 
-def _not_ignored(names: list[str], folder: Path, report: DataReport) -> list[str]:
+def _not_ignored(names: list[str], folder: Path, report: DataReport, split: str) -> list[str]:
     """Returns those of a local dataset's files that the ignore rules of git leave in."""
     by_path = {Path(name).resolve(): name for name in names}
-    ignored = IgnoredFiles()
+    ignored = IgnoredFiles(split=split)
     ignored.rules.add_root(folder)
 
     def walk(sieve: IgnoredFiles | None) -> set[Path]:

@@ -28,10 +28,11 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.tensor_names import TensorNames
+from p2pdiloco.files.gitignore import IgnoreRules
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
 from p2pdiloco.models.four_bit import unpacked
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco.spec.files import PICTURE_RECORD_FILE, RunFiles, listed
 
 ARCHIVE_FILE = "origin.zip"
 UNUSED_FILE = "unused.safetensors"
@@ -54,10 +55,17 @@ TOKENIZER_FILES = (
     f"{TEMPLATES_FOLDER}/*",
 )
 LICENCE_FILES = ("licen[cs]e*", "notice*", "copying*", "*policy*")
-_USUAL = (
+_OF_THE_MODEL = (
     *TOKENIZER_FILES,
-    *LICENCE_FILES,
-    "*config.json",
+    "licen[cs]e*",
+    "notice*",
+    "copying*",
+    "*use_policy*",
+    "config.json",
+    "generation_config.json",
+    "*processor_config.json",
+    "quant*_config.json",
+    PICTURE_RECORD_FILE,
     "params.json",
     "*.index.json",
     "*readme.md",
@@ -66,6 +74,8 @@ _USUAL = (
     "tokenization_*.py",
     "*processing_*.py",
 )
+"""The files that are kept even if git ignores them."""
+_USUAL = (*_OF_THE_MODEL, *LICENCE_FILES, "*config.json")
 """The files that checkpoints usually have. Any other file in a local folder may be private."""
 _STALE = (
     "*.safetensors",
@@ -200,6 +210,7 @@ def keep_origin(
     if not with_tokenizer:
         paths = {name: paths[name] for name in paths if not matches(name, TOKENIZER_FILES)}
     if not is_on_hub:
+        paths = _without_ignored(paths, folder, warn)
         paths = _without_private(paths, is_private, warn)
     tensors = stored_tensors(folder) if model is not None else {}
     contents = _Contents(repository=source if is_on_hub else None, tensors=tensors)
@@ -273,6 +284,25 @@ def _download_small_files(repository: str, revision: str, warn: Callable[[str], 
             f"the hub did not give all files of {repository} ({one_line(error)}); exports will "
             "have those that this machine has, perhaps without the licence"
         )
+
+
+def _without_ignored(
+    paths: Mapping[str, Path], folder: Path, warn: Callable[[str], None]
+) -> dict[str, Path]:
+    """Drops the files that git ignores, with a warning, unless they are the model's own."""
+    rules = IgnoreRules()
+    rules.add_root(folder)
+    # A rule that matches any name, such as `models/**`, is there because the model is large.
+    while rule := rules.excluding(folder / "any name"):
+        rules.waived.add(rule)
+    strays = (name for name in paths if not matches(name, _OF_THE_MODEL))
+    ignored = [name for name in strays if rules.excluding(paths[name])]
+    if ignored:
+        warn(
+            "members and exports do not get the files in the checkpoint's folder that git ignores "
+            f"(.gitignore): {', '.join(ignored)}"
+        )
+    return {name: path for name, path in paths.items() if name not in ignored}
 
 
 def _without_private(

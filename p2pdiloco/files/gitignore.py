@@ -8,7 +8,7 @@ import os
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from pathspec import GitIgnoreSpec, Pattern
 
@@ -42,29 +42,41 @@ class IgnoreRules:
         self.unreadable: list[Path] = []
         """The files of rules that exist, but could not be read."""
         self._roots: set[Path] = set()
+        self._towards_roots: set[Path] = set()
         self._rules: dict[Path, tuple[Rule, ...]] = {}
 
     def add_root(self, folder: Path) -> None:
         """Lets the rules in and below `folder` apply to subfolders even outside a repository."""
-        self._roots.add(_real(folder))
+        root = _real(folder)
+        if root not in self._roots:
+            self._roots.add(root)
+            self._towards_roots.update([root, *root.parents])
+            self._rules.clear()
+
+    def leads_to_root(self, path: PurePath) -> bool:
+        """Returns whether the path is a root, or a folder above one."""
+        return _real(path) in self._towards_roots
 
     def excluding(self, path: Path) -> Rule | None:
-        """Returns the rule that excludes this very entry or, for a link, its target."""
+        """Returns the rule that excludes this very entry or, for a link, covers its target."""
         is_folder = os.path.isdir(path)
         rule = self._deciding(_real(path.parent) / path.name, is_folder)
         if rule is None and os.path.islink(path):
-            return self._deciding(_real(path), is_folder)
+            return self._deciding(_real(path), is_folder) or self.covering(_real(path).parent)
         return rule
 
-    def covers(self, path: Path) -> bool:
-        """Returns whether the path, or a folder above it in its repository, is excluded."""
+    def covering(self, path: Path) -> Rule | None:
+        """Returns the rule that excludes the path, or a folder above it in its repository.
+
+        The roots and the folders above them do not count, because the walk is already within them.
+        """
         real = _real(path)
         for each in (real, *real.parents):
-            if _is_repository(each):
+            if each in self._towards_roots or _is_repository(each) or not self._inherits(each):
                 break
-            if self._inherits(each) and self.excluding(each):
-                return True
-        return False
+            if rule := self._deciding(each, os.path.isdir(each)):
+                return rule
+        return None
 
     def _deciding(self, path: Path, is_folder: bool) -> Rule | None:
         name = str(path)
@@ -133,5 +145,5 @@ def _text_of(file: Path) -> str:
     return file.read_text("utf-8-sig", "surrogateescape") if os.path.isfile(file) else ""
 
 
-def _real(path: Path) -> Path:
+def _real(path: PurePath) -> Path:
     return Path(os.path.realpath(path))

@@ -17,11 +17,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 
 import p2pdiloco
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.models import module_file
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, write_members
@@ -146,6 +148,22 @@ def test_data_keys_and_old_weights_in_the_folder_stay_with_the_owner() -> None:
     files = small_files(member.export())
     assert [name for name in files if files[name] == b"mine"] == ["notes.txt"]
     assert "chats.jsonl" not in files
+
+
+@pytest.mark.parametrize("rule", ["", "base/", "base/**", "*", "*.json"])
+def test_ignored_strays_stay_with_the_owner_even_if_the_model_is_ignored(rule: str) -> None:
+    write_checkpoint(BASE)
+    Path(".git").mkdir()
+    Path(".gitignore").write_text(f"*.yaml\ncloud_config.json\n{rule}")
+    for name in ("local.yaml", "cloud_config.json", "notes.txt"):
+        (BASE / name).write_text("mine")
+    files = RunFiles.in_directory(Path("run"))
+    warnings: list[str] = []
+    keep_origin(str(BASE), files, None, warnings.append)
+    with ZipFile(files.model / "origin.zip") as archive:
+        left_out = {path.name for path in BASE.iterdir()} - set(archive.namelist())
+    assert left_out == {"local.yaml", "cloud_config.json", "model.safetensors"}
+    assert warnings[0].endswith(": cloud_config.json, local.yaml")
 
 
 def test_the_template_of_the_run_replaces_that_of_the_checkpoint_everywhere() -> None:

@@ -146,3 +146,71 @@ def test_a_local_dataset_obeys_the_rules() -> None:
     repository("b.txt", "set/a.txt", "set/b.txt")
     [source] = list_sources(DataSpec(source="datasets", dataset="./set"), Path(), DataReport())
     assert source.name.endswith("a.txt")
+
+
+@pytest.mark.parametrize("rules", ["", "*.jsonl"])
+@pytest.mark.parametrize(
+    "paths", ["logs/chats.jsonl config", "config logs", "logs/* config/*", "*"]
+)
+def test_no_rule_is_waived_for_a_path_if_another_has_the_data(paths: str, rules: str) -> None:
+    folder = "data" if paths == "*" else "logs"
+    repository(f"*.env *.yaml *.csv {rules}", "config/prod.env", "config/a.yaml")
+    write(f"{folder}/chats.jsonl", text="{}\n" * 100)
+    write("config/users.csv")
+    names, report = found(*paths.split())
+    assert names == [f"{folder}/chats.jsonl"]
+    assert ("nothing is read from this path" in str(report.warnings)) == (paths != "*")
+
+
+@pytest.mark.parametrize("first", ["a", "a/1.jsonl"])
+def test_the_rule_of_the_data_is_waived_in_all_paths(first: str) -> None:
+    repository("*.jsonl", "a/1.jsonl", "b/2.jsonl")
+    assert found(first, "b")[0] == ["a/1.jsonl", "b/2.jsonl"]
+
+
+@pytest.mark.parametrize(
+    ("rules", "data", "other", "other_bytes"),
+    [
+        ("*.txt users.csv", "book.txt", "users.csv", 100),
+        ("*.txt *.csv", "book.txt", "passwords.csv", 50_000),
+        ("*.rst local.json", "book.rst", "local.json", 20),
+        ("data/ venv/", "data/book.txt", "venv/iris.csv", 50_000),
+        ("data/ py/", "data/book.txt", "py/lib/site-packages/iris.csv", 50_000),
+        ("data/ build/*", "data/book.txt", "build/app.js", 50_000),
+        ("data/ wandb/", "data/book.txt", "wandb/history.jsonl", 50_000),
+    ],
+)
+def test_only_the_rule_of_the_data_is_waived(
+    rules: str, data: str, other: str, other_bytes: int
+) -> None:
+    repository(rules)
+    write(data, text="x" * 10_000)
+    write(other, text="x" * other_bytes)
+    names, report = found(".")
+    assert names == [data]
+    assert len(report.warnings) == 1
+
+
+@pytest.mark.parametrize("tracked", ["test.jsonl", "val/0.csv", "trainer_log.jsonl", "log.txt"])
+def test_a_test_split_or_log_does_not_take_the_place_of_ignored_data(tracked: str) -> None:
+    repository("train.jsonl *.yaml credentials.json", tracked, "local.yaml", "credentials.json")
+    assert found(".")[0] == [tracked]
+    write("train.jsonl")
+    assert found(".")[0] == ["train.jsonl"]
+
+
+def test_the_owner_is_warned_if_most_of_the_data_is_ignored() -> None:
+    repository("all.jsonl", "sample.jsonl", "all.jsonl")
+    assert not found(".")[1].warnings
+    write("all.jsonl", text="{}\n" * 100)
+    names, report = found(".")
+    assert names == ["sample.jsonl"]
+    assert [note.places for note in report.warnings.values()] == [["all.jsonl"]]
+
+
+def test_a_link_into_an_ignored_folder_is_left_out_unless_the_walk_began_there() -> None:
+    repository("mine/ data/", "data/set/a.txt", "data/raw/b.txt", "mine/old/diary.txt")
+    Path("data/set/b.txt").symlink_to("../raw/b.txt")
+    Path("data/set/c.txt").symlink_to("../../mine/old/diary.txt")
+    Path("data/set/more").symlink_to("../../mine/old")
+    assert found("data/set")[0] == ["data/set/a.txt", "data/set/b.txt"]
