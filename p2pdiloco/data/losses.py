@@ -7,13 +7,14 @@ import json
 import re
 import shlex
 from collections.abc import Callable, Iterator
-from itertools import accumulate
+from itertools import accumulate, chain
 from pathlib import Path
 
 from p2pdiloco.data.columns import as_flags, choose_columns, names_in
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import DataReport, Tally
+from p2pdiloco.data.records import DataReport, Example, Tally
 from p2pdiloco.data.rows import CLASS_NAME, EMPTY_TEXT
+from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 NOTABLE_SHARE = 0.1
@@ -96,6 +97,21 @@ def length_advice(
             )
         ]
     return [f"--max-length {length} (data.sequence_length = {length}) makes the long {what} fit"]
+
+
+def with_length_advice(
+    examples: Iterator[Example],
+    report: DataReport,
+    positions: int | None = None,
+    trainable: Trainable | None = None,
+) -> Iterator[Example]:
+    """Returns the examples. If there is none, it adds `length_advice` to their UserError."""
+    try:
+        first = next(examples)
+    except UserError as error:
+        advice = length_advice(report, positions, trainable)
+        raise UserError("\n  ".join([str(error), *advice])) from error
+    return chain([first], examples)
 
 
 def unlearnt_labels(data: DataSpec, base: Path) -> Iterator[str]:

@@ -101,8 +101,10 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
 
 def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
     """Yields each tokenized sequence with its decoded text and its labels."""
+    from p2pdiloco.data.losses import with_length_advice
+
     num_sequences = inputs.draft.traits.num_sequences
-    examples = inputs.data.examples()[1]
+    examples = with_length_advice(inputs.data.examples()[1], inputs.report)
     for example in examples:
         for sequence in example.sequences(num_sequences):
             ids = sequence.tokens.tolist()

@@ -26,7 +26,7 @@ from p2pdiloco.data.classes import classes_among
 from p2pdiloco.data.examples import Tokens
 from p2pdiloco.data.images.folders import look_like_images
 from p2pdiloco.data.judgement import Judge
-from p2pdiloco.data.losses import Trainable, length_advice, unlearnt_labels
+from p2pdiloco.data.losses import Trainable, unlearnt_labels, with_length_advice
 from p2pdiloco.data.pictures.detection import find_pictures
 from p2pdiloco.data.pictures.reader import DEFAULT_QUESTION
 from p2pdiloco.data.preparation import Preparation
@@ -379,11 +379,9 @@ def _write_data(
             if held_out:
                 held_out = (_embeddable(example, inputs, num_rows) for example in held_out)
         trainable = partial(trainable_for, draft.task or kind)
-        try:
-            first = next(examples)
-        except UserError as error:  # Every row may be too long.
-            advice = length_advice(inputs.report, inputs.positions(model.config), trainable)
-            raise UserError("\n  ".join([str(error), *advice])) from error
+        positions = inputs.positions(model.config)
+        examples = with_length_advice(examples, inputs.report, positions, trainable)
+        first = next(examples)
         judge = Judge(kind, tokenizer)
         examples = judge.observed(chain([first], examples))
         limit = draft.data.max_tokens

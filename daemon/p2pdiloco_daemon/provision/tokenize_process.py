@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.data.held_out import ALL_TRAINED
+from p2pdiloco.data.losses import with_length_advice
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport, Progress
@@ -69,6 +70,7 @@ def _write_tokens(
     segments = files.root / "tokenized"
     preparation = Preparation(data, kind, tokenizer, files.root, report, segments)
     _, examples = preparation.examples(progress)
+    examples = with_length_advice(examples, report)
     _make_empty(files.data)
     write_shards: Callable[..., ShardSummary] = load(definition_of_format(kind).shard_writer)
     length = data.sequence_length

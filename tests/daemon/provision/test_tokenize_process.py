@@ -4,8 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco.data import preparation
+from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.provision.tokenize_process import RECEIPT_FILE, update_shards
@@ -40,3 +42,12 @@ def test_max_tokens_limits_own_data_and_no_segment_stays(
     lines = update_shards(data, "text", files, lambda *_: None)
     assert lines[-1] == "980 examples with 126,420 tokens, 20 held out"
     assert {path.name for path in files.root.iterdir()} == {"data", RECEIPT_FILE}
+
+
+def test_a_member_whose_rows_are_all_too_long_learns_the_length_that_fits(tmp_path: Path) -> None:
+    chats = tmp_path / "mine.jsonl"
+    chats.write_text(json.dumps({"prompt": "jqxz" * 100, "completion": "Yes."}))
+    base = write_checkpoint(tmp_path / "base")
+    data = DataSpec(source="own", paths=(str(chats),), tokenizer=str(base))
+    with pytest.raises(UserError, match="--max-length 512 "):
+        update_shards(data, "chat", RunFiles.in_directory(tmp_path), lambda *_: None)
