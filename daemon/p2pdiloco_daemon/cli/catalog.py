@@ -132,7 +132,7 @@ COMMANDS = {
         Role.OWNER,
         "make an invite",
         usual={
-            "--name NAME": "who it is for; only you see the name",
+            "--name NAME": "who it is for; all members see the name",
             "--expires TIME": "how long it admits newcomers, such as 12h (default: 7d)",
             **_RUN,
         },
