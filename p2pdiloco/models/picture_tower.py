@@ -40,15 +40,20 @@ def split_off_tower(
     model: PreTrainedModel, processor: PictureProcessor, cache_bytes: int = TOWER_CACHE_BYTES
 ) -> None:
     """Removes the towers from a whole model, and keeps the tower of pictures for `tower_of`."""
+    require_supported_tower(model)
+    towers = drop_towers(model)
+    parts = {name: part for name, part in towers.items() if "audio" not in name}
+    _TOWERS[model] = PictureTower(parts, processor, cache_bytes)
+
+
+def require_supported_tower(model: PreTrainedModel) -> None:
+    """Raises UserError unless the model's tower can run apart from its text model."""
     takes_outputs = "mm_encoder_outputs" in signature(model.forward).parameters
     if not (takes_outputs and hasattr(model.base_model, "get_image_features")):
         raise UserError(
             f"this {model.config.model_type} model cannot be trained on pictures; choose one such "
             "as SmolVLM, Qwen3-VL or Gemma 3, or learn only text with --task chat"
         )
-    towers = drop_towers(model)
-    parts = {name: part for name, part in towers.items() if "audio" not in name}
-    _TOWERS[model] = PictureTower(parts, processor, cache_bytes)
 
 
 def tower_of(model: torch.nn.Module) -> "PictureTower":

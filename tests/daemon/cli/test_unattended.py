@@ -3,12 +3,14 @@
 import json
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from PIL import Image
-from tests.support.released_code import is_in_history, unpack_release
+from transformers import Idefics3Model
 
+from benchmarks.harness.released_code import is_in_history, unpack_release
 from p2pdiloco.data.columns import Keys, exchange
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport, Document
@@ -99,8 +101,8 @@ def drafted(options: str) -> RunSpec:
     return read_spec_file(spec_file_for(build_parser(["train"]).parse_args(words)))
 
 
-def write_scans() -> None:
-    write_vlm(Path("base"))
+def write_scans(model_type: str = "idefics3") -> None:
+    write_vlm(Path("base"), model_type)
     Image.new("RGB", (32, 32)).save("scan.png")
     Path("scans.jsonl").write_text(lines(f'{{{CHAT}, "source": "scan.png"}}'))
 
@@ -126,6 +128,25 @@ def test_the_text_is_learnt_if_its_pictures_cannot_be(
     assert not draft.traits.takes_pictures
     assert "--task pictures" in capsys.readouterr().out
     assert drafted(options) == draft
+
+
+@pytest.mark.skipif(bool(find_spec("torchvision")), reason="torchvision is installed")
+def test_the_text_is_learnt_if_the_processor_needs_torchvision(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    write_scans("mistral3")
+    assert not drafted("--data scans.jsonl").traits.takes_pictures
+    assert "needs torchvision" in capsys.readouterr().out
+    assert drafted("--data scans.jsonl --task pictures").traits.takes_pictures
+
+
+def test_the_text_is_learnt_if_the_tower_is_not_supported(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_scans()
+    monkeypatch.delattr(Idefics3Model, "get_image_features")
+    assert not drafted("--data scans.jsonl").traits.takes_pictures
+    assert "cannot be trained on pictures" in capsys.readouterr().out
 
 
 def test_a_run_with_pictures_is_found_again_after_they_are_gone() -> None:

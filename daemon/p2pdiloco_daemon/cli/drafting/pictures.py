@@ -23,6 +23,7 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.drafting.column_questions import listing
 from p2pdiloco_daemon.cli.drafting.drafts import config_of, data_of
 from p2pdiloco_daemon.cli.drafting.fitting import SURVEY_S
+from p2pdiloco_daemon.cli.drafting.picture_model import why_untrainable
 from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
@@ -73,8 +74,10 @@ def with_picture_task(options: DraftOptions, file: Path) -> tuple[DraftOptions, 
     found = _inspect(data, options, tries_reading=not is_wanted)
     if found.choice is None:
         return options, []
-    obstacle = _obstacle(options, found.choice) or found.picture_error
-    if obstacle and found.is_usable_as_text:
+    obstacle = found.is_usable_as_text and (
+        _obstacle(options, found.choice) or found.picture_error or why_untrainable(options.model)
+    )
+    if obstacle:
         warning = (
             "warning: the data names pictures, but only its text is learnt (--task pictures asks "
             f"for the pictures, and --task chat or --task text for the text): {obstacle}"
