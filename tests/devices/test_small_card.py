@@ -95,6 +95,17 @@ def test_a_script_still_starts_a_run_for_the_others_unless_it_asks_for_the_node(
     assert lengths_in(warning) == lengths_in(refusal.value) != []
 
 
+@pytest.mark.parametrize("short_row", ["", '{"prompt": "Ready?", "completion": "Yes."}'])
+def test_a_length_that_loses_the_answers_is_not_chosen(tmp_path: Path, short_row: str) -> None:
+    rows = [json.dumps({"prompt": "jqxz" * 480, "completion": letter * 20}) for letter in "jqxz"]
+    (tmp_path / "chats.jsonl").write_text("\n".join([short_row, *rows]))
+    report = check(tmp_path, OwnNode(chooses_length=True, is_unattended=True)).report
+    assert report.length.chosen is None and report.length.longest > 1920
+    assert "only the other members will train" in "".join(report.warnings)
+    with pytest.raises(UserError, match=r"smaller --model.*--no-train"):
+        check(tmp_path, OwnNode(chooses_length=True))
+
+
 def test_an_owner_who_does_not_train_is_told_that_the_step_was_the_cpu_s(tmp_path: Path) -> None:
     report = check(tmp_path, None).report
     assert report.step.device == "cpu" and "are the CPU's, because" in "".join(report.warnings)

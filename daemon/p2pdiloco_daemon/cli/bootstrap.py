@@ -250,7 +250,7 @@ def opened_run(
         with ExitStack() as stack:
             if get_forkserver is None:
                 get_forkserver = stack.enter_context(forkserver_on_demand("torch", preloaded=()))
-            show = partial(_show, resolved_draft)
+            show = partial(_show, resolved_draft, hardware)
             signed = prepare_run(
                 resolved_draft,
                 owner,
@@ -356,12 +356,12 @@ def _keep_length(file: Path, length: int) -> None:
     )
 
 
-def _show(draft: RunSpec, report: AnyReport) -> None:
+def _show(draft: RunSpec, hardware: Hardware, report: AnyReport) -> None:
     """Prints the report of the preflight check, or only its summary if the output is brief."""
     brief = []
     # The report of a script's run has no summary, but such a run's output is never brief.
     if isinstance(report, Report):
-        rows = summary_rows(report, draft)
+        rows = summary_rows(report, draft, trains_here=hardware.node is not None)
         brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
         brief += map(warning_line, summary_warnings(report))
     say("\n".join([*report.lines(), ""]), brief="\n".join(brief), file=sys.stderr)

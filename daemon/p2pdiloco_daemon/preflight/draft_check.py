@@ -104,14 +104,26 @@ def try_draft(request: CheckRequest) -> report.Checked:
     """Builds and tests the run in the request's directory. Raises UserError if it cannot train.
 
     If the owner's node needs a shorter length and may choose one, the run is built again with it.
+    If that build fails or loses most of the answers, the draft keeps its length.
     """
     machine = OwnMachine(request.hardware)
-    while True:  # The length falls with each try.
+    attempt = request
+    while True:  # The length falls with each try, and is restored at most once.
         try:
-            return _build_and_try(request, machine)
+            return _build_and_try(attempt, machine)
         except TooLong as shorter:
             draft = with_length(request.draft, shorter.length)
-            request = request.model_copy(update={"draft": draft})
+            attempt = request.model_copy(update={"draft": draft})
+        except UserError as error:
+            if attempt is request:
+                raise
+            say(
+                f"the length is not lowered to the {attempt.draft.data.sequence_length:,} tokens "
+                f"that fit this machine: {one_line(error)}",
+                file=sys.stderr,
+            )
+            machine.keep_length()
+            attempt = request
 
 
 def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked:
@@ -121,6 +133,8 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
+        if built.data:
+            machine.require_most_targets(built.data.num_targets)
         keep_unsigned_keys(request.draft, request.directory)
         gc.collect()  # frees the original model before the copy is built
         # The tests use the spec as a member would parse it from the signed bytes.

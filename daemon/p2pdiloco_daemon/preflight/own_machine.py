@@ -43,6 +43,20 @@ class OwnMachine:
         self.avoids_fp16 = False
         """Whether the model has overflowed fp16, so that a learner will do without it."""
         self._chosen_length: int | None = None
+        self._keeps_length = False
+        self._num_original_targets = 0
+
+    def keep_length(self) -> None:
+        """Gives up the chosen length, and treats that of the draft as if the owner had given it."""
+        self._chosen_length = None
+        self._keeps_length = True
+
+    def require_most_targets(self, num_targets: int) -> None:
+        """Notes a build's target tokens. Raises UserError if the chosen length has lost most."""
+        if self._chosen_length is None:
+            self._num_original_targets = num_targets
+        elif 2 * num_targets < self._num_original_targets:
+            raise UserError("most of the answers' text would be lost")
 
     def capacity(self, spec: RunSpec) -> Capacity:
         """Returns what the node can train, after probing its attention for the run's model."""
@@ -72,7 +86,7 @@ class OwnMachine:
             return []
         capacity = self.capacity(spec)
         shortage = capacity.shortage(spec)
-        length = self.length_max(spec)
+        length = None if self._keeps_length else self.length_max(spec)
         # Each build measures slightly different costs, so a choice stands while it fits.
         may_choose = node.chooses_length and (shortage or not self._chosen_length)
         if may_choose and length and length < longest_sequence(spec):

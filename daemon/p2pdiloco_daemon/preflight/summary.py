@@ -18,7 +18,7 @@ PROMPT_CHARACTERS_MAX = 140
 takes half a line."""
 
 
-def summary_rows(report: Report, draft: RunSpec) -> dict[str, str]:
+def summary_rows(report: Report, draft: RunSpec, *, trains_here: bool = True) -> dict[str, str]:
     """Returns the summary by label: what is learnt, from which data, where, and for how long."""
     rows = {
         "model": what_is_trained(draft),
@@ -30,7 +30,7 @@ def summary_rows(report: Report, draft: RunSpec) -> dict[str, str]:
         "classes": _classes(report),
         "device": _device(report),
         "memory": _what_fits(report),
-        "time": _expected_time(report),
+        "time": _expected_time(report, trains_here),
     }
     return {label: text for label, text in rows.items() if text}
 
@@ -149,7 +149,9 @@ def _device(report: Report) -> str:
     return f"{device}, in {report.step.precision}"
 
 
-def _expected_time(report: Report) -> str:
+def _expected_time(report: Report, trains_here: bool) -> str:
     if report.end.tokens is None:
         return "until you run `p2pdiloco finish`"
+    if not trains_here:
+        return "unknown until the first merges, because only other machines train"
     return report.time.summary() if report.time else "unknown until the first merges"

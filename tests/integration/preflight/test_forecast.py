@@ -62,6 +62,10 @@ def test_the_forecast_begins_at_the_command_and_is_for_the_owners_threads(checke
     assert "until the model is saved" in summary and "plus any wait for friends" in summary
 
 
+def test_an_owner_who_does_not_train_gets_no_time_of_this_machine(checked: Checked) -> None:
+    assert summary_rows(checked.report, DRAFT, trains_here=False)["time"].startswith("unknown")
+
+
 def test_the_benchmark_reads_the_forecast_that_is_printed(checked: Checked) -> None:
     output = "\n".join(checked.report.lines())
     for each in (checked.report.time.alone, checked.report.time.together):
