@@ -46,7 +46,7 @@ def test_the_owner_admits_revokes_amends_and_finishes(swarm: Swarm, owner: Comma
     )
     assert ann.get()["access"]["members_only"]
 
-    assert "invite bob" in owner("revoke", bob.get()["node_name"])
+    assert "invite bob" in owner("revoke", bob.get()["peer_id"][-8:])
     assert_shut_out(bob, "the owner has revoked this node")
     assert_shut_out(swarm.rejoin("bob"), "the owner has revoked this node")
     assert [m["state"] for _, m in sorted(members().items())] == ["online", "revoked"]
