@@ -37,6 +37,7 @@ _NEVER_DATA = re.compile(
 """The names of installed packages and of secrets, for whose sake no rule is waived."""
 _MARKS_AN_ENVIRONMENT = ("pyvenv.cfg", "conda-meta")
 _DATA_ENDINGS = TABLE_ENDINGS | {".xlsx", ".txt", ".md", ".tar", ".tgz", ".gz", ".xz", ".zst"}
+_DATA_SET_ENDINGS = {".jsonl", ".ndjson", ".parquet", ".arrow"}
 _NO_DATA_ENDINGS = {".toml", ".dvc", ".log", ".pdf"}
 """The endings of files that lie beside data, such as a run's spec, and that may begin like text."""
 _FOR_AN_ENDING = re.compile(r"(\*\*/)?\*\.\w+")
@@ -140,15 +141,18 @@ class IgnoredFiles:
             files += filter(_may_hold_text, others)
         return [file for file in files if file not in no_data]
 
-    def _waivable(self, kept: list[Path], hiding: Collection[Rule]) -> list[Rule]:
+    def _waivable(self, kept: list[Path], hidden: dict[Rule, list[Path]]) -> list[Rule]:
         """Returns the rules that may be waived, which is none if git leaves in some of the data.
 
         If the data so far is only read because it is named, its own rules are those of the data.
+        The scripts that lie beside a data set are not data.
         """
         if not kept:
-            return list(hiding)
+            return list(hidden)
         own = {self.rules.excluding(file) if file in self._named else None for file in kept}
-        return [] if None in own else [rule for rule in hiding if rule in own]
+        if None not in own:
+            return [rule for rule in hidden if rule in own]
+        return [rule for rule in hidden if _are_scripts_of(kept, _data_set(rule, hidden[rule]))]
 
 
 def warn_of_named(paths: Sequence[Path], report: DataReport) -> None:
@@ -161,6 +165,20 @@ def warn_of_named(paths: Sequence[Path], report: DataReport) -> None:
     for path in ignored:
         if len(ignored) < len(paths) or os.path.isdir(path):
             report.warn(_NAMED, escaped(str(path)))
+
+
+def _data_set(rule: Rule, hidden: list[Path]) -> list[Path]:
+    """Returns the tables that a rule hides, unless it singles one out, as `users.csv` does."""
+    endings = TABLE_ENDINGS if "*" in rule.text else _DATA_SET_ENDINGS
+    return [file for file in hidden if file.suffix.lower() in endings]
+
+
+def _are_scripts_of(files: list[Path], tables: list[Path]) -> bool:
+    """Returns whether the files are only some source code in the folders of larger tables."""
+    folders = {table.parent for table in tables}
+    if any(_has_data_ending(file) or file.parent not in folders for file in files):
+        return False
+    return sum(map(os.path.getsize, files)) < sum(map(os.path.getsize, tables))
 
 
 def _weight(files: Iterable[Path]) -> float:

@@ -214,3 +214,25 @@ def test_a_link_into_an_ignored_folder_is_left_out_unless_the_walk_began_there()
     Path("data/set/c.txt").symlink_to("../../mine/old/diary.txt")
     Path("data/set/more").symlink_to("../../mine/old")
     assert found("data/set")[0] == ["data/set/a.txt", "data/set/b.txt"]
+
+
+@pytest.mark.parametrize(
+    ("rule", "table", "script", "is_read"),
+    [
+        ("*.jsonl", "data/chats.jsonl", "data/prepare.py", True),
+        ("chats.jsonl", "chats.jsonl", "download.sh", True),
+        ("*.csv", "data/answers.csv", "data/prepare.py", True),
+        ("users.csv", "users.csv", "main.py", False),
+        ("*.jsonl", "events.jsonl", "src/main.py", False),
+        ("*.txt", "notes.txt", "main.py", False),
+    ],
+)
+def test_a_script_does_not_take_the_place_of_the_ignored_data_set_beside_it(
+    rule: str, table: str, script: str, is_read: bool
+) -> None:
+    repository(rule, script, table)
+    assert found(".")[0] == [script]
+    write(table, text="{}\n" * 100)
+    names, report = found(".")
+    assert (table in names) == is_read
+    assert any("git ignores" in warning for warning in report.warnings)
