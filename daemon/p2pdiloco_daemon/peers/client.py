@@ -325,6 +325,21 @@ class Exchange:
         finally:
             self.arriving.pop(path, None)
 
+    async def has(self, peer: str, path: str, num_bytes: int, timeout_s: float) -> bool:
+        """Returns whether the peer serves a body of this size at `path`.
+
+        A busy peer is assumed to have it. Raises OSError if the peer cannot be reached.
+        """
+        first_byte = memoryview(bytearray(1))
+        chunk = Chunk(path, 0, num_bytes, first_byte, timeout_s, lambda _: None)
+        try:
+            await self.fetch_chunk(peer, chunk)
+        except Busy:
+            return True
+        except PeerError:
+            return False
+        return True
+
     async def fetch_chunk(self, donor: str, chunk: Chunk) -> None:
         """Requests one chunk from a donor, and writes it to `chunk.place`."""
         start = chunk.start

@@ -8,6 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.optim.seeded_adapter import seeded_anchor
 from p2pdiloco.spec import GenesisSpec, RunFile, RunSpec, TensorLayout
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco_daemon.storage.genesis_states import write_genesis
@@ -21,12 +22,17 @@ def write_first_states(
     buffers: Collection[str],
     directory: Path,
 ) -> GenesisSpec:
-    """Writes version 0 of each fragment. `embeddings` and `buffers` name tensors of `state`."""
+    """Writes version 0 of each fragment. `embeddings` and `buffers` name tensors of `state`.
+
+    An untrained adapter gets the values that members derive from the seed, not those in `state`.
+    """
     shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
     digests = []
     for fragment in plan_fragments(shapes, draft.sync.num_fragments, embeddings, buffers):
-        tensors = [state[slot.name].detach().numpy() for slot in fragment.slots]
-        anchor = np.concatenate(tensors, axis=None)
+        anchor = seeded_anchor(draft, fragment)
+        if anchor is None:
+            tensors = [state[slot.name].detach().numpy() for slot in fragment.slots]
+            anchor = np.concatenate(tensors, axis=None)
         digest = write_genesis(directory, fragment.index, anchor, draft)
         digests.append(digest)
     return GenesisSpec(

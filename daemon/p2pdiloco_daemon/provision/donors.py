@@ -6,10 +6,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf
 
-from p2pdiloco.errors import PeerError
 from p2pdiloco.spec import RunFile
 from p2pdiloco_bootstrap.http.peer_api import file_path
-from p2pdiloco_daemon.peers.client import Busy, Chunk, Exchange
+from p2pdiloco_daemon.peers.client import Exchange
 
 MEMBERS_ASKED_MAX = 16
 
@@ -129,15 +128,8 @@ class Donors:
 
         A busy peer is assumed to have it. An unreachable peer is dropped from the sample.
         """
-        first_byte = memoryview(bytearray(1))
-        chunk = Chunk(path, 0, num_bytes, first_byte, ANSWER_S, lambda _: None)
         try:
-            await self._exchange.fetch_chunk(peer, chunk)
-        except Busy:
-            return True
-        except PeerError:
-            return False
+            return await self._exchange.has(peer, path, num_bytes, ANSWER_S)
         except OSError:
             self._sample = [other for other in self._sample if other != peer]
             return False
-        return True

@@ -15,7 +15,7 @@ that was kept for the owner's rollback.
 import asyncio
 import logging
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PayloadError, PeerError
@@ -25,6 +25,7 @@ from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record, describe, unpack_record
 from p2pdiloco.protocol.orders import targets_of
+from p2pdiloco.strategies.quorum.transfer import replay_pays
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage, merge_path, merge_stream_path, state_path
 from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_daemon.peers.checked_fetch import Check, check_payload
@@ -36,6 +37,8 @@ from p2pdiloco_daemon.storage.part_files import PartInfo
 
 SNAPSHOTS_MAX = 8
 """The most snapshots of a fragment that a donor may offer. An honest donor offers at most six."""
+PROBE_S = 5.0
+"""The wait to learn whether a donor has a merge. It is well within the core's wait for records."""
 
 logger = logging.getLogger(__name__)
 
@@ -71,11 +74,11 @@ class CatchUpHandlers:
             held = await self._storage.disk.run(self._storage.snapshots, fragment)
             if fallback_page:
                 held = snapshots
-            built = await self._built(fragment) if records else None
-            if built:
+            if await self._starts_from_genesis(peer, fragment, (records, snapshots), begun):
                 # The core prefers a snapshot that is begun, if the records reach back to it.
-                snapshots = (*snapshots, built)
-                begun = built
+                digest = self._shell.node.state.config.genesis_digests[fragment]
+                begun = events.SnapshotInfo(0, digest)
+                snapshots = (*snapshots, begun)
         except Expected as error:
             self._shell.post(events.RecordsFailed(peer, fragment, reason_of(error)))
         else:
@@ -101,15 +104,35 @@ class CatchUpHandlers:
             if action.stream_s:  # The action has a single merge, which `_stream` was passing on.
                 self._storage.arriving_merges.pop(action.records[0].payload_digest, None)
 
-    async def _built(self, fragment: int) -> events.SnapshotInfo | None:
-        """Returns version 0, if this node has built it from the hub's files and holds no state
-        yet."""
-        node = self._shell.node.state
-        path = built_path(self._storage.store.directory, fragment)
+    async def _starts_from_genesis(
+        self, donor: PeerId, fragment: int, offer: _Page, begun: events.SnapshotInfo | None
+    ) -> bool:
+        """Returns whether a joining node should replay the donor's merges on its own version 0.
+
+        That version comes from the hub's files, or from the seed. The offer is not verified yet,
+        but a lie can only cost a download.
+        """
+        storage = self._storage
+        records, snapshots = offer
         # A fragment's register has a chain of records only once the node holds a state of it.
-        if node.registers[fragment].chain or not await self._storage.disk.run(path.exists):
-            return None
-        return events.SnapshotInfo(0, node.config.genesis_digests[fragment])
+        if self._shell.node.state.registers[fragment].chain or not records:
+            return False
+        if await storage.disk.run(built_path(storage.store.directory, fragment).exists):
+            return True  # It is built from the hub only where the replay pays.
+        if begun or not replay_pays(records, snapshots, storage.replica.state_bytes(fragment)):
+            return False
+        # The state is cheap to derive again, and is not kept, as the core may refuse the offer.
+        if await storage.derive_genesis(fragment) is None:
+            return False
+        return await self._has_merge(donor, records[0])
+
+    async def _has_merge(self, donor: PeerId, record: Record) -> bool:
+        """Returns whether the donor still serves a merge. Asking leases it and the later ones."""
+        path = merge_path(record.fragment, record.version, record.payload_digest)
+        with suppress(*Expected):
+            async with asyncio.timeout(PROBE_S):
+                return await self._shell.exchange.has(donor, path, record.payload_bytes, PROBE_S)
+        return False
 
     async def _fallback(self, peer: PeerId, fragment: int) -> _Page | None:
         """Returns the fallback's records and snapshots, if this node is reverting to its
@@ -135,12 +158,17 @@ class CatchUpHandlers:
         return unpack_page(await self._shell.exchange.records(peer, fragment, after_version))
 
     async def _load_snapshot(self, action: actions.CatchUp) -> None:
-        """Makes the action's snapshot the current state. It is downloaded unless a copy is here."""
+        """Makes the action's snapshot the current state.
+
+        It is downloaded unless a copy is here, or the run's seed gives it.
+        """
         info = action.snapshot
         p = action.fragment
         if info is None:
             return
         state = await self._storage.read_state(p, info.version, info.state_digest)
+        if state is None and info.version == 0:
+            state = await self._storage.derive_genesis(p)
         if state is None:
             state = await self._fetch_state(p, info, action.donors)
         node = self._shell.node.state

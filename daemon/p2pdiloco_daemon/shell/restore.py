@@ -22,6 +22,7 @@ from p2pdiloco_daemon.shell.member_names import read_names
 from p2pdiloco_daemon.shell.node_shell import SAVED_NODE, saved
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.seeded_genesis import SeededGenesis
 
 INCARNATION_MAX = 1 << 53
 """No clock or restart count comes near this, so a larger saved value is corrupt."""
@@ -65,6 +66,7 @@ def restore_node(
     spec = signed.spec
     signer = _Signer(identity)
     storage.me = PeerId(identity.peer_id)
+    storage.seeded = SeededGenesis(spec)
     config = config_from_spec(spec, signed.run_id, storage.me)
     chains = storage.resume(
         signed.run_id, config.genesis_digests, signer, unvouched=spec.sync.gossips

@@ -48,9 +48,14 @@ def take_built(
         return None
 
 
+def genesis_state(fragment: int, anchor: Vector, spec: RunSpec) -> FragmentState:
+    """Returns version 0 of a fragment, in the run's format and with its hash."""
+    return genesis(fragment, anchor, spec.stores_momentum, spec.features.uses_blake3)
+
+
 def write_genesis(directory: Path, fragment: int, anchor: Vector, spec: RunSpec) -> str:
     """Writes version 0 of a fragment, and returns the state's digest."""
-    state = genesis(fragment, anchor, spec.stores_momentum, spec.features.uses_blake3)
+    state = genesis_state(fragment, anchor, spec)
     path = genesis_path(directory, fragment)
     path.parent.mkdir(parents=True, exist_ok=True)
     write_whole(path, b"", state_parts(state))

@@ -59,6 +59,7 @@ from p2pdiloco_daemon.storage.replay import replay
 from p2pdiloco_daemon.storage.rounds import Prepared, Rounds
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import is_large
+from p2pdiloco_daemon.storage.seeded_genesis import SeededGenesis
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.write_budget import LEDGER_SHARE, Clock
 
@@ -112,6 +113,8 @@ class NodeStorage:
         self.bytes_on_disk = 0
         self.kept: KeptStates | None = None
         """The states that are kept for rollbacks. Only the bootstrap peer has them."""
+        self.seeded: SeededGenesis | None = None
+        """Derives an adapter's version 0. Until it is set, that version is fetched."""
         self.store = store
         self._worker = worker
         self._num_computing = 0
@@ -489,6 +492,12 @@ class NodeStorage:
         found = (source.read_state(*key) for source in sources if source)
         # The generator is lazy, so `next` does the reading in the disk thread.
         return await self._held_state(*key) or await self.disk.run(next, filter(None, found), None)
+
+    async def derive_genesis(self, fragment: int) -> FragmentState | None:
+        """Returns a verified version 0 from the run's seed, or None if that does not give it."""
+        if self.seeded is None:
+            return None
+        return await self.compute(self.seeded.derive, self.replica.fragments[fragment])
 
     async def _held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         """Returns a verified state from memory: the current one, or a snapshot that waits there."""

@@ -9,6 +9,10 @@ from p2pdiloco.protocol.lineage import Chain, Record, Weight, describe
 Plan = tuple[SnapshotInfo | None, tuple[Record, ...]]
 """A snapshot to load, if any, and the records whose merges to apply after it."""
 
+APPLY_SHARE = 1 / 64
+"""Applying a merge counts as downloading this share of a state, so that a long replay of tiny
+merges is not taken to be free. For 5 M values with momentum, that is 0.25 s at 20 Mbit/s."""
+
 
 def plan_catch_up(
     chain: Chain | None,
@@ -54,6 +58,20 @@ def plan_catch_up(
         )
     chosen = max(vouched, key=lambda s: (s == begun, s.version))
     return chosen, tuple(r for r in records if r.version > chosen.version)
+
+
+def replay_pays(
+    records: Sequence[Record], snapshots: Sequence[SnapshotInfo], state_bytes: int
+) -> bool:
+    """Returns whether replaying from version 0 costs less than fetching a donor's newest snapshot.
+
+    The merges after that snapshot are needed either way.
+    """
+    if not records or records[0].version != 1:
+        return False
+    newest = max((snapshot.version for snapshot in snapshots), default=0)
+    extra = [record for record in records if record.version <= newest]
+    return sum(record.payload_bytes + APPLY_SHARE * state_bytes for record in extra) < state_bytes
 
 
 def _vouched(snapshot: SnapshotInfo, records: Sequence[Record], genesis_digest: str) -> bool:

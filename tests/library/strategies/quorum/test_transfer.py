@@ -4,7 +4,7 @@ from protocol_builders import GENESIS, make_chain, make_record, make_records
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import Chain, Record
-from p2pdiloco.strategies.quorum.transfer import Plan, adopted_chain, plan_catch_up
+from p2pdiloco.strategies.quorum.transfer import Plan, adopted_chain, plan_catch_up, replay_pays
 
 RECORDS = make_records(6)
 ZERO = SnapshotInfo(0, GENESIS[0])
@@ -148,3 +148,18 @@ def test_inflated_totals_are_not_followed() -> None:
     inflated = make_record(RECORDS[3], tokens_total=10**9)
     with pytest.raises(PeerError, match="does not add up"):
         plan(make_chain(RECORDS[:4]), [inflated], ZERO)
+
+
+def test_a_replay_pays_while_the_merges_up_to_the_snapshot_are_smaller_than_it() -> None:
+    state_bytes = 4 * RECORDS[0].payload_bytes
+    assert replay_pays(RECORDS, [ZERO, snapshot(RECORDS[2])], state_bytes)
+    assert not replay_pays(RECORDS, [ZERO, snapshot(RECORDS[3])], state_bytes)
+
+
+def test_a_replay_needs_the_records_from_the_first_one() -> None:
+    assert not replay_pays(RECORDS[1:], [snapshot(RECORDS[2])], 10**9)
+
+
+def test_a_long_replay_does_not_pay_however_small_its_merges_are() -> None:
+    records = make_records(64)
+    assert not replay_pays(records, [snapshot(records[-1])], 10**9)

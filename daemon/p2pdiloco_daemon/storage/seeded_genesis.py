@@ -1,0 +1,42 @@
+"""Derives version 0 of an adapter's fragments from the seed, so that no peer has to send it."""
+
+import logging
+
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.optim.seeded_adapter import seeded_anchor
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.storage.genesis_states import genesis_state
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
+
+logger = logging.getLogger(__name__)
+
+
+class SeededGenesis:
+    """Derives initial states, and checks them against the signed spec. Only the worker uses it.
+
+    The digests alone tell whether a run began with these values. It therefore needs no key for
+    them, and stays open to older nodes, which fetch the same states.
+    """
+
+    def __init__(self, spec: RunSpec) -> None:
+        self._spec = spec
+        self._has_differed = False
+
+    def derive(self, fragment: Fragment) -> FragmentState | None:
+        """Returns version 0 of the fragment, or None if it must be fetched. This blocks."""
+        spec = self._spec
+        assert spec.genesis
+        anchor = None if self._has_differed else seeded_anchor(spec, fragment)
+        if anchor is None:
+            return None
+        state = genesis_state(fragment.index, anchor, spec)
+        if state.digest == spec.genesis.state_digests[fragment.index]:
+            return state
+        self._has_differed = True
+        logger.info(
+            "The adapter is fetched from peers, because the seed does not give its first weights. "
+            "That is normal for a run that began before 0.7.0.",
+            extra=ESSENTIAL,
+        )
+        return None
