@@ -97,6 +97,8 @@ class Features:
     """A two-stage merge is scaled by the members of its groups, and not by the number of groups."""
     uses_blake3: bool
     """The digests of states are made with BLAKE3."""
+    sends_grids: bool
+    """Sparse contributions and merges of a high density have the form of `compress/grid.py`."""
 
 
 @cache
@@ -143,4 +145,5 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         has_partner_mix2=since("0.6"),
         counts_group_members=plans_rounds and since("0.7"),
         uses_blake3=since("0.7"),
+        sends_grids=since("0.7"),
     )

@@ -15,7 +15,7 @@ from unittest import mock
 
 import numpy as np
 
-from p2pdiloco.compress.codec import decode, encode
+from p2pdiloco.compress.codec import encode
 from p2pdiloco.compress.sparse import DENSITY_MAX
 from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.replica import Replica
@@ -90,7 +90,7 @@ def _falsify_merges(replica: Replica, first_version: int) -> None:
     def false_robust_merge(p: int, *args: Any) -> RobustMerge:
         right = merge_robustly(p, *args)
         payload = flipped(p, right.payload)
-        length = norm(decode(payload, replica.fragments[p].size, replica.wire))
+        length = norm(replica.open(p, payload)[:])
         return replace(right, payload=payload, norm=length)
 
     vars(replica)["merge"] = lambda p, *args: flipped(p, merge(p, *args))
@@ -99,8 +99,8 @@ def _falsify_merges(replica: Replica, first_version: int) -> None:
 
 def _changed(replica: Replica, p: int, payload: bytes, change: Callable[[Vector], Vector]) -> bytes:
     """A sparse payload is cut already, so the highest density keeps its values and adds none."""
-    values = decode(payload, replica.fragments[p].size, replica.wire)
-    return encode(change(values), replica.wire, DENSITY_MAX)
+    delta = replica.open(p, payload)
+    return encode(change(delta[:]), delta.wire, DENSITY_MAX)
 
 
 if __name__ == "__main__":

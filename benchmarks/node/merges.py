@@ -209,6 +209,7 @@ def main() -> None:
                 draft = DRAFT.format(inputs=inputs, defaults=defaults)
                 spec, figures = measure(draft, launchers[code], num_members, options)
                 arms[f"{num_members} members, {code}"] = figures
+                print(f"{num_members} members, {code}: {_column(figures)}", flush=True)
                 specs[code] = {"sync": spec.sync, "outer": spec.outer, "security": spec.security}
     result = machine() | {"arms": arms}
     write(options.output / "merges", result, report(result, options), specs | {"options": options})

@@ -132,7 +132,7 @@ class Lockstep:
         merge = make_merge(replica, round_id, deltas, parts, cut_to, self._norm_limit, None)
         replica.put(merge.state)
         for learner, part in zip(self._learners, parts, strict=True):
-            learner.errors = learner.errors.after(round_id, part.tokens, merge.payload, 0.0)
+            learner.errors = learner.errors.after(round_id, part.tokens, merge.delta, 0.0)
         if merge.norm:
             self._norm_limit = next_norm_limit(merge.norm, self._norm_limit)
         self._learnt += self._anchor - np.mean(weights, axis=0)

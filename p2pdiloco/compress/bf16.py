@@ -35,7 +35,9 @@ BF16 = Bf16()
 
 def widen(halves: npt.NDArray[np.uint16]) -> Vector:
     """Converts bf16 bit patterns to float32, which is exact."""
-    return (halves.astype(np.uint32) << 16).view(np.float32)
+    bits = halves.astype(np.uint32)
+    bits <<= 16
+    return bits.view(np.float32)
 
 
 def _check_finite_halves(halves: npt.NDArray[np.uint16]) -> None:

@@ -16,28 +16,43 @@ same to the last bit on every machine; encoding need not be.
 import io
 import math
 import struct
-from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property, partial
+from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 import zstandard
 
-from p2pdiloco.compress.norms import norm_of_parts, sum_of_squares
+from p2pdiloco.compress.grid import GRID, GRID_WIRE, Grid
+from p2pdiloco.compress.norms import norm_of_parts
 from p2pdiloco.compress.quantize import QUANTIZERS, Bytes, Quantizer, Vector, WireFormat
-from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE, Entries, bytes_per_value
+from p2pdiloco.compress.sparse import (
+    DENSITY_DEFAULT,
+    SPARSE,
+    Sparse,
+    SparsePiece,
+    Totals,
+    bytes_per_value,
+)
+from p2pdiloco.compress.threads import ordered_map
 from p2pdiloco.errors import PayloadError
 
 PIECE_VALUES = 1 << 17
 """The number of values in a piece. It is a multiple of every codec's *block*, the values that share
 a scale. A piece is 512 KiB of float32, a size that was chosen with benchmarks/network/codec.py."""
 
+SPARSE_CODECS: dict[WireFormat, Sparse | Grid] = {"sparse": SPARSE, GRID_WIRE: GRID}
+"""The two forms of a sparse payload."""
+
 _MAGIC = b"PDG1"
 _HEADER = struct.Struct("<4sB3xQ")
 _LENGTH = struct.Struct("<I")
 _ZSTD_LEVEL = 1
 """Higher levels do not compress quantized gradients any further."""
+_ZSTD_FOR_GRIDS = zstandard.ZstdCompressionParameters(
+    strategy=zstandard.STRATEGY_FAST, min_match=7, hash_log=6, write_content_size=True
+)
+"""These settings find few matches. A grid has many by chance, which cost more than they save."""
 
 
 def encode(values: Vector, wire: WireFormat, density: float | None = None) -> bytes:
@@ -53,18 +68,17 @@ def encode_parts(
     parts: Iterable[Vector], num_values: int, wire: WireFormat, density: float | None = None
 ) -> bytes:
     """Encodes the concatenation of `parts`, without ever holding all of it in memory."""
-    quantizer = QUANTIZERS[wire]
-    pieces = _as_pieces(parts, num_values)
+    pack: Callable[[Vector], Bytes] = _codec(wire).pack
     if is_sparse(wire) and density is not None:
-        return payload_of((SPARSE.pack(piece, density) for piece in pieces), num_values, wire)
-    return payload_of(map(quantizer.pack, pieces), num_values, wire)
+        pack = partial(SPARSE_CODECS[wire].pack, density=density)
+    return payload_of(ordered_map(pack, _as_pieces(parts, num_values)), num_values, wire)
 
 
 def payload_of(packed_pieces: Iterable[Bytes], num_values: int, wire: WireFormat) -> bytes:
     """Frames the pieces that the codec `wire` has packed."""
-    compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, write_content_size=True)
+    compressor = _compressor(wire)
     payload = io.BytesIO()
-    payload.write(_HEADER.pack(_MAGIC, QUANTIZERS[wire].code, num_values))
+    payload.write(_HEADER.pack(_MAGIC, _codec(wire).code, num_values))
     for packed in packed_pieces:
         frame = compressor.compress(packed.data)
         payload.writelines([_LENGTH.pack(len(frame)), frame])
@@ -80,35 +94,36 @@ def decode(payload: bytes | bytearray | memoryview, num_values: int, wire: WireF
     return EncodedVector(payload, num_values, wire)[:]
 
 
-class _Totals(NamedTuple):
-    """The number of values that a sparse piece carries, and the sum of their squares."""
-
-    num_sent: int
-    squares: float
-
-
 class EncodedVector:
     """A payload that is decoded lazily, as it is sliced.
 
     It raises the same errors as `decode`. The layout is checked on construction, and the content of
-    a piece when that piece is read.
+    a piece when that piece is read. Several threads may read at once.
+
+    A sparse payload keeps its checked entries for later reads, until they take `kept_bytes_max`.
     """
 
     def __init__(
-        self, payload: bytes | bytearray | memoryview, num_values: int, wire: WireFormat
+        self,
+        payload: bytes | bytearray | memoryview,
+        num_values: int,
+        wire: WireFormat,
+        kept_bytes_max: int = 0,
     ) -> None:
         view = memoryview(payload).cast("B")
         _check_header(view, num_values, wire)
+        self.payload = payload
         self.shape = (num_values,)
         self._frames = list(_frames(view, num_values))
-        self._quantizer = QUANTIZERS[wire]
+        self._quantizer = _codec(wire)
+        self.wire = wire
         self.is_sparse = is_sparse(wire)
-        # No frame needs a larger window than one piece in float32.
-        self._decompressor = zstandard.ZstdDecompressor(max_window_size=4 * PIECE_VALUES)
         self._last: tuple[int, Vector] | None = None
         """The last decoded piece is cached, since it may hold many small tensors."""
-        self._totals: dict[int, _Totals] = {}
+        self._totals: dict[int, Totals] = {}
         """The totals of the sparse pieces that have been decoded, by index."""
+        self._kept: dict[int, SparsePiece] = {}
+        self._room_bytes = kept_bytes_max
 
     @cached_property
     def norm(self) -> float:
@@ -141,33 +156,42 @@ class EncodedVector:
 
     def piece(self, index: int) -> Vector:
         """Returns the values of one piece. The caller must not change them."""
-        if self._last is None or self._last[0] != index:
-            self._last = index, self._decode(index)
-        return self._last[1]
+        last = self._last
+        if last is None or last[0] != index:
+            last = index, self.decode_piece(index)
+            self._last = last
+        return last[1]
 
-    def entries(self, index: int) -> Entries:
+    def decode_piece(self, index: int) -> Vector:
+        """Works like `piece`, without its cache."""
+        if not self.is_sparse:
+            return self._quantizer.unpack(*self._packed(index))
+        return self.measured_entries(index).dense()
+
+    def entries(self, index: int) -> SparsePiece:
         """Returns the nonzero entries of one piece of a sparse payload."""
-        assert self.is_sparse
-        entries = SPARSE.entries(*self._packed(index))
-        if index not in self._totals:
-            self._totals[index] = _Totals(entries.values.size, sum_of_squares(entries.values))
+        if index in self._kept:
+            return self._kept[index]
+        entries = SPARSE_CODECS[self.wire].entries(*self._packed(index))
+        if entries.num_bytes < self._room_bytes:
+            self._room_bytes -= entries.num_bytes
+            self._kept[index] = entries
         return entries
 
-    def is_sent(self, index: int) -> npt.NDArray[np.bool_]:
-        """Returns for each value of a sparse piece whether the payload carries it."""
-        assert self.is_sparse
-        return SPARSE.is_sent(*self._packed(index))
+    def measured_entries(self, index: int) -> SparsePiece:
+        """Works like `entries`, and spares `norm` from reading this piece again."""
+        entries = self.entries(index)
+        if index not in self._totals:
+            self._totals[index] = entries.totals()
+        return entries
 
-    def _all_totals(self) -> Iterator[_Totals]:
-        for index in range(len(self._frames)):
-            if index not in self._totals:
-                self.entries(index)
-            yield self._totals[index]
+    def _all_totals(self) -> Iterator[Totals]:
+        return map(self._totals_of, range(len(self._frames)))
 
-    def _decode(self, index: int) -> Vector:
-        if self.is_sparse:
-            return self.entries(index).dense(self._size(index))
-        return self._quantizer.unpack(*self._packed(index))
+    def _totals_of(self, index: int) -> Totals:
+        if index not in self._totals:
+            self.measured_entries(index)
+        return self._totals[index]
 
     def _size(self, index: int) -> int:
         return min(PIECE_VALUES, self.shape[0] - index * PIECE_VALUES)
@@ -176,13 +200,17 @@ class EncodedVector:
         """Returns a piece's packed bytes and its number of values."""
         size = self._size(index)
         num_bytes = self._quantizer.packed_bytes(size)
-        packed = _decompress(self._decompressor, self._frames[index], num_bytes, self.is_sparse)
+        packed = _decompress(self._frames[index], num_bytes, self.is_sparse)
         return np.frombuffer(packed, np.uint8), size
+
+
+Opener: TypeAlias = Callable[[bytes | bytearray | memoryview, int, WireFormat], EncodedVector]
+"""`EncodedVector` itself, or `OpenPayloads.open`."""
 
 
 def is_sparse(wire: WireFormat) -> bool:
     """Returns whether the codec sends only a share of the values. That share is the density."""
-    return QUANTIZERS[wire] is SPARSE
+    return wire in SPARSE_CODECS
 
 
 def wire_among(payload: bytes | bytearray | memoryview, wires: Sequence[WireFormat]) -> WireFormat:
@@ -193,7 +221,7 @@ def wire_among(payload: bytes | bytearray | memoryview, wires: Sequence[WireForm
     """
     # The codec's number is the byte after the magic.
     named = bytes(payload[: len(_MAGIC) + 1])
-    return next((w for w in wires if named == _MAGIC + bytes([QUANTIZERS[w].code])), wires[0])
+    return next((w for w in wires if named == _MAGIC + bytes([_codec(w).code])), wires[0])
 
 
 def expected_bytes(num_values: int, wire: WireFormat, density: float | None = None) -> int:
@@ -205,10 +233,20 @@ def expected_bytes(num_values: int, wire: WireFormat, density: float | None = No
 
 def max_encoded_bytes(num_values: int, wire: WireFormat) -> int:
     """Returns an upper bound on the size of a payload with that many values, at any density."""
-    quantizer = QUANTIZERS[wire]
+    quantizer = _codec(wire)
     whole, rest = divmod(num_values, PIECE_VALUES)
     pieces = whole * _max_piece_bytes(quantizer, PIECE_VALUES)
     return _HEADER.size + pieces + (_max_piece_bytes(quantizer, rest) if rest else 0)
+
+
+def _codec(wire: WireFormat) -> Quantizer:
+    return SPARSE_CODECS.get(wire) or QUANTIZERS[wire]
+
+
+def _compressor(wire: WireFormat) -> zstandard.ZstdCompressor:
+    if wire == GRID_WIRE:
+        return zstandard.ZstdCompressor(compression_params=_ZSTD_FOR_GRIDS)
+    return zstandard.ZstdCompressor(level=_ZSTD_LEVEL, write_content_size=True)
 
 
 def _max_piece_bytes(quantizer: Quantizer, num_values: int) -> int:
@@ -226,10 +264,10 @@ def _check_header(view: memoryview, num_values: int, wire: WireFormat) -> None:
             f"{_HEADER.size} to {max_encoded_bytes(num_values, wire)}"
         )
     magic, code, count = _HEADER.unpack_from(view)
-    if (magic, code, count) != (_MAGIC, QUANTIZERS[wire].code, num_values):
+    if (magic, code, count) != (_MAGIC, _codec(wire).code, num_values):
         raise PayloadError(
             f"a payload with header {magic!r}, format {code}, {count} values; expected "
-            f"{_MAGIC!r}, format {QUANTIZERS[wire].code} ({wire}), {num_values} values"
+            f"{_MAGIC!r}, format {_codec(wire).code} ({wire}), {num_values} values"
         )
 
 
@@ -274,14 +312,14 @@ def _frame_at(view: memoryview, position: int) -> memoryview:
     return frame
 
 
-def _decompress(
-    decompressor: zstandard.ZstdDecompressor, frame: memoryview, num_bytes: int, may_be_less: bool
-) -> bytes:
+def _decompress(frame: memoryview, num_bytes: int, may_be_less: bool) -> bytes:
     """Returns the content of a frame, after checking the size that the frame announces.
 
     That size must be `num_bytes`, or at most that if `may_be_less`. Nothing is allocated before the
     check.
     """
+    # No frame needs a larger window than one piece in float32.
+    decompressor = zstandard.ZstdDecompressor(max_window_size=4 * PIECE_VALUES)
     try:
         announced = zstandard.frame_content_size(frame)
         if may_be_less and 0 < announced < num_bytes:

@@ -16,10 +16,9 @@ which is therefore still right after a round that was given up.
 """
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pdiloco.compress.quantize import Vector
-from p2pdiloco.compress.sparse import Entries, gather
+from p2pdiloco.compress.sparse import SparsePiece
 
 
 def candidate_of(error: Vector, delta: Vector, decay: float) -> Vector:
@@ -35,6 +34,6 @@ def error_after(candidate: Vector, sent: Vector, merged: Vector) -> Vector:
     return error
 
 
-def subtract_merged(candidate: Vector, sent: Entries, is_merged: npt.NDArray[np.bool_]) -> None:
-    """Turns `candidate` into `error_after`, in time proportional to the number of values sent."""
-    np.subtract.at(candidate, sent.positions, sent.values * gather(is_merged, sent.positions))
+def subtract_merged(candidate: Vector, sent: SparsePiece, merged: SparsePiece) -> None:
+    """Turns `candidate` into `error_after`, if both payloads are sparse."""
+    sent.within(merged.is_sent()).add_to(candidate, -1.0)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pdiloco.compress.codec import EncodedVector, wire_among
+from p2pdiloco.compress.codec import EncodedVector, Opener, wire_among
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.fragments import Fragment
@@ -34,6 +34,7 @@ def flaw_of_merge(
     wire: WireFormat,
     density: float,
     input_wires: Sequence[WireFormat] = (),
+    opener: Opener = EncodedVector,
 ) -> str | None:
     """Returns the reason why a merge is false, or None if the merge is correct.
 
@@ -45,7 +46,7 @@ def flaw_of_merge(
     try:
         with np.errstate(over="ignore", invalid="ignore"):
             wires = (wire, *input_wires)
-            deltas = [EncodedVector(p, fragment.size, wire_among(p, wires)) for p in inputs]
+            deltas = [opener(p, fragment.size, wire_among(p, wires)) for p in inputs]
             right = robust_merge(deltas, parts, fragment, rule, wire, density, record.norm_limit)
     except PayloadError:
         return "it lists a contribution that cannot be merged"
@@ -56,8 +57,7 @@ def flaw_of_merge(
             return "its payload has another norm than it declares"
     except PayloadError:
         return "its payload is malformed"
-    recomputed = EncodedVector(right.payload, fragment.size, wire)
-    if not is_identical and _distance(claimed, recomputed) > DISTANCE_MAX * right.norm:
+    if not is_identical and _distance(claimed, right.delta) > DISTANCE_MAX * right.norm:
         return "its payload is not the merge of its contributions"
     if record.discounted < right.discounted - len(parts):  # each part's count is rounded
         return "it counts tokens that its contributions do not show"

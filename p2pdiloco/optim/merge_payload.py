@@ -5,17 +5,19 @@ rule `senders`, the coordinates with the largest weighted sum are kept. Ranking 
 would favor coordinates that a single member sent, however little weight that member has.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from p2pdiloco.compress.codec import (
     PIECE_VALUES,
+    SPARSE_CODECS,
     EncodedVector,
     encode_parts,
     is_sparse,
     payload_of,
 )
-from p2pdiloco.compress.quantize import WireFormat
-from p2pdiloco.compress.sparse import DENSITY_DEFAULT, SPARSE
+from p2pdiloco.compress.quantize import Bytes, WireFormat
+from p2pdiloco.compress.sparse import DENSITY_DEFAULT
+from p2pdiloco.compress.threads import ordered_map
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, merged_parts, with_shares
 from p2pdiloco.optim.normalized import factors_of
@@ -41,21 +43,16 @@ def merge_payload(
     present, shares = with_shares(deltas, weights, fragment)
     factors = factors_of(shares) if rule == "normalized" else shares
     kind = SenderSums if rule == "senders" else WeightedSums
-    pieces = _sums(kind, present, factors, fragment.size)
-    packed = (SPARSE.pack(sums.mean(), density, sums.total) for sums in pieces)
-    return payload_of(packed, fragment.size, wire)
 
-
-def _sums(
-    kind: type[WeightedSums], deltas: Sequence[Sliceable], shares: Sequence[float], size: int
-) -> Iterator[WeightedSums]:
-    """Yields the weighted sums of the contributions, one piece of the codec at a time."""
-    for index, start in enumerate(range(0, size, PIECE_VALUES)):
-        stop = min(size, start + PIECE_VALUES)
+    def merge_piece(start: int) -> Bytes:
+        stop = min(fragment.size, start + PIECE_VALUES)
         sums = kind(stop - start)
-        for delta, share in zip(deltas, shares, strict=True):
+        for delta, factor in zip(present, factors, strict=True):
             if isinstance(delta, EncodedVector) and delta.is_sparse:
-                sums.add_entries(delta.entries(index), share)
+                sums.add_entries(delta.entries(start // PIECE_VALUES), factor)
             else:
-                sums.add(delta[start:stop], share)
-        yield sums
+                sums.add(delta[start:stop], factor)
+        return SPARSE_CODECS[wire].pack(sums.mean(), density, sums.total)
+
+    packed = ordered_map(merge_piece, range(0, fragment.size, PIECE_VALUES))
+    return payload_of(packed, fragment.size, wire)

@@ -26,6 +26,9 @@ PARTS = 8
 """Periods are rounded to eighths of H, because an eighth root is three square roots. IEEE defines
 those to the last bit, unlike powers."""
 
+_BLOCK_VALUES = 1 << 15
+"""The step works on this many values at a time, so that its five vectors stay in the cache."""
+
 
 @dataclass(frozen=True, slots=True)
 class OuterStep:
@@ -108,7 +111,19 @@ def write_outer_step(
 ) -> None:
     """Writes the result of `outer_step` into `out`, which must not overlap the other vectors."""
     assert anchor.dtype == momentum.dtype == delta.dtype == np.float32
-    new_anchor, new_momentum = out
+    for start in range(0, len(anchor), _BLOCK_VALUES):
+        block = slice(start, start + _BLOCK_VALUES)
+        _step_block(step, *(vector[block] for vector in (anchor, momentum, delta, *out)))
+
+
+def _step_block(
+    step: OuterStep,
+    anchor: Vector,
+    momentum: Vector,
+    delta: Vector,
+    new_anchor: Vector,
+    new_momentum: Vector,
+) -> None:
     np.multiply(momentum, np.float32(step.momentum), out=new_momentum)
     fresh = delta if step.weight == 1.0 else np.multiply(delta, np.float32(step.weight))
     np.add(new_momentum, fresh, out=new_momentum)

@@ -27,12 +27,15 @@ import numpy as np
 
 from p2pdiloco.compress.codec import (
     EncodedVector,
+    Opener,
     encode_parts,
     is_sparse,
     max_encoded_bytes,
     wire_among,
 )
+from p2pdiloco.compress.grid import GRID_DENSITY_MIN, GRID_WIRE
 from p2pdiloco.compress.norms import norm_of_parts
+from p2pdiloco.compress.open_payloads import OpenPayloads
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, DENSITY_MAX, DENSITY_MIN
 from p2pdiloco.errors import P2PDilocoError, PayloadError
@@ -48,10 +51,10 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm
 from p2pdiloco.optim.merge_payload import merge_payload
 from p2pdiloco.optim.outer import OuterStep, write_outer_step
-from p2pdiloco.optim.paging import Allocator, Buffer, pieces
+from p2pdiloco.optim.paging import Allocator, Buffer, for_each_piece, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
 from p2pdiloco.optim.screening import cosine_of
-from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences, measured
+from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.group_record import GroupRecord
@@ -91,7 +94,11 @@ class SparseGradient:
     """An outer gradient plus the decayed error buffer, and the encoded part of that sum to send."""
 
     candidate: Vector
-    payload: bytes
+    sent: EncodedVector
+
+    @property
+    def payload(self) -> bytes:
+        return bytes(self.sent.payload)
 
 
 class Replica:
@@ -118,6 +125,7 @@ class Replica:
         mixes_codecs: bool = False,
         scales_outer_only: bool = False,
         counts_group_members: bool = False,
+        sends_grids: bool = False,
     ) -> None:
         """Creates a replica that holds no state yet.
 
@@ -138,7 +146,7 @@ class Replica:
         that takes the place of the momentum. With 0 there is none.
 
         With `mixes_codecs`, any payload of a sparse run may be dense, and is applied like a sparse
-        payload.
+        payload. With `sends_grids`, a sparse payload of a high density is a grid.
         """
         assert stores_momentum or outer_momentum == trend_decay == 0
         self.fragments = tuple(fragments)
@@ -162,6 +170,8 @@ class Replica:
         self._trend_decay = trend_decay
         self.mixes_codecs = mixes_codecs and self.is_sparse
         self._may_be_dense = autoscales or self.mixes_codecs
+        self._sends_grids = sends_grids and self.is_sparse
+        self._open_payloads = OpenPayloads()
         self._states: list[FragmentState | None] = [None] * len(self.fragments)
 
     def state(self, fragment: int) -> FragmentState | None:
@@ -199,16 +209,25 @@ class Replica:
             return "float32"
         if density == DENSE and self.is_sparse and self._may_be_dense:
             return DENSE_WIRE
+        if self._sends_grids and density and density >= GRID_DENSITY_MIN:
+            return GRID_WIRE
         return self.wire
 
-    def _wires_of(self, fragment: int) -> tuple[WireFormat, WireFormat]:
-        """Returns the codecs that a payload of the fragment may have: the usual and the dense."""
-        return self.wire_of(fragment), self.wire_of(fragment, DENSE)
+    def _wires_of(self, fragment: int) -> list[WireFormat]:
+        """Returns the codecs that a payload of the fragment may have, the usual one first."""
+        return [self.wire_of(fragment, density) for density in (None, DENSITY_MAX, DENSE)]
 
     def open(self, fragment: int, payload: Buffer) -> EncodedVector:
-        """Opens a contribution or merge. Raises PayloadError unless the run allows its codec."""
+        """Opens a contribution or merge. Raises PayloadError unless the run allows its codec.
+
+        While the caller holds the result, all who open the same buffer share its decoding.
+        """
         wire = wire_among(payload, self._wires_of(fragment))
-        return EncodedVector(payload, self.fragments[fragment].size, wire)
+        return self._opener(payload, self.fragments[fragment].size, wire)
+
+    @property
+    def _opener(self) -> Opener:
+        return EncodedVector if self.scratch.saves_memory else self._open_payloads.open
 
     def members_of(self, parts: Sequence[Contributor], groups: Sequence[GroupRecord] = ()) -> float:
         """Returns the effective number of members, which scales the outer step and the
@@ -276,16 +295,16 @@ class Replica:
             raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         lengths: list[float] = []
         decay = self._error_decay - (self._error_lookahead if lookahead is None else lookahead)
-        # The *candidate* is the sum from which the values to send are chosen. `measured` appends
-        # the norm of each of its pieces to `lengths`.
-        parts = candidates(differences(base.anchor, local), error, decay)
-        candidate = self.scratch.collect(measured(parts, lengths), local.size)
+        # The *candidate* is the sum from which the values to send are chosen.
+        parts = candidates(differences(base.anchor, local), error, decay, lengths)
+        candidate = self.scratch.collect(parts, local.size)
         factor = self._clip_factor(math.hypot(*lengths), base)
         if factor != 1:
             candidate = self.scratch.collect((p * factor for p in pieces(candidate)), local.size)
+        density = density or self._density
         wire = self.wire_of(fragment, density)
-        density = _clamped(density or self._density)
-        return SparseGradient(candidate, encode_parts(pieces(candidate), local.size, wire, density))
+        payload = encode_parts(pieces(candidate), local.size, wire, _clamped(density))
+        return SparseGradient(candidate, self.open(fragment, payload))
 
     def rebased(self, local: Vector, parent: FragmentState) -> Vector:
         """Moves values that were trained from `parent` onto the held state, its direct successor.
@@ -362,7 +381,7 @@ class Replica:
         density = self._merge_density(density, len(parts))
         rule = self._rule_of(fragment, density)
         wire = self.wire_of(fragment, density)
-        return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit)
+        return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit, self._opener)
 
     def aggregate_robustly(
         self,
@@ -384,7 +403,9 @@ class Replica:
         rule = self._rule_of(record.fragment, cut_to)
         wire = self.wire_of(record.fragment, cut_to)
         allowed = self._wires_of(record.fragment)
-        return flaw_of_merge(record, payload, inputs, layout, rule, wire, cut_to, allowed)
+        return flaw_of_merge(
+            record, payload, inputs, layout, rule, wire, cut_to, allowed, self._opener
+        )
 
     def cosine(self, fragment: int, own: Buffer, merge: Buffer, rng: Random) -> float | None:
         """Returns the cosine between our contribution and a merge. See `cosine_of`."""
@@ -485,11 +506,13 @@ class Replica:
             return self.scratch.collect(parts, base.anchor.size), NO_MOMENTUM
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
-        inputs = zip(pieces(base.anchor), pieces(base.momentum), delta.pieces(), strict=True)
-        outputs = zip(pieces(anchor), pieces(momentum), strict=True)
-        for before, (new_anchor, new_momentum) in zip(inputs, outputs, strict=True):
-            write_outer_step(*before, step, out=(new_anchor, new_momentum))
-            check_finite(new_anchor)  # It is finite only where the momentum is.
+
+        def step_piece(index: int, span: slice) -> None:
+            before = base.anchor[span], base.momentum[span], delta.decode_piece(index)
+            write_outer_step(*before, step, out=(anchor[span], momentum[span]))
+            check_finite(anchor[span])  # It is finite only where the momentum is.
+
+        for_each_piece(step_piece, base.anchor, base.momentum, anchor, momentum)
         return anchor, momentum
 
     def _outer_factor(self, members: float) -> float:
@@ -593,6 +616,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         mixes_codecs=spec.traits.rolls_out and spec.plans_rounds,
         scales_outer_only=spec.scales_outer_only,
         counts_group_members=spec.features.counts_group_members,
+        sends_grids=spec.features.sends_grids,
     )
 
 

@@ -2,11 +2,11 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pdiloco.compress.codec import EncodedVector, encode_parts
+from p2pdiloco.compress.codec import EncodedVector, Opener, encode_parts
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.bounds import Claim, bounds_of, size_of
@@ -30,6 +30,8 @@ class RobustMerge:
     payload: bytes
     norm: float
     discounted: int
+    delta: EncodedVector = field(compare=False)
+    """The open payload, so that the outer step need not decode it again."""
 
 
 def robust_merge(
@@ -40,6 +42,7 @@ def robust_merge(
     wire: WireFormat,
     density: float | None = None,
     norm_limit: float = 0.0,
+    opener: Opener = EncodedVector,
 ) -> RobustMerge:
     """Merges the contributions after bounding each, and clips the result to `norm_limit`.
 
@@ -56,7 +59,8 @@ def robust_merge(
     discounted = sum(max(0, c.tokens - b.tokens) for c, b in zip(counters, bounds, strict=True))
     rms_max = math.inf if fragment.holds_buffers else RMS_MAX
     limit = min(norm_limit or math.inf, rms_max * math.sqrt(fragment.size))
-    return RobustMerge(*_clip(payload, fragment.size, wire, density, limit), discounted)
+    merged = _clip(opener(payload, fragment.size, wire), wire, density, limit)
+    return RobustMerge(bytes(merged.payload), merged.norm, discounted, merged)
 
 
 def is_declared_norm(measured: float, declared: float) -> bool:
@@ -80,17 +84,17 @@ class _Scaled:
 
 
 def _clip(
-    payload: bytes, size: int, wire: WireFormat, density: float | None, limit: float
-) -> tuple[bytes, float]:
-    """Returns the payload, scaled down if its norm exceeds `limit`, and its resulting norm."""
-    merged = EncodedVector(payload, size, wire)
+    merged: EncodedVector, wire: WireFormat, density: float | None, limit: float
+) -> EncodedVector:
+    """Returns the merge, scaled down if its norm exceeds `limit`."""
+    (size,) = merged.shape
     norm = merged.norm
     if norm <= limit:
-        return payload, norm
+        return merged
     for target in CLIP_TARGETS:
         scale = np.float32(target * limit / norm)
-        clipped = encode_parts((piece * scale for piece in merged.pieces()), size, wire, density)
-        reached = EncodedVector(clipped, size, wire).norm
-        if reached <= limit:
-            return clipped, reached
+        payload = encode_parts((piece * scale for piece in merged.pieces()), size, wire, density)
+        clipped = EncodedVector(payload, size, wire)
+        if clipped.norm <= limit:
+            return clipped
     raise PayloadError(f"a merge of norm {norm:g} cannot be clipped to {limit:g} in {wire}")

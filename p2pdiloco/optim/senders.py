@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from p2pdiloco.compress.sparse import Entries
+from p2pdiloco.compress.sparse import SparsePiece
 from p2pdiloco.optim.fragments import TensorSlot
 from p2pdiloco.optim.merge import Sliceable, Vector, spans_of
 
@@ -34,9 +34,9 @@ class WeightedSums:
     def add(self, values: Vector, share: float) -> None:
         self.total += values * np.float32(share)
 
-    def add_entries(self, entries: Entries, share: float) -> None:
-        """Like `add`, in time proportional to the number of values sent."""
-        np.add.at(self.total, entries.positions, entries.values * np.float32(share))
+    def add_entries(self, entries: SparsePiece, share: float) -> None:
+        """Like `add`, for a piece of a sparse payload."""
+        entries.add_to(self.total, share)
 
     def mean(self) -> Vector:
         """Returns the mean over all members, in which a value that was not sent is zero."""
@@ -55,9 +55,9 @@ class SenderSums(WeightedSums):
         super().add(values, share)
         self._weight += (values != 0) * np.float32(share)
 
-    def add_entries(self, entries: Entries, share: float) -> None:
+    def add_entries(self, entries: SparsePiece, share: float) -> None:
         super().add_entries(entries, share)
-        np.add.at(self._weight, entries.positions, np.float32(share))
+        entries.add_where_sent(self._weight, share)
 
     def mean(self) -> Vector:
         """Returns each coordinate's mean over its senders."""

@@ -2,51 +2,47 @@
 
 import math
 from collections.abc import Iterable, Iterator
+from itertools import repeat
 
 import numpy as np
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.error_feedback import candidate_of
-from p2pdiloco.compress.sparse import gather
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.paging import pieces
 
 
 def candidates(
-    deltas: Iterator[Vector], error: Iterable[Vector] | None, decay: float
+    deltas: Iterator[Vector], error: Iterable[Vector] | None, decay: float, lengths: list[float]
 ) -> Iterator[Vector]:
-    """Yields the pieces of the outer gradient plus the decayed error buffer, if there is one."""
-    if error is None:
-        yield from deltas
-        return
-    for rest, delta in zip(error, deltas, strict=True):
+    """Yields the pieces of the outer gradient plus the decayed error buffer, if there is one.
+
+    Their norms are appended to `lengths`, while they are in the cache.
+    """
+    pairs = zip(repeat(None), deltas) if error is None else zip(error, deltas, strict=True)
+    for rest, delta in pairs:
+        with np.errstate(over="ignore", invalid="ignore"):
+            candidate = delta if rest is None else candidate_of(rest, delta, decay)
+        length = _quick_norm(candidate)
         # No digest guards the buffer, and a damaged piece must not block every later contribution.
-        yield candidate_of(rest, delta, decay) if np.isfinite(rest).all() else delta
-
-
-def measured(parts: Iterable[Vector], lengths: list[float]) -> Iterator[Vector]:
-    """Passes the parts on, and appends their norms to `lengths` while they are in the cache."""
-    for part in parts:
-        quick = math.sqrt(np.einsum("i,i", part, part))
-        lengths.append(quick if math.isfinite(quick) else norm(part))
-        yield part
+        if not math.isfinite(length):
+            candidate = delta
+            length = _quick_norm(delta)
+        lengths.append(length)
+        yield candidate
 
 
 def descended(anchor: Vector, delta: EncodedVector, rate: np.float32) -> Iterator[Vector]:
     """Yields the pieces of anchor - rate * delta. Two IEEE operations give the same
     bits anywhere."""
-    start = 0
     for index, piece in enumerate(pieces(anchor)):
         if delta.is_sparse:
-            positions, values = delta.entries(index)
             stepped = piece.copy()
-            changed = gather(stepped, positions) - values * rate
-            stepped[positions] = changed
+            delta.measured_entries(index).add_to(stepped, -float(rate))
         else:
-            stepped = changed = piece - delta[start : start + piece.size] * rate
-        check_finite(changed)
-        start += piece.size
+            stepped = piece - delta.decode_piece(index) * rate
+        check_finite(stepped)
         yield stepped
 
 
@@ -62,3 +58,9 @@ def check_finite(*vectors: Vector) -> None:
     """Raises PayloadError if any value is NaN or infinite."""
     if not all(np.isfinite(piece).all() for vector in vectors for piece in pieces(vector)):
         raise PayloadError("a state whose values are not finite; expected numbers")
+
+
+def _quick_norm(values: Vector) -> float:
+    """Returns the norm, summed in float32 unless that overflows."""
+    quick = math.sqrt(np.einsum("i,i", values, values))
+    return quick if math.isfinite(quick) else norm(values)

@@ -23,7 +23,7 @@ from p2pdiloco_daemon.learner.messages import (
     ScoreIncoming,
 )
 from p2pdiloco_daemon.system.processes.child import Connection
-from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector, fill
 
 LOOP_COPY_BYTES_MAX = 4 << 20
 """The largest vector that is copied on the event loop; 4 MB take about a millisecond. Larger
@@ -65,15 +65,12 @@ class Delivery:
 
         The learner then adds keep * local, which gives weights + keep * (local - `kept_since`).
         """
-        pairs = zip(pieces(target), self.weights.pieces(), strict=True)
+        parts = self.weights.pieces()
         if isinstance(self.command, Install) and self.kept_since:
             keep = np.float32(self.command.keep)
-            for (destination, piece), since in zip(pairs, self.kept_since.pieces(), strict=True):
-                np.multiply(since, keep, out=destination)
-                np.subtract(piece, destination, out=destination)
-        else:
-            for destination, piece in pairs:
-                np.copyto(destination, piece)
+            pairs = zip(parts, self.kept_since.pieces(), strict=True)
+            parts = (piece - (since if keep == 1 else since * keep) for piece, since in pairs)
+        fill(target, parts)
 
 
 @dataclass(frozen=True, slots=True)

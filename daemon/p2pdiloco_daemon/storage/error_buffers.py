@@ -12,12 +12,11 @@ from typing import TypeAlias
 
 import numpy as np
 
-from p2pdiloco.compress.codec import EncodedVector, wire_among
+from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.error_feedback import error_after, subtract_merged
-from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.optim.paging import Buffer, is_paged, pieces
-from p2pdiloco.optim.replica import DENSE_WIRE, SparseGradient
+from p2pdiloco.optim.paging import is_paged, pieces
+from p2pdiloco.optim.replica import SparseGradient
 from p2pdiloco.protocol.ids import RoundId
 
 OFFERS_KEPT = 2
@@ -39,24 +38,26 @@ class Remainder:
     candidate. A paged candidate cannot be overwritten, so each read computes its remainder anew.
     """
 
-    def __init__(self, offer: SparseGradient, merge: Buffer) -> None:
+    def __init__(self, offer: SparseGradient, merge: EncodedVector) -> None:
         self._values = offer.candidate
-        self._payloads = offer.payload, merge
+        self._payloads: tuple[EncodedVector, EncodedVector] | None = offer.sent, merge
+        """The contribution and the merge, until the whole candidate is overwritten."""
         self._num_overwritten = 0
         """The number of leading pieces of `_values` that hold the remainder."""
 
     def __iter__(self) -> Iterator[Vector]:
         """Yields the codec's pieces, which must not be changed. Call it in the worker thread."""
-        size = self._values.size
-        sent, merged = (EncodedVector(each, size, _wire_of(each)) for each in self._payloads)
+        overwrites = not is_paged(self._values)
         for index, piece in enumerate(pieces(self._values)):
-            if is_paged(self._values):
-                piece = piece.copy()
-                _subtract_merged(piece, index, sent, merged)
-            elif index == self._num_overwritten:
-                _subtract_merged(piece, index, sent, merged)
-                self._num_overwritten += 1
+            if self._payloads and index >= self._num_overwritten:
+                if overwrites:
+                    self._num_overwritten += 1
+                else:
+                    piece = piece.copy()
+                _subtract_merged(piece, index, *self._payloads)
             yield piece
+        if overwrites:
+            self._payloads = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +104,7 @@ class ErrorBuffer:
             del self._offers[next(iter(self._offers))]
 
     def after(
-        self, round_id: RoundId, tokens: int, merge: Buffer, lookahead: float
+        self, round_id: RoundId, tokens: int, merge: EncodedVector, lookahead: float
     ) -> "ErrorBuffer":
         """Returns the buffer that follows the merge of a round.
 
@@ -112,7 +113,7 @@ class ErrorBuffer:
         if not tokens:
             return ErrorBuffer(self.error, self.lookahead)
         offer = self._offers.pop((round_id, tokens), None)  # The remainder will overwrite it.
-        if offer is None or "sparse" not in (_wire_of(offer.payload), _wire_of(merge)):
+        if offer is None or not (offer.sent.is_sparse or merge.is_sparse):
             # Between dense payloads the error is mere rounding, which would make a zero step look
             # real.
             return ErrorBuffer(None, lookahead)
@@ -122,10 +123,6 @@ class ErrorBuffer:
 def _subtract_merged(piece: Vector, index: int, sent: EncodedVector, merged: EncodedVector) -> None:
     """Turns a piece of a candidate into that piece of its remainder."""
     if sent.is_sparse and merged.is_sparse:
-        subtract_merged(piece, sent.entries(index), merged.is_sent(index))
+        subtract_merged(piece, sent.entries(index), merged.entries(index))
     else:
-        piece[:] = error_after(piece, sent.piece(index), merged.piece(index))
-
-
-def _wire_of(payload: Buffer) -> WireFormat:
-    return wire_among(payload, ("sparse", DENSE_WIRE))
+        piece[:] = error_after(piece, sent.decode_piece(index), merged.decode_piece(index))

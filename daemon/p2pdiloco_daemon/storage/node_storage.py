@@ -30,7 +30,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any, ParamSpec, TypeVar
 
-from p2pdiloco.compress.codec import wire_among
+from p2pdiloco.compress.codec import EncodedVector, is_sparse
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragment_state import (
     FragmentState,
@@ -41,7 +41,6 @@ from p2pdiloco.optim.fragment_state import (
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica, StaleBaseError
-from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Chain, Record, Signer, Weight, unpack_record
@@ -174,7 +173,7 @@ class NodeStorage:
         p = round_id.fragment
         base = round_id.version - 1
         # Where dense and sparse payloads alternate, the dense ones carry the error buffer too.
-        if self.replica.wire_of(p, density) == "sparse" or self.replica.mixes_codecs:
+        if is_sparse(self.replica.wire_of(p, density)) or self.replica.mixes_codecs:
             payload = await self._offer_sparse(round_id, local, tokens, density)
         else:
             payload = await self.compute(
@@ -225,7 +224,7 @@ class NodeStorage:
         round_id = _round_of(record)
         round_ = self.rounds.running.pop(round_id)
         assert round_.merge, f"{round_id} is committed before it was merged"
-        self._hold(round_.merge.state, record, round_.merge.payload)
+        self._hold(round_.merge.state, record, round_.merge.delta)
         if self.replica.is_robust:
             self._keep_for_audits(round_id, round_.payloads(record.contributors))
 
@@ -278,9 +277,10 @@ class NodeStorage:
         The result becomes the current state only if its digest is the record's, so the caller must
         compare the two as well.
         """
+        merge = self.replica.open(record.fragment, payload)  # It keeps what `follow` decodes.
         state = await self.compute(self.replica.follow, record, payload)
         if state.digest == record.state_digest:
-            self._hold(state, record, payload)
+            self._hold(state, record, merge)
         return state
 
     def load(
@@ -308,17 +308,16 @@ class NodeStorage:
         self._newest_write = writing
         self.arrivals.drop(state.fragment)
 
-    def _hold(self, state: FragmentState, record: Record, payload: Buffer) -> None:
+    def _hold(self, state: FragmentState, record: Record, merge: EncodedVector) -> None:
         """Makes a merge's result the current state, updates the error buffer, and logs the
         merge."""
         p = record.fragment
         self.replica.put(state)
-        # The payload itself tells whether it is dense or sparse.
-        wire = wire_among(payload, (self.replica.wire_of(p, DENSE), "sparse"))
-        if wire == "sparse" or self.replica.mixes_codecs:
+        payload = merge.payload
+        if merge.is_sparse or self.replica.mixes_codecs:
             tokens = record.tokens_of(self.me)
             share = self.replica.lookahead_after(record)
-            self._errors[p] = self._errors[p].after(_round_of(record), tokens, payload, share)
+            self._errors[p] = self._errors[p].after(_round_of(record), tokens, merge, share)
         else:
             self._errors[p] = ErrorBuffer()
         self._keep_payload(record, payload)

@@ -41,6 +41,8 @@ class Merge:
     payload: bytes
     digest: str
     state: FragmentState
+    delta: EncodedVector
+    """The open payload, which the error buffer reads after the commit."""
     norm: float = 0.0
     discounted: int = 0
 
@@ -169,10 +171,11 @@ def make_merge(
         payload = replica.merge(p, _weighted(deltas, parts), density)
         norm = 0.0
         discounted = 0
+    delta = replica.open(p, payload)
     state = replica.apply(
         p, round_id.version, payload, period_of(parts), rate, replica.members_of(parts, groups)
     )
-    return Merge(payload, payload_digest(payload), state, norm, discounted)
+    return Merge(payload, payload_digest(payload), state, delta, norm, discounted)
 
 
 def make_aggregate(

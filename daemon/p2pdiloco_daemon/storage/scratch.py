@@ -39,6 +39,7 @@ class Scratch(Allocator):
 
     def __init__(self, directory: Path | None = None) -> None:
         self._directory = directory if IS_SUPPORTED else None
+        self.saves_memory = directory is not None
         self._files: dict[_File, weakref.ref[_Mapping]] = {}
         """Each file, and the buffer that uses it. A later `allocate` closes the files of dead
         buffers. A buffer often dies on the event loop, where closing its file would wait for the

@@ -40,7 +40,8 @@ def test_all_that_was_learnt_arrives_once_and_then_nothing_is_left(
         offer = replica.encode_with_error(0, base, state.anchor + steps[base], buffer.error, sent)
         buffer.offer(round_id, 1, offer)
         merge = replica.merge(0, [(replica.open(0, offer.payload), 1.0)], merged)
-        state, buffer = replica.apply(0, base + 1, merge), buffer.after(round_id, 1, merge, 0.0)
+        state = replica.apply(0, base + 1, merge)
+        buffer = buffer.after(round_id, 1, replica.open(0, merge), 0.0)
     wanted = RATE * steps.sum(axis=0)
     error = np.linalg.norm(state.anchor - wanted) / np.linalg.norm(wanted)
     assert buffer.error is None

@@ -6,8 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pdiloco.compress import codec
+from p2pdiloco.compress import codec, sparse
 from p2pdiloco.compress.codec import EncodedVector, decode, encode
+from p2pdiloco.compress.grid import GRID_WIRE
 from p2pdiloco.optim import rda
 from p2pdiloco.optim import robust_merge as merging
 from p2pdiloco.optim.audit import flaw_of_merge
@@ -39,7 +40,7 @@ def merged(inputs: list[bytes], rule: str, wire: str, limit: float = 0.0) -> tup
 
 
 @pytest.mark.parametrize("limit", [0.0, 0.3])
-@pytest.mark.parametrize("wire", list(CODECS))
+@pytest.mark.parametrize("wire", [*CODECS, GRID_WIRE])
 @pytest.mark.parametrize("rule", list(MERGE_RULES))
 def test_other_rounding_and_another_zstd_convict_nobody(
     rule: str, wire: str, limit: float, monkeypatch: pytest.MonkeyPatch
@@ -51,7 +52,7 @@ def test_other_rounding_and_another_zstd_convict_nobody(
             other.setattr(codec, "_ZSTD_LEVEL", 9)
             for module, name, power in (
                 (codec, "norm_of_parts", 1),
-                (codec, "sum_of_squares", 2),
+                (sparse, "sum_of_squares", 2),
                 (rda, "norm", 1),
             ):
                 exact = getattr(module, name)
@@ -61,7 +62,9 @@ def test_other_rounding_and_another_zstd_convict_nobody(
 
 
 @pytest.mark.parametrize("factor", [-1, 0, 0.9, 1.1])
-@pytest.mark.parametrize(("rule", "wire"), [("senders", "sparse"), ("rda", "int8")])
+@pytest.mark.parametrize(
+    ("rule", "wire"), [("senders", "sparse"), ("mean", GRID_WIRE), ("rda", "int8")]
+)
 def test_another_payload_is_false(rule: str, wire: str, factor: float) -> None:
     record, payload = merged(inputs := inputs_of(wire), rule, wire)
     payload = encode(decode(payload, SIZE, wire) * np.float32(factor), wire, DENSITY)

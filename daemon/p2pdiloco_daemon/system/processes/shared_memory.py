@@ -9,12 +9,16 @@ import importlib
 import mmap
 import os
 import secrets
+import sys
 import tempfile
-from collections.abc import Sequence
+import weakref
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 import numpy as np
 import numpy.typing as npt
+
+from p2pdiloco.optim.paging import buffer_of
 
 Vector = npt.NDArray[np.float32]
 
@@ -26,7 +30,9 @@ class SharedTensors:
     """Both areas of the memory file behind `fd`, one float32 vector per fragment in each."""
 
     def __init__(self, fd: int, fragment_sizes: Sequence[int]) -> None:
-        self._memory = mmap.mmap(fd, memory_bytes(fragment_sizes))
+        self._memory = _Mapping(fd, memory_bytes(fragment_sizes))
+        self._memory.fd = os.dup(fd)  # A copy in another thread may outlast the caller's.
+        weakref.finalize(self._memory, os.close, self._memory.fd)
         values = np.frombuffer(self._memory, dtype="<f4")
         bounds = np.cumsum([*fragment_sizes, *fragment_sizes])[:-1].tolist()
         vectors = np.split(values, bounds)
@@ -39,7 +45,7 @@ class SharedTensors:
 
         The content of `vector` is undefined afterwards.
         """
-        offset = vector.ctypes.data - self.incoming[0].ctypes.data
+        offset = self._memory.offset_of(vector)
         start = offset + -offset % mmap.PAGESIZE
         length = (offset + vector.nbytes - start) // mmap.PAGESIZE * mmap.PAGESIZE
         if length > 0 and hasattr(mmap, "MADV_REMOVE"):
@@ -54,6 +60,17 @@ class SharedTensors:
             copy[span] = vector[span]
             self.discard(vector[span])
         return copy
+
+
+def fill(target: Vector, parts: Iterable[Vector]) -> None:
+    """Copies consecutive parts into a vector, which may be in shared memory."""
+    memory = buffer_of(target)
+    start = 0
+    for part in parts:
+        destination = target[start : start + part.size]
+        if not (isinstance(memory, _Mapping) and memory.write_to_file(destination, part)):
+            destination[:] = part
+        start += part.size
 
 
 def memory_bytes(fragment_sizes: Sequence[int]) -> int:
@@ -79,3 +96,22 @@ def open_memory_file(num_bytes: int) -> int:
             fd = os.dup(file.fileno())
     os.ftruncate(fd, num_bytes)
     return fd
+
+
+class _Mapping(mmap.mmap):
+    """A mapping of a memory file, with a descriptor of that file."""
+
+    fd: int
+
+    def offset_of(self, vector: Vector) -> int:
+        return vector.ctypes.data - np.frombuffer(self, np.uint8).ctypes.data
+
+    def write_to_file(self, destination: Vector, values: Vector) -> bool:
+        """Writes a part of this memory by a system call, and returns whether that was possible.
+
+        Through the mapping, each discarded page would cost a page fault, and be cleared first.
+        """
+        assert values.shape == destination.shape
+        data = np.ascontiguousarray(values, np.float32).data
+        offset = self.offset_of(destination)
+        return sys.platform == "linux" and os.pwrite(self.fd, data, offset) == data.nbytes

@@ -1,0 +1,18 @@
+"""The thread in which a node encodes and merges, and the helpers that share its work."""
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+
+from p2pdiloco.compress.threads import HELPERS_MAX, use_helpers
+
+
+@contextmanager
+def worker_thread(num_cores: int) -> Iterator[ThreadPoolExecutor]:
+    """Yields an executor that runs one job at a time, on about `num_cores` cores at most."""
+    num_helpers = min(num_cores, HELPERS_MAX)
+    with (
+        ThreadPoolExecutor(num_helpers, "helper") if num_helpers > 1 else nullcontext() as helpers,
+        ThreadPoolExecutor(1, "worker", use_helpers, (helpers,)) as worker,
+    ):
+        yield worker

@@ -1,0 +1,115 @@
+"""A round decodes each payload once, and gives the same bits on any machine and number of cores."""
+
+import hashlib
+import weakref
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+from p2pdiloco.compress import open_payloads
+from p2pdiloco.compress.codec import PIECE_VALUES, encode
+from p2pdiloco.compress.grid import GRID, GRID_WIRE, Grid
+from p2pdiloco.errors import PayloadError
+from p2pdiloco.optim.fragment_state import genesis
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.replica import Replica
+from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco_daemon.node.worker_thread import worker_thread
+from p2pdiloco_daemon.storage import scratch
+from p2pdiloco_daemon.storage.error_buffers import Remainder
+from p2pdiloco_daemon.storage.rounds import make_merge
+
+NUM_PIECES = 7
+SIZE = (NUM_PIECES - 1) * PIECE_VALUES + 4099
+PARTS = [Contributor(PeerId("ours"), 100, 4), Contributor(PeerId("theirs"), 130, 4)]
+
+
+def noise(seed: str) -> Vector:
+    """Returns values that depend neither on the machine nor on numpy's generators."""
+    integers = np.frombuffer(hashlib.shake_128(seed.encode()).digest(2 * SIZE), np.int16)
+    return integers.astype(np.float32) * np.float32(1e-6)
+
+
+def new_replica(sends_grids: bool = True) -> Replica:
+    replica = Replica(
+        plan_fragments({"weight": (SIZE,)}, 1, ()),
+        outer_learning_rate=0.7,
+        outer_momentum=0.9,
+        wire="sparse",
+        merge_rule="normalized",
+        is_robust=True,
+        uses_blake3=True,
+        sends_grids=sends_grids,
+    )
+    replica.put(genesis(0, noise("anchor"), uses_blake3=True))
+    return replica
+
+
+def lead_round(replica: Replica, base: int, density: float, error: Remainder | None) -> Remainder:
+    ours = replica.encode_with_error(0, base, noise(f"ours {base}"), error, density)
+    theirs = encode(noise(f"theirs {base}"), GRID_WIRE, 1 / 4)
+    deltas = [replica.check_contribution(0, payload) for payload in (ours.payload, theirs)]
+    merge = make_merge(replica, RoundId(0, base + 1, 0, 0), deltas, PARTS, 2 * density, 0, None)
+    replica.put(merge.state)
+    return Remainder(ours, replica.open(0, merge.payload))
+
+
+def digest_after_rounds(replica: Replica) -> str:
+    error = None
+    for base, density in enumerate((1 / 4, 1 / 8, 1 / 16)):
+        error = lead_round(replica, base, density, error)
+    state = replica.state(0)
+    assert state
+    return state.digest[:16]
+
+
+@pytest.mark.parametrize(("num_cores", "is_paged"), [(1, False), (3, False), (8, True)])
+def test_rounds_give_the_same_bits_everywhere(
+    num_cores: int, is_paged: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scratch, "LARGE_BYTES", 0)
+    replica = new_replica()
+    replica.scratch = scratch.Scratch(tmp_path if is_paged else None)
+    with worker_thread(num_cores) as worker:
+        assert worker.submit(digest_after_rounds, replica).result() == "5bd5799993a04884"
+
+
+def test_an_error_in_a_helper_reaches_the_caller() -> None:
+    values = noise("values")
+    values[PIECE_VALUES] = np.nan
+    with worker_thread(4) as worker, pytest.raises(PayloadError, match="not finite"):
+        worker.submit(encode, values, "sparse").result()
+
+
+def test_a_round_decodes_each_of_its_three_payloads_once() -> None:
+    with patch.object(Grid, "entries", wraps=GRID.entries) as entries:
+        list(lead_round(new_replica(), 0, 1 / 4, None))
+    assert entries.call_count == 3 * NUM_PIECES
+
+
+def test_nothing_decoded_outlasts_the_first_read_of_the_error_buffer() -> None:
+    offer = new_replica().encode_with_error(0, 0, noise("ours"), None, 1 / 4)
+    sent = weakref.ref(offer.sent)
+    remainder = Remainder(offer, offer.sent)
+    del offer
+    list(remainder)
+    assert sent() is None
+
+
+def test_only_a_few_payloads_keep_a_few_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(open_payloads, "KEPT_BYTES_MAX", PIECE_VALUES + 1)
+    replica = new_replica()
+    payload = encode(noise("theirs"), GRID_WIRE, 1 / 4)
+    deltas = [replica.open(0, bytearray(payload)) for _ in range(10)]
+    is_kept = [delta.entries(i) is delta.entries(i) for delta in deltas for i in range(2)]
+    assert sum(is_kept) == open_payloads.PAYLOADS_MAX
+
+
+def test_an_older_run_refuses_a_grid_as_its_older_nodes_do() -> None:
+    payload = encode(noise("theirs"), GRID_WIRE, 1 / 4)
+    with pytest.raises(PayloadError, match="format 5"):
+        new_replica(sends_grids=False).check_contribution(0, payload)
