@@ -15,6 +15,7 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Self
 
 import msgpack
@@ -40,7 +41,7 @@ Verify = Callable[[str, bytes, bytes], bool]
 signature is the owner's."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SignedSpec:
     """A run's spec as peers send and store it. The signed bytes are never encoded again."""
 
@@ -54,7 +55,7 @@ class SignedSpec:
         """The blake2b-128 digest of the spec's bytes and the owner's key, as 32 hex digits."""
         return run_id(self.spec_bytes, self.owner)
 
-    @property
+    @cached_property
     def spec(self) -> RunSpec:
         """The parsed spec. Raises PeerError unless the bytes are a complete, canonical spec."""
         return spec_from_bytes(self.spec_bytes)

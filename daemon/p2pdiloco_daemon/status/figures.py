@@ -7,7 +7,7 @@ called a *card*.
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields, is_dataclass
-from functools import reduce
+from functools import cache, reduce
 from math import inf
 from string import Formatter
 from types import UnionType
@@ -103,12 +103,20 @@ def declared(schema: type, kind: type[_T]) -> Iterator[tuple[tuple[str, ...], _T
 
     Nested dataclasses are searched too, but lists of dataclasses are not.
     """
+    return ((path, each) for path, each in _annotations(schema) if isinstance(each, kind))
+
+
+@cache
+def _annotations(schema: type) -> list[tuple[tuple[str, ...], object]]:
+    """Returns the annotations of all fields. They are cached, as a status is built every second."""
+    found: list[tuple[tuple[str, ...], object]] = []
     for field in fields(schema):
         arguments = get_args(field.type)
-        yield from (((field.name,), each) for each in arguments if isinstance(each, kind))
+        found += (((field.name,), each) for each in arguments)
         section = arguments[0] if isinstance(field.type, UnionType) else field.type
         if isinstance(section, type) and is_dataclass(section):
-            yield from (((field.name, *path), each) for path, each in declared(section, kind))
+            found += (((field.name, *path), each) for path, each in _annotations(section))
+    return found
 
 
 def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
