@@ -115,7 +115,7 @@ class NoJudge:
     def score(self, sample_share: float = 1.0) -> Score:
         return Score(1.0, 1.0)
 
-    def answers(self) -> None:
+    def answers(self, budget_s: float) -> None:
         return None
 
     def predictions(self) -> bytes:

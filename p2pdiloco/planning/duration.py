@@ -40,8 +40,6 @@ class Work:
     """An evaluation on the standard sample, or 0 if the run carries no held-out data."""
     held_out: HeldOutSize = UNKNOWN_SIZE
     num_members: int = 1
-    starts_together: bool = False
-    """Whether the run waits for other members, so that the base answers before the first step."""
     shares_cores: bool = False
     """Whether the learner computes on all cores, so that the rest of the node holds it up."""
 
@@ -75,11 +73,7 @@ def forecast_duration(work: Work) -> Duration:
     training_s += evaluations.during_s / work.num_members
 
     before_s = work.elapsed_s + CONNECTING_S + slowdown * (work.load_s + work.warm_up_s)
-    answers_s = slowdown * work.answers_s
+    answers_s = 2 * slowdown * work.answers_s  # The base and the final model answer.
     export_s = EXPORT_LOADS * work.load_s
     after_s = work.merge_s + evaluations.after_s + answers_s + CLOSING_S + export_s
-    if work.starts_together:
-        before_s += answers_s
-    else:
-        after_s += answers_s
     return Duration(work.num_members, before_s, training_s, after_s)

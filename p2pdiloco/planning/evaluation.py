@@ -81,6 +81,12 @@ The loss on fewer tokens says too little about the rest.
 """
 SAMPLE_SHARE_MAX = 7 / 8
 """A curve with this much of a result's sample gets all of it, so that the result can reuse it."""
+EARLY_SAMPLE_MAX = 2.0
+"""While the run waits for members, the base is evaluated for the result on at most this sample.
+
+The last member may have to wait for that, which takes a few steps. A short run gets the time back
+at its end.
+"""
 CORRECTION_RATIO = 1.5
 """The base is evaluated again if its time shows that the sample's size is off by this factor."""
 GROWTH_RATIO = 4.0

@@ -16,14 +16,12 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.learn.exact_match import loss_and_matches
 from p2pdiloco.learn.layout import usual_prefix
 from p2pdiloco.learn.paired_losses import ExampleLoss
+from p2pdiloco.planning.answers import ANSWER_TOKENS_MIN
 from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.text import TextTask
 
 ANSWER_TOKENS = 160
 """The most tokens of a sample answer. A worked answer fits, and six of them still fit a screen."""
-ANSWER_TOKENS_MIN = 16
-"""The least room for a sample answer, enough to show that a model chats instead of giving a label.
-"""
 SHORT_ANSWER_TOKENS = 32
 """The longest median answer for which exact match is reported: a label, a fact or a query.
 

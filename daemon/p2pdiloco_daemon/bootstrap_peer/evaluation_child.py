@@ -25,6 +25,7 @@ from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import pieces
+from p2pdiloco.planning.answers import ANSWERS_S_MAX
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -94,6 +95,8 @@ class EvaluationOptions(NamedTuple):
     """Whether the run has ended, so that no later evaluation makes up for a failure."""
     sample_share: float = STANDARD_SAMPLE
     """The size of the sample, relative to the standard one."""
+    answers_s: float = ANSWERS_S_MAX
+    """The time in which each model may write its answers."""
 
 
 class Findings(NamedTuple):
@@ -295,9 +298,10 @@ def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None
             found = found._replace(standard_sample_s=each_s / found.sample_share)
         if request.wanted.samples and request.has_anchors and model is not None:
             set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
-            before = answers_of(task, model)
+            before = answers_of(task, model, request.wanted.answers_s)
             set_weights(model, task.spec, anchors)
-            found = found._replace(samples=samples_of(before, answers_of(task, model)))
+            after = answers_of(task, model, request.wanted.answers_s)
+            found = found._replace(samples=samples_of(before, after))
     return found
 
 

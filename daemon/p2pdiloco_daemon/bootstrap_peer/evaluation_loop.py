@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
+    EARLY_SAMPLE_MAX,
     STANDARD_SAMPLE,
     Costs,
     Decision,
@@ -221,20 +222,21 @@ class EvaluationLoop:
     def _preparations(self) -> list[EvaluationOptions]:
         """Returns the work on the base that an idle learner can do ahead of the final result.
 
-        `OwnLearner` caches what is found. Before the run starts, only the answers are generated:
-        the start may have to wait for this work, and the answers have a time limit.
+        `OwnLearner` caches what is found. The answers are never written before the start, since
+        their length follows from that of the run.
         """
         state = self._node.state
         scores = self._evaluator.scores
         if self._executors.uses_child or scores.samples is not None:
             return []
         wanted = []
-        if state.awaits_start or state.end.is_drained:
-            wanted.append(EvaluationOptions(samples=True))
-        # A drained run has merged its last work, so its learner has nothing left to train.
         share = self._result_share()
-        is_brief = share <= longest_pause_share(self._last_costs.standard_sample_s)
-        if state.end.is_drained and is_brief and scores.on_sample(share).base is None:
+        share_max = EARLY_SAMPLE_MAX if state.awaits_start else 0.0
+        # A drained run has merged its last work, so its learner has nothing left to train.
+        if state.end.is_drained:
+            wanted.append(EvaluationOptions(samples=True, answers_s=self._evaluator.answers_s))
+            share_max = longest_pause_share(self._last_costs.standard_sample_s)
+        if share <= share_max and scores.on_sample(share).base is None:
             wanted.append(EvaluationOptions(base=True, sample_share=share))
         return [each for each in wanted if each not in self._tried_preparations]
 

@@ -33,6 +33,7 @@ from p2pdiloco.learn.early_stopping import (
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.answers import answers_budget_s
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.bootstrap_peer.best_keeper import BestKeeper, is_void
@@ -117,6 +118,11 @@ class Evaluator:
     @property
     def scores(self) -> Scores:
         return self._scores
+
+    @property
+    def answers_s(self) -> float:
+        """The time in which each model may write its sample answers."""
+        return answers_budget_s(self.trained_s)
 
     @property
     def has_new_model(self) -> bool:
@@ -282,7 +288,12 @@ class Evaluator:
     def _options(self, sample_share: float) -> EvaluationOptions:
         """Returns the options of an evaluation now, which is urgent once the run has finished."""
         is_final = self._is_finished
-        return EvaluationOptions(is_urgent=is_final, is_final=is_final, sample_share=sample_share)
+        return EvaluationOptions(
+            is_urgent=is_final,
+            is_final=is_final,
+            sample_share=sample_share,
+            answers_s=self.answers_s,
+        )
 
     def _held_states(self) -> list[FragmentState]:
         """Returns the held states if they form a whole merged model, and otherwise an empty list.

@@ -47,6 +47,7 @@ from p2pdiloco_daemon.learner.lending import (
     FAILING,
     READY,
     SAMPLE_SHARE,
+    SECONDS,
     Request,
     Stopping,
 )
@@ -71,6 +72,8 @@ REST_S = 600.0
 
 The run can then end without waiting for further children.
 """
+BASE_SCORES_MAX = 4
+"""The base's results are kept on this many samples: the result's, and a few of the curve's."""
 
 Reply = TypeVar("Reply")
 
@@ -121,7 +124,7 @@ class OwnLearner:
         self._supports_examples = True
         """Whether the node knows `Request.EVALUATE_EXAMPLES`. Nodes of 0.6.0 or earlier do not."""
         self._base_scores: dict[float, HeldOutScore] = {}
-        """The last result of the base, by its sample."""
+        """The last results of the base, by their samples."""
         self._base_answers: Answers | None = None
 
     @property
@@ -264,11 +267,11 @@ class OwnLearner:
             if wanted.base:
                 found = found._replace(base=await self._evaluate_base(found))
             if wanted.samples and self._base_answers is None:
-                self._base_answers = await self._answers(await self._base_anchors())
+                self._base_answers = await self._answers(await self._base_anchors(), wanted)
             if wanted.samples and anchors:
                 assert self._base_answers is not None
                 samples = evaluation_child.samples_of(
-                    self._base_answers, await self._answers(anchors)
+                    self._base_answers, await self._answers(anchors, wanted)
                 )
                 found = found._replace(samples=samples)
         except GaveWay:
@@ -284,18 +287,23 @@ class OwnLearner:
         return min(sample_share, STANDARD_SAMPLE) if self._supports_parts else STANDARD_SAMPLE
 
     async def _evaluate_base(self, found: Findings) -> HeldOutScore:
-        """Evaluates the base on the sample of `found`, unless the last result is comparable."""
+        """Evaluates the base on the sample of `found`, unless a kept result is comparable."""
         score = self._base_scores.get(found.sample_share)
         if not (score and found.merged and score.precision == found.merged.precision):
             score = await self._score_of(await self._base_anchors(), found.sample_share)
-            self._base_scores = {found.sample_share: score}
+            self._base_scores[found.sample_share] = score
+            if len(self._base_scores) > BASE_SCORES_MAX:
+                del self._base_scores[min(self._base_scores)]  # This is the cheapest to repeat.
         return score
 
     async def _base_anchors(self) -> list[Vector]:
         return await asyncio.to_thread(evaluation_child.base_anchors, self._directory, self._spec)
 
-    async def _answers(self, anchors: Sequence[Vector]) -> Answers:
-        answers: Answers = json.loads((await self._ask(Request.ANSWERS, anchors)).answers)
+    async def _answers(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Answers:
+        request: bytes = Request.ANSWERS
+        if self._supports_examples:  # Such a node also takes a time for the answers.
+            request += SECONDS.pack(wanted.answers_s)
+        answers: Answers = json.loads((await self._ask(request, anchors)).answers)
         return answers
 
     async def _score_of(self, anchors: Sequence[Vector], sample_share: float) -> HeldOutScore:

@@ -127,12 +127,12 @@ class Group(LocalFragments):
             self._ranks.shared_bytes(repr(sample_share).encode())
         return self._run_evaluation(partial(self._evaluator.score, sample_share))
 
-    def answers(self) -> Answers | None:
+    def answers(self, budget_s: float) -> Answers | None:
         """Returns rank 0's answers, or None if the model is sharded.
 
         Sharded ranks would fall out of step, because each would end an answer by its own clock.
         """
-        return None if self._is_sharded else self._evaluator.answers()
+        return None if self._is_sharded else self._evaluator.answers(budget_s)
 
     def predictions(self) -> bytes:
         self._send_if_sharded(_Signal.PREDICT)

@@ -53,7 +53,7 @@ class Evaluator(Protocol):
     def score(self, sample_share: float = 1.0) -> "Score | None":
         """Evaluates this multiple of the standard sample. Returns None if there is no result."""
 
-    def answers(self) -> Answers | None:
+    def answers(self, budget_s: float) -> Answers | None:
         """Returns answers to held-out prompts, or None if this learner cannot generate them."""
 
     def predictions(self) -> bytes: ...

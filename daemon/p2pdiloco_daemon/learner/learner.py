@@ -25,6 +25,7 @@ import numpy as np
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.planning.answers import ANSWERS_S_MAX
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
@@ -378,7 +379,11 @@ class Learner(Supervisor[Command, Message]):
         return reply.score
 
     async def evaluate_anchors(
-        self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float = STANDARD_SAMPLE
+        self,
+        anchors: Sequence[Vector],
+        wants_answers: bool,
+        sample_share: float = STANDARD_SAMPLE,
+        answers_s: float = ANSWERS_S_MAX,
     ) -> IncomingScored:
         """Has the learner evaluate these anchors, or answer held-out prompts with them.
 
@@ -388,7 +393,7 @@ class Learner(Supervisor[Command, Message]):
         if not self.is_up:
             self._raise_if_stopped()
             raise P2PDilocoError("the learner is not running")
-        command = ScoreIncoming(wants_answers, sample_share)
+        command = ScoreIncoming(wants_answers, sample_share, answers_s)
         # The watchdog bounds this wait.
         reply = await self._transfers.lend(anchors, command)
         if reply and reply.was_scored:

@@ -20,6 +20,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.planning.answers import ANSWERS_S_MAX
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, Costs
 from p2pdiloco_daemon.learner.handshake import Refused
 from p2pdiloco_daemon.learner.learner import Learner, StoppedError
@@ -40,6 +41,7 @@ BEAT_S = 0.5
 UNUSED_S = 600.0
 """A finished node waits this long for the bootstrap peer's next request before it gives up."""
 SAMPLE_SHARE = struct.Struct("<d")
+SECONDS = struct.Struct("<d")
 REQUEST_S = 5.0
 """The timeout for a caller's request, which it sends at once."""
 
@@ -53,6 +55,7 @@ class Request(bytes, Enum):
     """Asks for an evaluation. `IncomingScored`, `Refused` or `Stopping` answers this request, and
     also `ANSWERS`."""
     ANSWERS = b"a"
+    """Asks for sample answers. Since 0.7.0, their time may follow, packed as `SECONDS`."""
     EVALUATE_PART = b"p"
     """Like `EVALUATE`, but followed by the size of the sample, packed as `SAMPLE_SHARE`."""
     COSTS = b"c"
@@ -98,7 +101,7 @@ class Lender:
         send = asyncio.get_running_loop().sock_sendall
         with connection, suppress(OSError):  # the caller has left
             connection.settimeout(REQUEST_S)
-            size = 1 + SAMPLE_SHARE.size
+            size = 1 + max(SAMPLE_SHARE.size, SECONDS.size)
             request, fds, *_ = await asyncio.to_thread(socket.recv_fds, connection, size, 1)
             connection.setblocking(False)
             for fd in fds:
@@ -147,7 +150,7 @@ class Lender:
             anchors = mapped_anchors(fd, self.learner.sizes)
             wants_answers = Request(request[:1]) is Request.ANSWERS
             result = await self.learner.evaluate_anchors(
-                anchors, wants_answers, _sample_share(request)
+                anchors, wants_answers, _sample_share(request), _answers_s(request)
             )
             if isinstance(result, ExamplesScored) and request[:1] != Request.EVALUATE_EXAMPLES:
                 result = result.without_examples()
@@ -173,6 +176,16 @@ def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
     """Maps a file of float32 values as fragments. Raises ValueError if it is too short."""
     weights = mmap.mmap(fd, 4 * sum(sizes), access=mmap.ACCESS_READ)
     return np.split(np.frombuffer(weights, np.float32), np.cumsum(sizes)[:-1])
+
+
+def _answers_s(request: bytes) -> float:
+    """Returns the requested time for sample answers. Raises ValueError or struct.error."""
+    if request[:1] != Request.ANSWERS or not request[1:]:
+        return ANSWERS_S_MAX
+    answers_s: float = SECONDS.unpack(request[1:])[0]
+    if not 0 < answers_s < math.inf:
+        raise ValueError(f"the time for answers is positive and finite, got {answers_s}")
+    return answers_s
 
 
 def _sample_share(request: bytes) -> float:

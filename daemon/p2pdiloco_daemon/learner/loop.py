@@ -208,7 +208,7 @@ class LearnerProcess:
     def _evaluate_incoming(self, command: messages.ScoreIncoming) -> messages.IncomingScored:
         """Evaluates the weights in `incoming` by swapping them in, which needs no second model."""
         self._server.swap_with_incoming()
-        answers = self._evaluator.answers() if command.wants_answers else None
+        answers = self._evaluator.answers(command.answers_s) if command.wants_answers else None
         score = None if command.wants_answers else self._evaluator.score(command.sample_share)
         self._server.swap_with_incoming()
         if answers is not None:

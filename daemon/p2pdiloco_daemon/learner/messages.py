@@ -25,6 +25,7 @@ from typing import NamedTuple
 import msgpack
 
 from p2pdiloco.learn.paired_losses import ExampleLoss
+from p2pdiloco.planning.answers import ANSWERS_S_MAX
 from p2pdiloco.planning.evaluation import UNKNOWN_SIZE
 from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco_daemon.system.processes.channel import ChannelError
@@ -217,6 +218,8 @@ class ScoreIncoming:
     """Whether to answer held-out prompts instead of computing the loss."""
     sample_share: float = 1.0
     """The size of the sample, relative to the standard one."""
+    answers_s: float = ANSWERS_S_MAX
+    """The time for writing the answers."""
 
 
 @dataclass(frozen=True, slots=True)

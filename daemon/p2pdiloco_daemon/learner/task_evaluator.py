@@ -31,8 +31,9 @@ class TaskEvaluator:
         score = partial(self._task.score_part, sample_share=sample_share)
         return self._if_it_fits("held-out evaluation", score)
 
-    def answers(self) -> messages.Answers | None:
-        return self._if_it_fits("round of answers", partial(answers_of, self._task))
+    def answers(self, budget_s: float) -> messages.Answers | None:
+        answer = partial(answers_of, self._task, budget_s=budget_s)
+        return self._if_it_fits("round of answers", answer)
 
     def predictions(self) -> bytes:
         if not self._task.spec.sync.gossips:

@@ -54,7 +54,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.learner.answers import sample_prompts
+from p2pdiloco_daemon.learner.answers import sample_prompts, time_token
 from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.preflight import report, timing
 from p2pdiloco_daemon.preflight.assessment import Tried, assess, has_foreseeable_end, step_tokens_of
@@ -141,22 +141,23 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
         spec = spec_from_bytes(canonical_bytes(built.spec))
         code = inputs.workload.try_task(spec, files)
         tried = _try_model(spec, built, inputs, request)
-        gguf = try_gguf(open_task(spec, files)) if spec.traits.has_sequences else None
+        task = open_task(spec, files)
+        gguf = try_gguf(task) if spec.traits.has_sequences else None
     if segments:
         shutil.rmtree(segments, ignore_errors=True)
     if spec.data.source == "own":  # the owner's data was only a private sample
         shutil.rmtree(files.data, ignore_errors=True)
-    forecast = _forecast(spec, built, request, tried.timings) if tried and tried.timings else None
+    forecast = _forecast(task, built, request, tried.timings) if tried and tried.timings else None
     found = assess(spec, built, inputs, tried=tried, time=forecast, code=code, gguf=gguf)
     assert spec.genesis
     return report.Checked(genesis=spec.genesis, report=found)
 
 
 def _forecast(
-    spec: RunSpec, built: Built, request: CheckRequest, timings: timing.Timings
+    task: Task, built: Built, request: CheckRequest, timings: timing.Timings
 ) -> TimeForecast:
     """Returns the forecast of the run's duration, and stores that of its evaluations."""
-    task = open_task(spec, RunFiles.in_directory(request.directory))
+    spec = task.spec
     step_tokens = step_tokens_of(spec, built)
     if is_evaluated(spec):
         token_s = timings.batch.step_s / step_tokens
@@ -436,7 +437,7 @@ def _time_training(
             num_members=request.num_members,
         )
         answers = is_evaluated(spec) and sample_prompts(task)
-        token_s = timing.time_token(model, clock) if answers else 0.0
+        token_s = time_token(model, clock) if answers else 0.0
     return timing.Timings(batch, load_s, warm_up_s, num_threads, token_s)
 
 

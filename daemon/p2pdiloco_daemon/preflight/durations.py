@@ -1,10 +1,11 @@
 """Gathers what `planning.duration` needs to forecast a run, from the timings of the check."""
 
+from p2pdiloco.planning.answers import ANSWERS_S_MAX, affordable_tokens, answers_budget_s
 from p2pdiloco.planning.duration import Duration, Work, forecast_duration
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.learner.answers import ANSWERS_S, sample_prompts
+from p2pdiloco_daemon.learner.answers import TIMED_TOKENS, sample_prompts
 from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.preflight.merge_costs import UPLINKS_MBIT
 from p2pdiloco_daemon.preflight.pace import pace_of
@@ -43,11 +44,12 @@ def time_forecast(
             steps_s=pace.run_s,
             period_s=merging.period_s,
             merge_s=merge_s,
-            answers_s=_answers_s(task, reading_s, timings.token_s) if evaluates else 0.0,
+            answers_s=_answers_s(task, pace.run_s, reading_s, timings.token_s)
+            if evaluates
+            else 0.0,
             standard_sample_s=target_s * task.score_tokens() if evaluates else 0.0,
             held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
             num_members=size,
-            starts_together=min(size, spec.sync.wait_for) > 1,
             shares_cores=(timings.num_threads or 0) >= usable_cores(),
         )
         return forecast_duration(work)
@@ -66,7 +68,7 @@ def is_evaluated(spec: RunSpec) -> bool:
     return spec.traits.has_held_out and spec.data.source != "own"
 
 
-def _answers_s(task: Task, reading_s: float, writing_s: float) -> float:
+def _answers_s(task: Task, run_s: float, reading_s: float, writing_s: float) -> float:
     """Estimates the time of one model's sample answers, from the times per token.
 
     The prompts form one padded batch, which is done when the longest answer is.
@@ -75,6 +77,8 @@ def _answers_s(task: Task, reading_s: float, writing_s: float) -> float:
     if not prompts:
         return 0.0
     prompts_s = len(prompts) * max(len(each.tokens) for each in prompts) * reading_s
-    whole_s = prompts_s + max(each.answer_tokens_max for each in prompts) * writing_s
+    num_wanted = max(each.answer_tokens_max for each in prompts)
+    num_tokens = affordable_tokens(num_wanted, answers_budget_s(run_s), writing_s)
+    whole_s = prompts_s + (TIMED_TOKENS + num_tokens) * writing_s
     # The time limit cannot interrupt the pass over the prompts.
-    return max(prompts_s, min(ANSWERS_S, whole_s))
+    return max(prompts_s, min(ANSWERS_S_MAX, whole_s))

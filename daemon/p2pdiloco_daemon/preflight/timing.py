@@ -13,11 +13,9 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from transformers import PreTrainedModel
 
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn.evaluate import evaluating
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.shortcuts import objection_to_trees
@@ -27,19 +25,16 @@ from p2pdiloco.planning.link_budget import DENSITY_MAX
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.text import TextTask
-from p2pdiloco_daemon.learner.answers import NUM_PROMPTS
 from p2pdiloco_daemon.preflight.pace import pace_of
 
 CHECK_NODE = "check"
 """The node key of the test step, which seeds the order of its examples."""
-TIMED_SHARE = 0.03
+TIMED_SHARE = 0.015
 TIMED_S_MAX = 20.0
 TIMED_UPDATES_MAX = 4
 """Updates are timed until they reach a share of the run's time, or one of the other two limits."""
 SAMPLED_EXAMPLES = 512
 """The mean of this many examples is within about 5 % of the data's, even if lengths vary widely."""
-TIMED_TOKENS = 3
-"""The passes that are timed for the speed of sample answers."""
 TIMED_VALUES = 1 << 18
 """The values whose coding is timed. They take milliseconds."""
 CODINGS_PER_MERGE = 4
@@ -134,18 +129,6 @@ def time_updates(
         example_s = (spent_s - num_updates * overhead_s) / num_timed
         step_s = overhead_s + inner.batch_size * example_s * fmean(costs) / fmean(costs[:num_timed])
     return BatchTime(step_s, overhead_s)
-
-
-def time_token(model: PreTrainedModel, clock: Clock) -> float:
-    """Returns the time of a pass over one token of each answer, which mostly reads the weights."""
-    times_s = []
-    with evaluating(model) as device:
-        tokens = torch.ones(NUM_PROMPTS, 1, dtype=torch.long, device=device)
-        for _ in range(TIMED_TOKENS):
-            started = clock()
-            model(input_ids=tokens, use_cache=False).logits.argmax().item()  # waits for a GPU
-            times_s.append(clock() - started)
-    return min(times_s)
 
 
 def time_merge(spec: RunSpec) -> float:

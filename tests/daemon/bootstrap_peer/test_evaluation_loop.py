@@ -14,6 +14,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.answers import ANSWERS_S_MIN
 from p2pdiloco.planning.evaluation import (
     FORWARD_SHARE,
     RESULT_S_MAX,
@@ -368,6 +369,22 @@ def test_a_slow_child_does_not_inherit_the_sample_of_a_fast_learner(
     assert status.comparison.endswith("5.0000 after, on 16 examples") and status.earlier_model
 
 
+def test_the_start_does_not_wait_for_the_base_on_long_chats(chats: LongChats) -> None:
+    chats.node.state.awaits_start = True
+    chats.play(lambda *_: asyncio.sleep(60))
+    assert not chats.asked
+
+
+@pytest.mark.parametrize(("run_s", "answers_s"), [(60, 3), (1000, 10), (5000, 45)])
+def test_the_answers_get_a_share_of_the_run_even_after_a_restart(
+    run: TrainingRun, run_s: float, answers_s: float
+) -> None:
+    run.train(falling(round(run_s / STEP_S)), ends=False)
+    finish(run, within_s=100)
+    [wanted] = [each for each in run.asked if each.samples]
+    assert wanted.answers_s == pytest.approx(answers_s, rel=0.2)
+
+
 def test_scores_of_0_6_open() -> None:
     stored = """{"base": [9.0, null, "float32", 4], "curve": [[100, 2.0]], "sample_share": 0.5,
         "newest": {"versions": [1], "digests": ["a"], "tokens": 100, "loss": 2.0}}"""
@@ -473,7 +490,8 @@ def test_only_an_idle_learner_prepares_the_result_and_only_once(
     run.node.state.awaits_start = waits_for == "the start"
     run.node.state.end.is_drained = waits_for == "the end"
     evaluator = run.play(lambda *_: asyncio.sleep(60))
-    answers, score = EvaluationOptions(samples=True), EvaluationOptions(base=True)
-    expected = {"the start": [answers], "the end": [answers, score], "nothing": []}[waits_for]
+    answers = EvaluationOptions(samples=True, answers_s=ANSWERS_S_MIN)
+    score = EvaluationOptions(base=True)
+    expected = {"the start": [score], "the end": [answers, score], "nothing": []}[waits_for]
     assert run.asked == ([] if uses_child else expected)
     assert evaluator.status().comparison_problem is None

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.bootstrap_peer.evaluation_child import EvaluationOptions, 
 from p2pdiloco_daemon.bootstrap_peer.own_learner import OwnLearner, Presence
 from p2pdiloco_daemon.learner import lending
 from p2pdiloco_daemon.learner.learner import StoppedError
-from p2pdiloco_daemon.learner.lending import SAMPLE_SHARE, Lender, Request
+from p2pdiloco_daemon.learner.lending import SAMPLE_SHARE, SECONDS, Lender, Request
 from p2pdiloco_daemon.learner.local_evaluations import LocalEvaluations
 from p2pdiloco_daemon.learner.messages import ExamplesScored, HeldOutScore, IncomingScored
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
@@ -46,6 +46,7 @@ class Machine:
         self.num_children = self.num_asked = 0
         self.precision = "4bit"
         self.examples = "[]"
+        self.answers_s = 0.0
         self.sample_shares: list[float] = []
 
     async def child(self, *_: object) -> Findings:
@@ -54,9 +55,10 @@ class Machine:
         return BY_CHILD
 
     async def learner(
-        self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float
+        self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
     ) -> IncomingScored:
         self.sample_shares.append(sample_share)
+        self.answers_s = answers_s
         self.num_asked += 1
         await self.may_end.wait()
         loss = float(anchors[1][-1])
@@ -162,6 +164,30 @@ def test_the_final_evaluation_reuses_what_is_known_of_the_base(play: Play) -> No
             machine.precision = "bf16"
             found = await machine.own.evaluate(MODEL, FINAL._replace(base=True))
             assert found.base.precision == found.merged.precision == "bf16"
+
+    play(scene)
+
+
+def test_the_curve_does_not_displace_the_base_of_the_result(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node():
+            for share in (1.0, 0.1, 0.2, 0.3, 0.4):
+                await machine.own.evaluate((), EvaluationOptions(base=True, sample_share=share))
+            found = await machine.own.evaluate(MODEL, EvaluationOptions(base=True))
+            assert found.base.loss == 9 and machine.num_asked == 6
+
+    play(scene)
+
+
+def test_the_learner_gets_the_time_for_answers_or_else_that_of_0_6(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node():
+            await machine.own.evaluate(MODEL, FINAL._replace(answers_s=7.0))
+            assert machine.answers_s == 7
+            await machine.own._ask(Request.ANSWERS, MODEL)
+            assert machine.answers_s == 45
+            with pytest.raises(ConnectionError, match="positive and finite"):
+                await machine.own._ask(Request.ANSWERS + SECONDS.pack(float("nan")), MODEL)
 
     play(scene)
 

@@ -17,11 +17,12 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.tasks import open_task
+from p2pdiloco_daemon.learner.answers import time_token
 from p2pdiloco_daemon.preflight.draft_check import try_draft
 from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware, OwnNode
 from p2pdiloco_daemon.preflight.report import Checked
 from p2pdiloco_daemon.preflight.summary import summary_rows
-from p2pdiloco_daemon.preflight.timing import CHECK_NODE, BatchTime, time_token, time_updates
+from p2pdiloco_daemon.preflight.timing import CHECK_NODE, BatchTime, time_updates
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
 LORA = with_defaults(fine_tuning("a", "base", CHATS, AdapterSpec(), 128))
@@ -111,4 +112,4 @@ def test_every_strategy_has_a_forecast(strategy: str, folder: Path, tmp_path: Pa
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", FAMILIES)
 def test_every_family_takes_a_pass_over_one_token(kind: str) -> None:
-    assert time_token(FAMILIES[kind].model(), iter([0, 9, 10, 12, 20, 23]).__next__) == 2
+    assert time_token(FAMILIES[kind].model(), iter([0, 9, 10, 12]).__next__) == 2

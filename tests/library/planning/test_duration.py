@@ -42,11 +42,9 @@ def test_merges_hold_up_only_a_learner_that_takes_all_cores() -> None:
     assert added_s(shares_cores=True) > SHORT.merge_s * SHORT.steps_s / SHORT.period_s
 
 
-def test_a_common_start_moves_the_answers_of_the_base_ahead() -> None:
-    usual = forecast_duration(SHORT)
-    together = forecast_duration(replace(SHORT, starts_together=True))
-    assert together.before_s == usual.before_s + SHORT.answers_s
-    assert together.total_s == pytest.approx(usual.total_s)
+def test_the_first_step_does_not_wait_for_answers() -> None:
+    silent = forecast_duration(replace(SHORT, answers_s=0))
+    assert forecast_duration(SHORT).before_s == silent.before_s
 
 
 def test_a_night_on_gpus_is_mostly_its_steps() -> None:

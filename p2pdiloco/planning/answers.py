@@ -1,0 +1,25 @@
+"""Decides how long the sample answers at the end of a run may be.
+
+The owner waits while the base and the final model answer, so each gets a share of the run's time.
+That time sets a number of tokens, because a deadline could pass while long prompts are still read.
+"""
+
+ANSWERS_SHARE = 0.01
+ANSWERS_S_MIN = 3.0
+"""Even the shortest run waits this long for a model, in which a fast one writes whole answers."""
+ANSWERS_S_MAX = 45.0
+"""The deadline for all answers of one model, however few tokens they have by then."""
+ANSWER_TOKENS_MIN = 16
+"""The least room for an answer, enough to show that a model chats instead of giving a label."""
+
+
+def answers_budget_s(run_s: float) -> float:
+    """Returns the time for which one model may write, after a run of this length."""
+    return min(ANSWERS_S_MAX, max(ANSWERS_S_MIN, ANSWERS_SHARE * run_s))
+
+
+def affordable_tokens(num_wanted: int, budget_s: float, token_s: float) -> int:
+    """Returns the most tokens of an answer that grows by one token in `token_s`."""
+    if num_wanted * token_s <= budget_s:
+        return num_wanted
+    return min(num_wanted, max(ANSWER_TOKENS_MIN, int(budget_s / token_s)))
