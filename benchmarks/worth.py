@@ -19,6 +19,9 @@ swarm's loss, interpolated in the same way, over the time until a member has the
     python -m benchmarks.worth lora-4-at-20 --gsm8k train.jsonl --defaults 0.3
     python -m benchmarks.worth --gsm8k train.jsonl --try-rung lora 600 4 1.5
 
+Merges take the processor time of `p2pdiloco.planning.merge_work`, at the size that the links carry.
+`lora-free` is `lora-charged` without that time.
+
 `--drawn` runs random groups of 3 to 16 members (`benchmarks.convergence.drawn_groups`), each beside
 its faster half. Without a number, these are the ten groups that are reported.
 

@@ -93,6 +93,8 @@ class Features:
     """In adaptive rounds of `factored`, a sparse Mix2 averages a node with its partners of Mix1,
     instead of merging a few values of every member's outer gradient."""
 
+    budgets_cpu: bool
+    """The period allows for the processor time of merges."""
     counts_group_members: bool
     """A two-stage merge is scaled by the members of its groups, and not by the number of groups."""
     uses_blake3: bool
@@ -143,6 +145,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         ends_by_merged_tokens=plans_rounds and since("0.6"),
         scales_outer_only=plans_rounds and since("0.6"),
         has_partner_mix2=since("0.6"),
+        budgets_cpu=plans_rounds and since("0.7"),
         counts_group_members=plans_rounds and since("0.7"),
         uses_blake3=since("0.7"),
         sends_grids=since("0.7"),

@@ -259,7 +259,8 @@ class Node:
             case events.MachineMeasured(pressure, served):
                 state.pacer.measured(pressure, served)
                 strategy.handle(event)
-            case events.LearnerStarted(overhead_s):
+            case events.LearnerStarted(overhead_s, shares_cores):
+                state.learner.shares_cores = shares_cores
                 state.learner.overhead_s = overhead_s
                 self._learner_started()
             case events.EvaluatingChanged(is_evaluating):

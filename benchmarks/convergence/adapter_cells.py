@@ -3,7 +3,7 @@
 A Llama of 0.12 M that was pretrained on the Bible learns GSM8K, with the default adapter. A step of
 the default batch takes a second, or six, as estimated for QLoRA at 8 B on a mid-range GPU. Each
 byte of a payload weighs as much as it would for rank 8 on a model of 8 B, and the nodes plan for
-that size. The bootstrap peer is at home too.
+that size. Merges take the processor time of that size. The bootstrap peer is at home too.
 """
 
 from dataclasses import dataclass, field, replace
@@ -38,6 +38,8 @@ class AdapterCell:
     """The fixed cost of a pass, as a share of the default batch's time without it."""
     has_grace: bool = True
     """Whether rounds wait for more than their quorum."""
+    has_free_merges: bool = False
+    """Whether merges take no processor time, which shows what that time costs."""
     settings: dict[str, Any] = field(default_factory=dict)
 
     @property
@@ -96,6 +98,8 @@ ADAPTER_CELLS = {
     "qlora-paced": replace(_QLORA, settings={"sync.pacing": "calibrated", "sync.slack_steps": 4}),
     "qlora-gossip": replace(_QLORA, settings={"sync.strategy": "gossip"}),
     "qlora-no-grace": replace(_QLORA, has_grace=False),
+    "lora-charged": AdapterCell(steps=300, slowness=2),
+    "lora-free": AdapterCell(steps=300, slowness=2, has_free_merges=True),
     "lora-4-at-20": AdapterCell(),
     "lora-4-at-5": AdapterCell(uplink_mbit_s=5),
     "lora-8-at-20": AdapterCell(speeds=(1.0,) * 8),

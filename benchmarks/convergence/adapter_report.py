@@ -86,7 +86,7 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
     columns = ("cell", "defaults", "members", "limit", "speed-up", "by seed", "forecast", "loss")
     return [
         "Fine-tuning with LoRA at home:",
-        table((*columns, "time", "tokens merged", "merges", "commit"), rows),
+        table((*columns, "time", "tokens merged", "merges", "their CPU time", "commit"), rows),
         "One tuned machine:",
         table(("time in steps", "loss", "seeds", "batch", "rate"), alone),
     ]
@@ -101,6 +101,7 @@ def _figures(stored: Mapping[str, Any], arm: str, cell: AdapterCell) -> list[str
         ", ".join(f"{each:.2f}" for each in gains),
         f"{expected:.2f}" if expected else "",
         *(format(_mean(runs, key), how) for key, how in formats.items()),
+        "charged" if all(run.get("is_charged") for run in runs.values()) else "free",
         ", ".join(sorted({run["commit"] for run in runs.values()})),
     ]
 

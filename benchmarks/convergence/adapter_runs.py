@@ -6,7 +6,7 @@ import json
 import statistics
 import tempfile
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
@@ -33,6 +33,7 @@ from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_network import GOODPUT
 from benchmarks.harness.virtual_swarm import SAVE_PERIOD_S, Member, VirtualSwarm
+from benchmarks.harness.virtual_worker import free_merges
 from p2pdiloco.bandwidth.relay_share import RelayLoad, tightest_share
 from p2pdiloco.learn.evaluate import held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
@@ -74,7 +75,8 @@ class AdapterJob:
         spec, trainers = self.trainers(spec, names)
         facts, anchors = play(cell, spec, trainers, self._scale)
         install(trainers[0], anchors)
-        return {"loss": self.loss(trainers[0]), **facts}
+        is_charged = not (cell.has_free_merges or spec.sync.gossips)
+        return {"loss": self.loss(trainers[0]), **facts, "is_charged": is_charged}
 
     @staticmethod
     def spec(steps: float, seed: int, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
@@ -153,10 +155,12 @@ def play(
         tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory,
         patch.object(timing, "PULL_BYTES_PER_S_MIN", timing.PULL_BYTES_PER_S_MIN / payload_scale),
         nullcontext() if cell.has_grace else no_grace,
+        _merges_of(cell),
         shared_decoding(),
     ):
         nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), spec.seed)
         nodes.save_period_s = SAVE_PERIOD_S if cell.away else run_s
+        nodes.charges_merges = True
         nodes.network.payload_scale = payload_scale
         nodes.network.relay = nodes.peer(BOOTSTRAP_PEER) if cell.is_relayed else None
 
@@ -194,7 +198,12 @@ def forecast(cell: AdapterCell, defaults: str) -> float | None:
         steps_s = [pace.step_s / speed for speed in speeds]
         return estimate_for(spec, steps_s, mbit_s, run_s, pace.least_steps).speed_up or 0.0
 
-    return statistics.mean(of(cell.speeds_at((n + 0.5) / 100)) for n in range(100))
+    with _merges_of(cell):
+        return statistics.mean(of(cell.speeds_at((n + 0.5) / 100)) for n in range(100))
+
+
+def _merges_of(cell: AdapterCell) -> AbstractContextManager[object]:
+    return free_merges() if cell.has_free_merges else nullcontext()
 
 
 def _train(trainer: InnerLoop, spec: RunSpec, steps: int) -> None:

@@ -64,6 +64,7 @@ def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
     members.append(Member(BOOTSTRAP_PEER, None, uplink_mbit_s=uplink))
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory:
         nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), seed)
+        nodes.charges_merges = True
 
         async def scenario() -> dict[str, Any]:
             nodes.start(*members)

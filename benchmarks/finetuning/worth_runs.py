@@ -82,6 +82,7 @@ class Job:
         nodes = VirtualSwarm(
             self.scratch / "members", spec, genesis_anchors(directory, spec), spec.seed
         )
+        nodes.charges_merges = True
         nodes.network.payload_scale = scale = payload_scale(spec)
         batch_s = spec.inner.batch_steps * cost.mean_step_s(spec.inner.batch_steps)
         bootstrap_peer = Member(

@@ -71,12 +71,15 @@ class DriftingTrainer:
 
     def step(self) -> Step:
         rate, steps = self.steerings[-1]
-        self.values += rate * steps**0.5 * self.pull * (self.target - self.values)
-        self.values += rate * self.noise * self._rng.standard_normal(len(self.values), np.float32)
+        self.move(rate, steps)
         self.num_steps += steps
         self.steps = [num + steps for num in self.steps]
         self.tokens = [num + steps * TOKENS_PER_STEP for num in self.tokens]
         return Step(1.0, steps * TOKENS_PER_STEP)
+
+    def move(self, rate: float, steps: int) -> None:
+        self.values += rate * steps**0.5 * self.pull * (self.target - self.values)
+        self.values += rate * self.noise * self._rng.standard_normal(len(self.values), np.float32)
 
     def steer(self, rate_factor: float, batch_factor: int) -> None:
         self.steerings.append((rate_factor, batch_factor))

@@ -12,9 +12,11 @@ from typing import Protocol
 
 import numpy as np
 
+from benchmarks.harness.virtual_worker import VirtualWorker
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.mixing import Continuation
+from p2pdiloco.planning.merge_work import Stage
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco_daemon.learner import learner as learners
@@ -64,6 +66,10 @@ class VirtualLearner:
         self._autoscales = autoscales
         self.trainer, self.step_s, self._on_event = trainer, step_s, on_event
         self.overhead_s = 0.0
+        self.shares_cores = False
+        self.worker: VirtualWorker | None = None
+        """If there is one, a fragment arrives only once that has written it."""
+        self._written_at: dict[int, float] = {}
         self._versions: dict[int, int] = {}
         self._starts: dict[int, Weights] = {}
         self.arrivals: dict[int, Delivery] = {}
@@ -79,7 +85,8 @@ class VirtualLearner:
 
     async def run(self) -> None:
         trainer = self.trainer
-        self._on_event(messages.Ready(0, "cpu", trainer.num_steps, self.overhead_s))
+        ready = messages.Ready(0, "cpu", trainer.num_steps, self.overhead_s, self.shares_cores)
+        self._on_event(ready)
         while True:
             self._commanded.clear()
             self._take_arrivals()
@@ -131,6 +138,9 @@ class VirtualLearner:
             )
         self._starts[fragment], self.arrivals[fragment] = start, delivery
         self._endings.pop(fragment, None)
+        if self.worker:
+            self._written_at[fragment] = self.worker.queue(Stage.INSTALL)
+            asyncio.get_running_loop().call_at(self._written_at[fragment], self._commanded.set)
         self._commanded.set()
         return True
 
@@ -190,6 +200,9 @@ class VirtualLearner:
     def _take_arrivals(self) -> None:
         trainer = self.trainer
         for p, delivery in sorted(self.arrivals.items()):
+            if self._written_at.get(p, 0.0) > asyncio.get_running_loop().time():
+                continue
+            del self.arrivals[p]
             command, values = delivery.command, np.empty(trainer.fragments[p].size, np.float32)
             delivery.write(values)
             if isinstance(command, Install):
@@ -203,7 +216,6 @@ class VirtualLearner:
                 if is_current := self._versions[p] == command.version:
                     trainer.add_to_fragment(p, values)
                 self._on_event(messages.Blended(p, is_current))
-        self.arrivals.clear()
 
     def _end_rounds(self) -> None:
         for p, (version, continuation) in sorted(self._endings.items()):

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from benchmarks.harness.virtual_clock import VirtualExecutor, run_virtual
 from benchmarks.harness.virtual_learner import Trainer, VirtualLearner
 from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualExchange, VirtualNetwork
+from benchmarks.harness.virtual_worker import VirtualWorker
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState, genesis
@@ -74,6 +75,8 @@ class Member:
     """The time until its learner runs."""
     overhead_s: float = 0.0
     """The time that each update takes beyond that for its examples."""
+    shares_cores: bool = False
+    """Whether its learner reports that it has all cores. Its steps take no longer for that."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -173,6 +176,8 @@ class VirtualSwarm:
         signature = self.owner.sign(bytes_to_sign(packed))
         self._signed = SignedSpec(packed, self.owner.public_key, signature)
         self.network, self.save_period_s = VirtualNetwork(), SAVE_PERIOD_S
+        self.charges_merges = False
+        """Whether the arithmetic of merges takes time; see `virtual_worker`. Gossip takes none."""
         self.nodes: dict[str, VirtualNode] = {}
         self.links = self.network.links
         self._names: dict[str, str] = {}
@@ -286,11 +291,16 @@ class VirtualSwarm:
     async def _run(self, member: Member, node: VirtualNode) -> None:
         shell = node.shell
         shell.credential_of = self._credentials.get
+        worker = None
+        if self.charges_merges and not self.spec.sync.gossips:
+            worker = VirtualWorker(shell, self.network.payload_scale, self.spec.sync.density)
         member.tamper(shell)
         if member.trainer:
             on_event, autoscales = shell.strategy.on_learner, self.spec.autoscales
             learner = VirtualLearner(member.trainer, member.step_s, on_event, autoscales)
             learner.overhead_s = member.overhead_s
+            learner.shares_cores = member.shares_cores
+            learner.worker = worker
             node.start_learner(learner, member.loading_s)
         await asyncio.sleep(0)  # the others that start now are listed too
         shell.post(events.PeersFound(tuple(map(PeerId, self.network.contents))))

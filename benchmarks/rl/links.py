@@ -225,6 +225,7 @@ def measure(workload: Workload, num_members: int, directory: Path) -> dict[str, 
     new = with_defaults(draft)
     tables = {"outer": new.outer, "security": new.security, "rl": new.rl}
     swarm = drifting_swarm(directory, dict(new.sync), 0, None, **tables)
+    swarm.charges_merges = True
     swarm.network.payload_scale = workload.num_values / TARGET.size
     turn_s = workload.rollouts_s / (workload.num_groups * rl_of(new).group_size)
     names, nodes = [f"member-{n}" for n in range(num_members)], dict[str, PacedNode]()

@@ -1,8 +1,8 @@
 """Plans adaptive rounds from the measured uplinks and step times.
 
 The *period* is the time between two merges of a fragment. `plan_rounds` takes the shortest period
-that the spec, the duration of a merge and the uplinks allow, and then the highest *density*, the
-share of the values that a payload carries, that fits into it.
+that the spec, the duration of a merge, the processors and the uplinks allow, and then the highest
+*density*, the share of the values that a payload carries, that fits into it.
 
 A plan consists of H (the steps in a period), tau (the steps that a merge may take), the grace
 window, and the density of the payloads. Steps are counted at the *pace*, which is the step time of
@@ -36,9 +36,11 @@ from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import fixed_share, link_budget, scaling
 from p2pdiloco.planning.broadcast import highest_rate
+from p2pdiloco.planning.cpu_budget import CpuBudget
 from p2pdiloco.planning.link_budget import DENSITY_MAX as DENSITY_MAX
 from p2pdiloco.planning.link_budget import DENSITY_MIN as DENSITY_MIN
 from p2pdiloco.planning.link_budget import PERIOD_LONG_S, LinkBudget, mbit_s_of, sparse_bytes
+from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.planning.upload import SIMILAR_RATIO, UploadBudget
 
 SYNCS_PER_FULL_PERIOD = 1.25
@@ -152,6 +154,10 @@ class Measurements:
     """Where merges go down a tree: the uplink with which each node can pass them on."""
     other_learners: Sequence[tuple[float, float]] = ()
     """The step time and the uplink of each other active learner."""
+    crowded_steps_s: Sequence[float] = ()
+    """The step times of the learners that compute on all cores, so that merges hold them up."""
+    alone_s: float = 0.0
+    """For how long the swarm has had just one learner."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -259,6 +265,37 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
 
     `measured` must have the step time of at least one learner.
     """
+    scale = measured.scale
+    if not (scale and payloads.features.budgets_cpu):
+        return _plan(least, payloads, measured)
+    # A longer period gets denser payloads, so the budget allows for the densest.
+    budget = CpuBudget(
+        work=MergeWork(payloads.num_values, DENSITY_MAX, scale.num_members),
+        spec_period_s=least.inner_steps * pace_of(measured.steps_s),
+    )
+    crowded_share = sum(map(_speed, measured.crowded_steps_s)) / sum(map(_speed, measured.steps_s))
+    cpu_s = budget.period_s(scale.run_s, crowded_share)
+    plan = _plan(least, payloads, measured, (cpu_s, "lengthened, because merges take CPU time"))
+    lone_s = budget.lone_period_s(measured.alone_s)
+    # Only with scaled settings does a lone member learn the same at any period.
+    if not scale.steers or lone_s <= plan.period_s:
+        return plan
+    lone = _plan(least, payloads, measured, (lone_s, "lengthened, because one member trains alone"))
+    return replace(
+        lone,
+        batch_factor=plan.batch_factor,
+        rate_factor=plan.rate_factor,
+        lead_steps=plan.lead_steps,
+    )
+
+
+def _plan(
+    least: SyncTimes,
+    payloads: Payloads,
+    measured: Measurements,
+    affordable: tuple[float, str] = (0.0, ""),
+) -> RoundPlan:
+    """Plans rounds that the links can carry. `affordable` is a least period, with its reason."""
     is_divided = measured.scale and measured.scale.batch_steps > 1
     pace_share = PACE_SHARE_DIVIDED if is_divided else PACE_SHARE
     pace_s = pace_of(measured.steps_s, pace_share)
@@ -266,13 +303,14 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
     # None, and `fixed_share.py` sizes the rounds.
     fills_links = measured.scale and payloads.density and measured.uplinks
     budget = _budget_of(least, payloads, measured) if fills_links else None
-    least_s = _shortest_period_s(least, budget, measured, pace_s)
+    fewest_s = _shortest_period_s(least, budget, measured, pace_s)
+    least_s, least_reason = max((fewest_s, "the fewest steps that the run allows"), affordable)
     period_s = least_s
     period_reason = "fixed, because the run paces its merges"
     # Before the rules of 0.5, a paced run keeps the shortest period.
     if payloads.features.always_fills_links or not least.slack_steps:
         bounds = _period_bounds(least, budget, payloads, measured, pace_s)
-        period_s, period_reason = max((least_s, "the fewest steps that the run allows"), *bounds)
+        period_s, period_reason = max((least_s, least_reason), *bounds)
     density, density_reason = _density(budget, payloads, measured, least_s, period_s)
 
     def in_steps_of(step_s: float) -> SyncTimes:

@@ -97,6 +97,8 @@ class LearnerStarted:
 
     overhead_s: float = 0.0
     """The part of an update's time that does not grow with its batch."""
+    shares_cores: bool = False
+    """Whether it computes on all cores, and so leaves none to the daemon."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -153,6 +153,7 @@ class Heartbeats:
             is_scoring=state.now < state.learner.excused_until,
             is_resting=state.learner.is_resting,
             least_steps=state.least_steps if state.least_steps > 1 else 0,
+            shares_cores=state.shares_cores,
             awaits_start=state.awaits_start,
             is_loaded=state.awaits_start and state.is_loaded,
             refuses_work=state.config.features.announces_refusals

@@ -86,6 +86,8 @@ class LearnerView:
     steering: SteerLearner = field(default_factory=SteerLearner)
     overhead_s: float = 0.0
     """The fixed cost of an update, which does not grow with its batch."""
+    shares_cores: bool = False
+    """Whether the learner computes on all cores, and so leaves none to the daemon."""
     net_step_s: Average = field(default_factory=lambda: Average(weight=NET_STEP_SMOOTHING))
     """The average time of a step without that fixed cost."""
     run_tokens: float = 0.0

@@ -199,6 +199,8 @@ class Heartbeat:
     """The steps per update that suit the sender's learner, if more than one; see `BatchRule`."""
     machine: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """A tag that the nodes of one machine share. Earlier releases ignore it."""
+    shares_cores: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """From protocol 11 on: whether merges hold up the sender's learner; see `CpuBudget`."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -84,7 +84,7 @@ def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path)
     [
         (name, defaults, tolerance)
         for name, cell in ADAPTER_CELLS.items()
-        for defaults, tolerance in (("0.4", 0.25), ("0.5", 0.2), ("0.6", 0.2))
+        for defaults, tolerance in (("0.4", 0.25), ("0.5", 0.2), ("0.6", 0.2), ("0.7", 0.2))
         if arm_name(name, defaults) in STORED and cell.has_grace and name != "qlora-gossip"
     ],
 )

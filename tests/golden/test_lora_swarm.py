@@ -39,8 +39,13 @@ Other orders of synchronizers move the loss by less than 0.01, and the faults be
 """
 
 NUM_CHATS = 200
-HOMES = AdapterCell(speeds=(1.0, 1.0, 0.5), uplinks_mbit_s=(40, 20, 10), steps=20, slowness=6)
-"""The steps take as long as those of QLoRA on a model of 8 B, and the payloads weigh as much."""
+HOMES = AdapterCell(
+    speeds=(1.0, 1.0, 0.5), uplinks_mbit_s=(40, 20, 10), steps=20, slowness=6, has_free_merges=True
+)
+"""The steps take as long as those of QLoRA on a model of 8 B, and the payloads weigh as much.
+
+Merges are free, so that the known loss does not change whenever their costs are measured anew.
+"""
 
 
 @pytest.fixture(scope="module")

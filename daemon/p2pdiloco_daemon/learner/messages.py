@@ -287,6 +287,8 @@ class Ready:
     overhead_s: float = 0.0
     """The fixed cost of an optimizer's update, from which the core chooses the learner's batch in a
     run that lets members divide it. Infinity makes the learner take whole batches."""
+    shares_cores: bool = False
+    """Whether it computes on all cores, so that the daemon's merges hold it up."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,6 +51,7 @@ from p2pdiloco_daemon.learner.out_of_memory import lacks_memory
 from p2pdiloco_daemon.learner.rank_processes import OVERFLOW_CODE, running_ranks
 from p2pdiloco_daemon.learner.stopwatch import queued_clock
 from p2pdiloco_daemon.learner.task_evaluator import TaskEvaluator
+from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
 from p2pdiloco_daemon.system.processes.channel import ChannelError
@@ -254,9 +255,9 @@ def _lead(
     if local.checkpoint_problem:
         control.post(messages.CheckpointFailed(local.checkpoint_problem))
     size = num_parameters(local.trainer.model)
-    control.post(
-        messages.Ready(size, _describe_devices(start), trainer.num_steps, local.overhead_s)
-    )
+    devices = _describe_devices(start)
+    shares_cores = start.device == "cpu" and start.threads >= usable_cores()
+    control.post(messages.Ready(size, devices, trainer.num_steps, local.overhead_s, shares_cores))
     held_out = astuple(local.task.held_out_size())
     control.post(messages.SampleCounted(local.task.score_tokens(), held_out))
     changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)

@@ -3,6 +3,8 @@
 from p2pdiloco.planning.answers import ANSWERS_S_MAX, affordable_tokens, answers_budget_s
 from p2pdiloco.planning.duration import Duration, Work, forecast_duration
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE
+from p2pdiloco.planning.link_budget import DENSITY_MAX
+from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.learner.answers import TIMED_TOKENS, sample_prompts
@@ -12,7 +14,7 @@ from p2pdiloco_daemon.preflight.pace import pace_of
 from p2pdiloco_daemon.preflight.prospects import estimate_for, prospect_of
 from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.preflight.time_report import TimeForecast
-from p2pdiloco_daemon.preflight.timing import Timings, time_merge
+from p2pdiloco_daemon.preflight.timing import Timings
 
 
 def time_forecast(
@@ -27,14 +29,15 @@ def time_forecast(
     """Forecasts the run on this machine alone, and with `num_members` like it."""
     spec = task.spec
     step_s, overhead_s = timings.batch
-    merge_s = time_merge(spec)
+    shares_cores = (timings.num_threads or 0) >= usable_cores()
     evaluates = is_evaluated(spec)
     targets_per_token = data.num_targets / data.num_tokens if data else 1.0
 
     def duration_with(size: int) -> Duration:
         pace = pace_of(spec, step_s, overhead_s, step_tokens, size)
         steps_s = [pace.step_s] * size
-        merging = estimate_for(spec, steps_s, max(UPLINKS_MBIT), pace.run_s, pace.least_steps)
+        mbit = max(UPLINKS_MBIT)
+        merging = estimate_for(spec, steps_s, mbit, pace.run_s, pace.least_steps, shares_cores)
         target_s = FORWARD_SHARE * pace.step_s / step_tokens
         reading_s = target_s * targets_per_token
         work = Work(
@@ -43,14 +46,14 @@ def time_forecast(
             warm_up_s=timings.warm_up_s,
             steps_s=pace.run_s,
             period_s=merging.period_s,
-            merge_s=merge_s,
+            merge_s=MergeWork(merging.num_values, DENSITY_MAX, size).owner_s,
             answers_s=_answers_s(task, pace.run_s, reading_s, timings.token_s)
             if evaluates
             else 0.0,
             standard_sample_s=target_s * task.score_tokens() if evaluates else 0.0,
             held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
             num_members=size,
-            shares_cores=(timings.num_threads or 0) >= usable_cores(),
+            shares_cores=shares_cores,
         )
         return forecast_duration(work)
 

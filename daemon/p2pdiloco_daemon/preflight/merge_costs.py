@@ -3,6 +3,7 @@
 import math
 import statistics
 from collections.abc import Sequence
+from dataclasses import replace
 
 from pydantic import BaseModel
 
@@ -12,6 +13,7 @@ from p2pdiloco.optim.replica import DENSE_WIRE
 from p2pdiloco.planning.adaptive import Measurements, RoundPlan, Scale, plan_rounds
 from p2pdiloco.planning.gossip import DENSITY_USUAL, plan_mixes
 from p2pdiloco.planning.link_budget import DENSE, merge_density
+from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.settings import follows_links, mix_sizes
@@ -25,7 +27,7 @@ synchronizer, and three uploads from it."""
 RELAY_MBIT = 20
 """The uplink of a relay in a home. It is divided among the members and the bootstrap peer."""
 ROUND_TRIPS_S = 0.2
-"""The assumed duration of an adaptive round without its uploads."""
+"""The assumed duration of an adaptive round without its uploads and its arithmetic."""
 
 
 class MergeCost(BaseModel):
@@ -119,11 +121,13 @@ def plan_for(
     run_s: float,
     least_steps: int = 1,
     sync_s: float = ROUND_TRIPS_S,
+    shares_cores: bool = False,
 ) -> RoundPlan:
     """Returns the plan that the fastest member would make.
 
     `steps_s` has each member's time for the spec's batch. `mbit` is one uplink for all members, or
-    one for each. The planning member is assumed to have the median uplink.
+    one for each. The planning member is assumed to have the median uplink. With `shares_cores`,
+    merges hold up every learner. A single member gets the plan of the middle of its run.
     """
     uplinks = uplinks_of(mbit, len(steps_s))
     steps_s = [each / spec.inner.batch_steps for each in steps_s]
@@ -145,13 +149,21 @@ def plan_for(
         sync_s=sync_s,
         scale=scale if _fills_links(spec) else None,
         serving_uplinks=uplinks if spec.features.streams_merges else (),
+        crowded_steps_s=steps_s if shares_cores else (),
+        alone_s=run_s / 2 if len(steps_s) == 1 else 0.0,
     )
     times = sync_times_of(spec)
     payloads = payloads_of(spec)
     # The time of the rollouts is unknown here. It would only leave more time for the merges.
     if spec.traits.rolls_out:
         return plan_waits(times, payloads, measured, len(steps_s), times.inner_steps * max(steps_s))
-    return plan_rounds(times, payloads, measured)
+    plan = plan_rounds(times, payloads, measured)
+    if not spec.features.budgets_cpu:
+        return plan
+    # The sync time that a node measures includes the arithmetic.
+    fragment_values = payloads.largest_share * payloads.num_values
+    work = MergeWork(fragment_values, plan.density or DENSE, len(steps_s))
+    return plan_rounds(times, payloads, replace(measured, sync_s=sync_s + work.delay_s))
 
 
 def uplinks_of(mbit: float | Sequence[float], num_members: int) -> list[float]:

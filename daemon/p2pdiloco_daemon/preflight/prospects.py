@@ -79,15 +79,16 @@ def estimate_for(
     mbit: float | Sequence[float],
     run_s: float,
     least_steps: int = 1,
+    shares_cores: bool = False,
 ) -> GainEstimate:
     """Estimates the gain of members with these step times, by the plan that they would make."""
     assert spec.genesis
     uplink = statistics.median_high(uplinks_of(mbit, len(steps_s)))
     density = None
-    if spec.has_forecast:
-        plan = plan_for(spec, steps_s, mbit, run_s, least_steps)
+    if spec.has_forecast or (spec.features.budgets_cpu and spec.sync.wire == "sparse"):
+        plan = plan_for(spec, steps_s, mbit, run_s, least_steps, shares_cores=shares_cores)
         period_s = plan.period_s
-        density = plan.density
+        density = plan.density if spec.has_forecast else None
     else:
         uplink_mbit = round(8e-6 * uplink)
         [cost] = merge_costs(spec, min(steps_s), run_s, [uplink_mbit], least_steps)

@@ -11,17 +11,14 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import NamedTuple
 
-import numpy as np
 import torch
 
-from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.shortcuts import objection_to_trees
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.planning.adaptive import STEP_MIN_S
-from p2pdiloco.planning.link_budget import DENSITY_MAX
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.text import TextTask
@@ -35,11 +32,6 @@ TIMED_UPDATES_MAX = 4
 """Updates are timed until they reach a share of the run's time, or one of the other two limits."""
 SAMPLED_EXAMPLES = 512
 """The mean of this many examples is within about 5 % of the data's, even if lengths vary widely."""
-TIMED_VALUES = 1 << 18
-"""The values whose coding is timed. They take milliseconds."""
-CODINGS_PER_MERGE = 4
-"""A merge costs about as much as encoding and decoding its values this often: for a contribution,
-for the merge itself, and for the outer steps of the node and of the bootstrap peer."""
 
 Clock = Callable[[], float]
 
@@ -129,16 +121,6 @@ def time_updates(
         example_s = (spent_s - num_updates * overhead_s) / num_timed
         step_s = overhead_s + inner.batch_size * example_s * fmean(costs) / fmean(costs[:num_timed])
     return BatchTime(step_s, overhead_s)
-
-
-def time_merge(spec: RunSpec) -> float:
-    """Estimates the CPU time of merging every fragment once, from the speed of the run's codec."""
-    assert spec.genesis
-    values = np.random.default_rng(0).standard_normal(TIMED_VALUES, np.float32)
-    started = time.perf_counter()
-    decode(encode(values, spec.sync.wire, DENSITY_MAX), TIMED_VALUES, spec.sync.wire)
-    value_s = (time.perf_counter() - started) / TIMED_VALUES
-    return CODINGS_PER_MERGE * spec.genesis.num_parameters * value_s
 
 
 def _next_costs(task: TextTask, trainer: InnerLoop, has_overhead: bool) -> list[float]:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from statistics import median_high
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.planning.merge_work import AUDITS_PER_MERGE
 from p2pdiloco.protocol import events, invites, verdicts
 from p2pdiloco.protocol.actions import AuditMerge, DropProof
 from p2pdiloco.protocol.backoff import Backoff
@@ -25,11 +26,6 @@ from p2pdiloco.protocol.suspicion import Accusation, Finding
 from p2pdiloco.protocol.wire import PROOFS_MAX, Disputed, Heartbeat, tag_of_peer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
-AUDITS_PER_MERGE = 1 / 8
-"""The expected number of audits of a merge by all members.
-
-Each repeats the contributors' uploads.
-"""
 AUDITS_PER_ODD_MERGE = 2.0
 """The expected audits of a merge that is final, unusual, or from an unaudited synchronizer."""
 AUDITS_PER_UNLIKE_MERGE = 4.0

@@ -124,6 +124,8 @@ class QuorumState(CoreState):
     """In an RL run: how long after our receipt of a version the last round opened."""
     _too_slow_since: float = inf
     """Since when our uplink has been too slow for the rounds; infinite while it is not."""
+    _alone_since: float = inf
+    """Since when the swarm has had just one learner; infinite while it has more, or none."""
 
     @cached_property
     def trust(self) -> OpenTrust:
@@ -172,14 +174,19 @@ class QuorumState(CoreState):
         uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in heard)]
         scale = self._scale(heard) if self.config.fills_links else None
         has_tree = scale and not scale.has_spreader and stream_tree.uses_trees(self)
+        learners = [(self.step_s, self.shares_cores), *((h.step_s, h.shares_cores) for h in heard)]
+        steps_s = [step_s for step_s, _ in learners if step_s]
+        self._review_company(len(steps_s))
         measured = adaptive.Measurements(
-            steps_s=[s for s in (self.step_s, *(h.step_s for h in heard)) if s],
+            steps_s=steps_s,
             uplinks=[1e6 * mb_s for mb_s in uplinks if mb_s],
             own_uplink=self.uplink_of(self.me),
             sync_s=statistics.median_low(self.syncs_s or [0.0]),
             scale=scale,
             serving_uplinks=self._serving_uplinks() if has_tree else (),
             other_learners=[(h.step_s, 1e6 * h.uplink_mb_s) for h in heard if h.step_s],
+            crowded_steps_s=[step_s for step_s, is_crowded in learners if step_s and is_crowded],
+            alone_s=max(0.0, self.now - self._alone_since),
         )
         if self.config.rolls_out:
             times = self.config.times
@@ -189,6 +196,11 @@ class QuorumState(CoreState):
             self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
         # The plan names a needed uplink only if ours is too slow.
         self._review_help(bool(self.plan and self.plan.needed_uplink and self.step_s))
+
+    def _review_company(self, num_stepping: int) -> None:
+        """Notes whether one learner trains alone, and no other is about to begin."""
+        is_alone = num_stepping == 1 and self.num_learners - self.config.is_observer == 1
+        self._alone_since = min(self._alone_since, self.now) if is_alone else inf
 
     def _review_help(self, is_too_slow: bool) -> None:
         """Takes this node out of the rounds while its uplink is steadily too slow for them."""

@@ -68,7 +68,7 @@ class StrategyHandlers(ABC):
         post = self._shell.post
         match event:
             case messages.Ready():
-                post(events.LearnerStarted(event.overhead_s))
+                post(events.LearnerStarted(event.overhead_s, event.shares_cores))
             case messages.StepsDone():
                 step_s = event.step_s / event.steps
                 speed = self._speed.after(event.tokens, _now()) if self._speed else None
