@@ -97,6 +97,8 @@ class Features:
     """The period allows for the processor time of merges."""
     counts_group_members: bool
     """A two-stage merge is scaled by the members of its groups, and not by the number of groups."""
+    hurries_at_rest: bool
+    """While all learners rest, each round opens as soon as the one before has ended."""
     uses_blake3: bool
     """The digests of states are made with BLAKE3."""
     sends_grids: bool
@@ -147,6 +149,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         has_partner_mix2=since("0.6"),
         budgets_cpu=plans_rounds and since("0.7"),
         counts_group_members=plans_rounds and since("0.7"),
+        hurries_at_rest=plans_rounds and since("0.7"),
         uses_blake3=since("0.7"),
         sends_grids=since("0.7"),
     )

@@ -97,12 +97,22 @@ class AdaptiveTiming(FixedTiming):
         node = self.node
         if not node.plan:
             return super().launch_spacing(num_owned)
+        launched_at = max(self.launched_at, node.launch_seen_at)
+        if node.config.features.hurries_at_rest and self._is_swarm_idle():
+            return launched_at, 0.0
         is_full = node.config.fills_links and node.config.features.spaces_launches
         share = schedule.FLOOR_SHARE_FULL if is_full else schedule.FLOOR_SHARE
         floor_s = schedule.launch_floor_s(
             node.times, node.pace_s(), node.times.num_fragments, share
         )
-        return max(self.launched_at, node.launch_seen_at), floor_s
+        return launched_at, floor_s
+
+    def _is_swarm_idle(self) -> bool:
+        """Returns whether all learners rest and no round is open, so that waiting gains nothing."""
+        node = self.node
+        if not node.learner.is_resting or any(map(self.is_in_round, node.registers)):
+            return False
+        return all(heartbeat.is_resting for _, heartbeat in node.membership.ready(node.now))
 
     def has_two_stages(self) -> bool:
         node = self.node

@@ -71,6 +71,21 @@ def test_so_do_random_ones_of_which_each_has_35_steps_or_more(seed: int) -> None
     assert steps <= finish(world, machines, within_s=1200) <= 1.2 * steps
 
 
+@pytest.mark.parametrize("num_members", [1, 2, 4])
+def test_the_last_merges_follow_the_last_step_at_once(num_members: int) -> None:
+    step_s = 8.0
+    world, machines = short_run(
+        [step_s] * num_members, 10 * num_members, wait_for=num_members, inner_steps=16
+    )
+    world.start_all()
+    idle_s = 0
+    while not all(machine.node and machine.node.state.is_ending for machine in machines):
+        assert world.now < 200, "the run has not ended"
+        world.run(world.now + 1)
+        idle_s += all(machine.learner.rests for machine in machines)
+    assert idle_s < step_s
+
+
 @pytest.mark.parametrize("kind", ["scaled", "gossip"])
 def test_a_late_joiner_adds_little(kind: str) -> None:
     world, machines = short_run([0.05] * 2, 300, kind, has_observer=True)
