@@ -10,7 +10,7 @@ from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
 from p2pdiloco.data.examples import choose_encoder, nonempty, num_characters
 from p2pdiloco.data.judgement import Judge
-from p2pdiloco.data.records import Conversation, Record
+from p2pdiloco.data.records import Conversation, DataReport, Example, Record
 from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.values import CLASS_NUMBERS
 from p2pdiloco.models.adapters import add_adapter
@@ -71,43 +71,58 @@ def survey(request: SurveyRequest) -> Survey:
     judge = Judge(task, tokenizer)
     encoded = encoder.examples(encoder.pieces(sample))
     examples = list(judge.observed(islice(encoded, EXAMPLES_MADE)))
-    if report.lengths:  # Rows beyond the limit count even where they make no example.
-        longest = max(report.lengths)
-    else:
-        longest = max(len(each.tokens) for each in nonempty(iter(examples), report))
-        longest //= TRAITS[task].num_sequences
+    longest = _longest_sequence(examples, report, task)
     is_fixed = "data.sequence_length" in request.fixed
     if TRAITS[task].marks_answers and longest > length and not is_fixed:
         next_power_of_two = 1 << (longest - 1).bit_length()
         length = min(next_power_of_two, limit)
         verb = "splits" if TRAITS[task].splits_chats and _num_answers(sample[0]) > 1 else "cuts"
         notes.append(_length_note(length, longest, limit, positions, verb))
-    targets: tuple[str, ...] = ()
-    untrained = _untrained(inputs, config, judge.key_tokens()) if draft.adapter else []
-    if draft.adapter and untrained:
-        model = meta_model(config)
-        add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
-        if not trains_head(model) and "adapter.targets" not in request.fixed:
-            targets = targets_with_head(model)
-            head = targets[-1]
-            if draft.adapter.targets:
-                targets = (*draft.adapter.targets, head)
-            notes.append(
-                f"adapter.targets includes {head}, because the data has tokens that the "
-                f"model seems never to have learnt, such as {tokenizer.decode(untrained[:1])!r}"
-            )
-    num_examples = len(records)
-    if TRAITS[task].splits_chats:
-        num_examples = sum(_num_pieces(record, length) for record in records)
-    epochs = epochs_for(num_examples) if TRAITS[task].imitates_answers else FINE_TUNING_EPOCHS
+    targets, target_notes = _choose_targets(request, inputs, config, judge)
     return Survey(
         task=draft.task,
         sequence_length=length,
         class_names=data.class_names,
         targets=targets,
-        epochs=epochs,
-        notes=notes,
+        epochs=_choose_epochs(records, task, length),
+        notes=[*notes, *target_notes],
     )
+
+
+def _longest_sequence(examples: list[Example], report: DataReport, task: DataFormat) -> int:
+    """Returns the tokens of the sample's longest sequence, even if that has made no example."""
+    if report.lengths:
+        return max(report.lengths)
+    longest = max(len(each.tokens) for each in nonempty(iter(examples), report))
+    return longest // TRAITS[task].num_sequences
+
+
+def _choose_targets(
+    request: SurveyRequest, inputs: Inputs, config: PretrainedConfig, judge: Judge
+) -> tuple[tuple[str, ...], list[str]]:
+    """Returns new `adapter.targets` and a note if the data needs a trained head, or else none."""
+    draft = request.draft
+    untrained = _untrained(inputs, config, judge.key_tokens()) if draft.adapter else []
+    if not (draft.adapter and untrained):
+        return (), []
+    model = meta_model(config)
+    add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
+    if trains_head(model) or "adapter.targets" in request.fixed:
+        return (), []
+    *usual, head = targets_with_head(model)
+    note = (
+        f"adapter.targets includes {head}, because the data has tokens that the "
+        f"model seems never to have learnt, such as {inputs.tokenizer.decode(untrained[:1])!r}"
+    )
+    return (*(draft.adapter.targets or usual), head), [note]
+
+
+def _choose_epochs(records: list[Record], task: DataFormat, length: int) -> int:
+    if not TRAITS[task].imitates_answers:
+        return FINE_TUNING_EPOCHS
+    if TRAITS[task].splits_chats:
+        return epochs_for(sum(_num_pieces(record, length) for record in records))
+    return epochs_for(len(records))
 
 
 def _first_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> list[Record]:
