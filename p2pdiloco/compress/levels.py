@@ -70,7 +70,8 @@ def fit_levels_quickly(rising: Vector) -> Fit:
     best = _Splits(sums_through, num_high[:, -1], total, count).best
 
     chunks = np.arange(num_chunks)[:, None]
-    tried = np.stack([np.zeros_like(best), best, np.minimum(best + 1, len(num_high) - 1)], axis=1)
+    tried = np.minimum(best[:, None] + np.arange(-1, 2), len(num_high) - 1)
+    tried[:, 0] = 0
     falling = blocks[:, ::-1, ::-1][chunks, tried]
     sum_high = falling.cumsum(axis=2, dtype=np.float64) + (sums_through - sums)[chunks, tried, None]
     rows = (num_chunks, -1)
@@ -98,9 +99,10 @@ class _Splits:
     def fit(self, smallest_high: Vector) -> Fit:
         """Returns the best split's fit, given the smallest high magnitude of each split."""
         best = np.arange(self.best.size), self.best
-        means = np.stack([self._low[best], self._high[best]], axis=1).astype(np.float32)
+        means = np.array([self._low[best], self._high[best]], np.float32).T
         rounded = (means.view(np.uint32) + 0x8000) >> 16
-        return Fit(rounded.clip(_LEVEL_MIN, _LEVEL_MAX).astype(np.uint16), smallest_high[best])
+        bounded = np.minimum(np.maximum(rounded, _LEVEL_MIN), _LEVEL_MAX)
+        return Fit(bounded.astype(np.uint16), smallest_high[best])
 
 
 def _count_nonzero(rising: Vector) -> _Doubles | float:

@@ -140,8 +140,13 @@ class Responses:
 
 def cosine_of(one: EncodedVector, other: EncodedVector, rng: Random) -> float | None:
     """Returns the cosine on a sample, or None if `one` is zero there."""
-    cosines, _ = _cosines(_sampled([one, other], rng))
-    return float(cosines[0, 1]) if cosines[0, 0] else None
+    sums = np.zeros(3)
+    for index in _sampled_pieces(one, rng):
+        a = one.decode_piece(index)
+        b = other.decode_piece(index)
+        sums += [np.einsum("i,i", *pair) for pair in ((a, b), (a, a), (b, b))]
+    product, squares, other_squares = sums
+    return float(product / math.sqrt(squares * (other_squares or 1))) if squares else None
 
 
 class _Agreement(NamedTuple):
@@ -200,14 +205,18 @@ def _are_alike(one: Contributor, other: Contributor) -> bool:
     return 1 / STEPS_RATIO_MAX <= one.steps / other.steps <= STEPS_RATIO_MAX
 
 
+def _sampled_pieces(delta: EncodedVector, rng: Random) -> list[int]:
+    num_pieces = -(-delta.shape[0] // PIECE_VALUES)
+    return rng.sample(range(num_pieces), min(PIECES_MAX, num_pieces))
+
+
 def _sampled(deltas: Sequence[EncodedVector], rng: Random) -> Iterator[_Matrix]:
     """Yields a sample of pieces, each with one row for each delta."""
     size = deltas[0].shape[0]
-    starts = range(0, size, PIECE_VALUES)
-    for start in rng.sample(starts, min(PIECES_MAX, len(starts))):
-        rows = np.empty((len(deltas), min(PIECE_VALUES, size - start)))
-        for index, delta in enumerate(deltas):
-            rows[index] = delta[start : start + PIECE_VALUES]
+    for index in _sampled_pieces(deltas[0], rng):
+        rows = np.empty((len(deltas), min(PIECE_VALUES, size - index * PIECE_VALUES)))
+        for row, delta in zip(rows, deltas, strict=True):
+            row[:] = delta.decode_piece(index)
         yield rows
 
 

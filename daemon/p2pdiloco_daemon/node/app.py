@@ -63,6 +63,7 @@ from p2pdiloco_daemon.shell.pressure import measure_machine
 from p2pdiloco_daemon.status.progress_line import losses_of, send_losses, show_progress
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.workload.member import MemberParts, Resources, Workload
@@ -189,6 +190,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     async with AsyncExitStack() as stack:
         awake = keeping_awake("Training a model", context.status.has_work, told=control.state)
         await stack.enter_async_context(awake)
+        unmap_whole_vectors()
         # Each helper thread takes memory, so a node that is short of it has none.
         worker = stack.enter_context(worker_thread(control.threads if cache.holds_states else 1))
         directory = context.node_dir.directory

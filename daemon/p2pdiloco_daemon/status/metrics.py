@@ -1,8 +1,8 @@
 """Exports the known values of the status as Prometheus metrics."""
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import asdict, dataclass
-from functools import reduce
+from functools import cache, reduce
 from typing import Any
 
 from prometheus_client import generate_latest
@@ -78,13 +78,20 @@ def _label_values(key: object) -> list[str]:
     return [str(part).encode(errors="replace").decode() for part in parts]
 
 
+@cache
+def _metrics_of(schema: type) -> Sequence[tuple[tuple[str, ...], Metric]]:
+    """Returns the declared metrics. They are cached, because a status is built every second."""
+    return tuple(declared(schema, Metric))
+
+
 def _fields(status: Status) -> Iterator[tuple[Metric, Any]]:
     """Yields the metrics that are declared on fields of the status, with their values."""
-    for path, metric in declared(type(status), Metric):
+    schema: type = type(status)
+    for path, metric in _metrics_of(schema):
         if status.overview and path[0] in LEARNER_SECTIONS:
             continue
         yield metric, reduce(lambda outer, name: outer and getattr(outer, name), path, status)
-    for (name,), metric in declared(Fragment, Metric):
+    for (name,), metric in _metrics_of(Fragment):
         by_fragment = {f.index: getattr(f, name) for f in status.fragments}
         yield Metric(metric.name, metric.help, ["fragment"]), by_fragment
 

@@ -4,8 +4,11 @@ import ctypes
 import os
 import platform
 
+_M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _LARGE_BYTES = 1 << 20
+_WORKING_BYTES = 8 << 20
+"""The most that the arithmetic on one piece of a vector allocates."""
 
 _KERNELS_MAX = 64
 """The most kernels that each cache keeps. A transformer's forward and backward pass multiplies
@@ -27,6 +30,16 @@ def unmap_large_blocks() -> None:
     """Makes glibc return large freed blocks to the system at once, at the price of page faults."""
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
+
+
+def unmap_whole_vectors() -> None:
+    """Makes glibc return freed vectors to the system, but reuse the memory of their pieces.
+
+    By default, vectors of up to 32 MB leave holes in the heap.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, _WORKING_BYTES)
+        ctypes.CDLL(None).mallopt(_M_TRIM_THRESHOLD, 2 * _WORKING_BYTES)
 
 
 def trim_heap() -> None:
