@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 from torch.utils.weak import WeakTensorKeyDictionary
 from transformers import PreTrainedModel
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
@@ -27,6 +28,9 @@ from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 BLOCK_QUERIES = 64
 """The most queries in a block. Smaller blocks skip more pairs, but gather the same keys more often.
 """
+
+_KEYS_MULTIPLE = 16
+"""A block's keys are padded to whole vectors of AVX-512, as the kernel is slow on a remainder."""
 
 _KERNEL_GROUPS_HEADS = torch.__version__ >= "2.9"
 """Whether the kernel supports grouped heads. Older versions need keys and values for each head of
@@ -49,7 +53,10 @@ class _Block:
 
     def keys_of(self, values_bgsd: Tensor) -> Tensor:
         """Selects the keys, or the values, of the tokens that this block attends to."""
-        return values_bgsd if self.keys_k is None else values_bgsd.index_select(2, self.keys_k)
+        if self.keys_k is None:
+            return values_bgsd
+        # The heads of a token lie together in memory, so whole tokens are much faster to copy.
+        return values_bgsd.transpose(1, 2).index_select(1, self.keys_k).transpose(1, 2)
 
 
 _CAUSAL_ROW = (_Block(slice(None)),)
@@ -176,7 +183,10 @@ def _cut_into_blocks(mask_b1ss: Tensor) -> list[_Block]:
         is_seen_s = mask_b1qs.amax((0, 1, 2)) > torch.finfo(mask_b1qs.dtype).min
         is_seen_s[first] = True  # the kernel needs a key, even for a block of padding
         keys_k = is_seen_s.nonzero()[:, 0]
-        blocks.append(_Block(queries, keys_k, mask_b1qs.index_select(3, keys_k).float()))
+        mask_b1qk = mask_b1qs.index_select(3, keys_k).float()
+        padding = (0, -len(keys_k) % _KEYS_MULTIPLE)
+        keys_k = pad(keys_k, padding, value=first)
+        blocks.append(_Block(queries, keys_k, pad(mask_b1qk, padding, value=-torch.inf)))
     return blocks
 
 
