@@ -95,15 +95,11 @@ class Group:
         is_autocast = torch.is_autocast_enabled(device_type)
         dtype = torch.get_autocast_dtype(device_type) if is_autocast else matrices[0].dtype
         projections = [_Projection.of(layer, self._adapter, dtype) for layer in self._layers]
-        input_ni = layer_input.reshape(-1, layer_input.shape[-1]).to(dtype)
-        products = _Products.apply(input_ni, projections, *matrices)  # type: ignore[no-untyped-call]
-        outputs = []
-        for layer, projection, product_no in zip(self._layers, projections, products, strict=True):
-            output = product_no.view(*layer_input.shape[:-1], product_no.shape[1])
+        outputs = list(_Products.apply(layer_input.to(dtype), projections, *matrices))  # type: ignore[no-untyped-call]
+        for n, projection in enumerate(projections):
             if projection.weight_oi is None:
-                base_output = layer.base_layer(layer_input)
-                output = (base_output + output).to(base_output.dtype)
-            outputs.append(output)
+                base_output = self._layers[n].base_layer(layer_input)
+                outputs[n] = (base_output + outputs[n]).to(base_output.dtype)
         return outputs
 
 
@@ -129,79 +125,92 @@ class _Projection:
 class _Products(torch.autograd.Function):
     """Computes x W' + b + scale x A' B' for each projection, where ' is the transpose.
 
-    `matrices` holds all A matrices, and then all B matrices. With a `beta` of 0, `addmm_`
-    overwrites its tensor with a scaled product in one operation.
+    `matrices` holds all A matrices, and then all B matrices. Each product is written into a whole
+    tensor, since some releases of torch for a Mac get a product into a slice wrong.
     """
 
     @staticmethod
     def forward(
-        context: Any, input_ni: Tensor, projections: Sequence[_Projection], *matrices: Tensor
+        context: Any, input_i: Tensor, projections: Sequence[_Projection], *matrices: Tensor
     ) -> tuple[Tensor, ...]:
-        joined = _join(matrices, input_ni.dtype)
-        a_ri, all_b = _split(joined, matrices)
-        low_rn = a_ri @ input_ni.T
-        lows = low_rn.split_with_sizes([b.shape[1] for b in all_b])
+        input_ni = _rows(input_i)
+        all_a = matrices[: len(projections)]
+        ranks = [a.shape[0] for a in all_a]
+        a_ri, *all_b = _cast([_join(all_a, 0), *matrices[len(projections) :]], input_i.dtype)
+        low_nr = torch.mm(a_ri, input_ni.T).T
         outputs = []
-        for projection, b, low in zip(projections, all_b, lows, strict=True):
-            output_no = input_ni.new_empty(len(input_ni), len(b))
-            output_no.addmm_(low.T, b.T, beta=0, alpha=projection.scale)
+        for projection, b, low in zip(projections, all_b, _split(low_nr, ranks, 1), strict=True):
+            output_o = input_i.new_empty(*input_i.shape[:-1], b.shape[0])
+            output_no = _rows(output_o)
+            output_no.addmm_(low, b.T, beta=0, alpha=projection.scale)
             if projection.weight_oi is not None:
                 output_no.addmm_(input_ni, projection.weight_oi.T)
             if projection.bias_o is not None:
                 output_no.add_(projection.bias_o)
-            outputs.append(output_no)
+            outputs.append(output_o)
         # The memory plan has room for what autograd keeps: autocast's copies, but no others.
-        kept_joined = joined if joined.dtype != matrices[0].dtype else None
-        kept_input = input_ni if matrices[0].requires_grad else None
-        context.save_for_backward(kept_input, kept_joined, low_rn, *matrices)
-        context.projections = projections
+        kept_a = all_a if a_ri.dtype == all_a[0].dtype else [a_ri]
+        kept_input = input_ni if all_a[0].requires_grad else None
+        context.save_for_backward(kept_input, low_nr, *all_b, *kept_a)
+        context.settings = projections, ranks, input_i.shape, matrices[0].dtype
         return tuple(outputs)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        input_ni, joined, low_rn, *matrices = context.saved_tensors
-        if joined is None:
-            joined = _join(matrices, low_rn.dtype)
-        a_ri, all_b = _split(joined, matrices)
-        grad_joined = torch.empty_like(joined)
-        grad_a_ri, grad_all_b = _split(grad_joined, matrices)
-        grad_low_nr = low_rn.new_empty(low_rn.T.shape)
-        ranks = [b.shape[1] for b in all_b]
-        lows = low_rn.split_with_sizes(ranks)
-        grad_lows = grad_low_nr.split_with_sizes(ranks, 1)
-        for n, projection in enumerate(context.projections):
-            grad_all_b[n].addmm_(gradients[n].T, lows[n].T, beta=0, alpha=projection.scale)
-            grad_lows[n].addmm_(gradients[n], all_b[n], beta=0, alpha=projection.scale)
-        if input_ni is not None:
-            grad_a_ri.addmm_(grad_low_nr.T, input_ni, beta=0)
-        grad_input_ni = None
+        input_ni, low_nr, *matrices = context.saved_tensors
+        projections, ranks, input_shape, trained_type = context.settings
+        all_b = matrices[: len(projections)]
+        kept_a = matrices[len(projections) :]
+        grad_outputs = [_rows(each) for each in gradients]
+        lows = _split(low_nr, ranks, 1)
+        grad_all_b = []
+        grad_lows = []
+        for projection, grad_no, b, low in zip(projections, grad_outputs, all_b, lows, strict=True):
+            grad_all_b.append(_scaled_product(grad_no.T, low, projection.scale))
+            grad_lows.append(_scaled_product(grad_no, b, projection.scale))
+        grad_low_nr = _join(grad_lows, 1)
+        grad_input_i = None
         if context.needs_input_grad[0]:
-            grad_input_ni = grad_low_nr @ a_ri
-            for projection, gradient_no in zip(context.projections, gradients, strict=True):
+            grad_input_i = grad_low_nr.new_empty(input_shape)
+            grad_input_ni = _rows(grad_input_i).addmm_(grad_low_nr, _join(kept_a, 0), beta=0)
+            for projection, grad_no in zip(projections, grad_outputs, strict=True):
                 if projection.weight_oi is not None:
-                    grad_input_ni.addmm_(gradient_no, projection.weight_oi)
-        grad_matrices = _views(grad_joined.to(matrices[0].dtype), matrices)
-        needed = [
-            gradient if is_needed else None
-            for gradient, is_needed in zip(grad_matrices, context.needs_input_grad[2:], strict=True)
-        ]
-        return grad_input_ni, None, *needed
+                    grad_input_ni.addmm_(grad_no, projection.weight_oi)
+        if input_ni is None:  # The A matrices are frozen.
+            return (
+                grad_input_i,
+                None,
+                *(None for _ in projections),
+                *_cast(grad_all_b, trained_type),
+            )
+        grad_all_a = _split(torch.mm(grad_low_nr.T, input_ni), ranks, 0)
+        return grad_input_i, None, *_cast([*grad_all_a, *grad_all_b], trained_type)
 
 
-def _join(matrices: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
-    return torch.cat([each.flatten() for each in matrices]).to(dtype)
+def _rows(values: Tensor) -> Tensor:
+    """Returns the values as a matrix with a row for each token, which is a view if it can be."""
+    return values.reshape(-1, values.shape[-1])
 
 
-def _views(joined: Tensor, matrices: Sequence[Tensor]) -> list[Tensor]:
-    """Returns the parts of a joined vector in the shapes of the matrices."""
-    parts = joined.split_with_sizes([each.numel() for each in matrices])
-    return [part.view_as(each) for part, each in zip(parts, matrices, strict=True)]
+def _scaled_product(left: Tensor, right: Tensor, scale: float) -> Tensor:
+    """Multiplies and scales in one operation: with a `beta` of 0, `addmm_` only overwrites."""
+    return left.new_empty(left.shape[0], right.shape[1]).addmm_(left, right, beta=0, alpha=scale)
 
 
-def _split(joined: Tensor, matrices: Sequence[Tensor]) -> tuple[Tensor, list[Tensor]]:
-    """Returns views of a joined vector: all A matrices stacked into one, and each B matrix."""
-    half = len(matrices) // 2
-    size = sum(each.numel() for each in matrices[:half])
-    a_ri = joined[:size].view(-1, matrices[0].shape[1])
-    all_b = _views(joined[size:], matrices[half:])
-    return a_ri, all_b
+def _cast(matrices: Sequence[Tensor], dtype: torch.dtype) -> Sequence[Tensor]:
+    """Converts matrices of one type to `dtype`, in at most one operation."""
+    if matrices[0].dtype == dtype:
+        return matrices
+    copies = [torch.empty_like(each, dtype=dtype) for each in matrices]
+    torch._foreach_copy_(copies, list(matrices))
+    return copies
+
+
+def _join(parts: Sequence[Tensor], dim: int) -> Tensor:
+    """Concatenates the parts, but does not copy a single one."""
+    return torch.cat(list(parts), dim) if len(parts) > 1 else parts[0]
+
+
+def _split(joined: Tensor, sizes: Sequence[int], dim: int) -> Sequence[Tensor]:
+    """Undoes `_join`."""
+    return joined.split_with_sizes(sizes, dim) if len(sizes) > 1 else [joined]

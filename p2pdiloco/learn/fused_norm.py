@@ -80,7 +80,7 @@ class _Norm(torch.autograd.Function):
         mean_square = torch.full_like(length, epsilon)
         factor = mean_square.addcmul_(length, length, value=1 / len(gain_h)).rsqrt_()
         context.save_for_backward(values_h, gain_h, factor)
-        return torch.mul(values_h * factor, gain_h, out=torch.empty_like(values_h))
+        return _product_like(values_h, values_h * factor, gain_h)
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
@@ -89,4 +89,10 @@ class _Norm(torch.autograd.Function):
         grad_unit_h = gradients[0] * gain_h
         along = (grad_unit_h * unit_h).mean(-1, keepdim=True)
         across_h = torch.addcmul(grad_unit_h, unit_h, along, value=-1, out=unit_h)
-        return torch.mul(across_h, factor, out=torch.empty_like(values_h)), None, None
+        return _product_like(values_h, across_h, factor), None, None
+
+
+def _product_like(values_h: Tensor, scratch_h: Tensor, factor: Tensor) -> Tensor:
+    """Returns `scratch_h` times `factor` in the type of `values_h`, in place if the types agree."""
+    output_h = scratch_h if scratch_h.dtype == values_h.dtype else torch.empty_like(values_h)
+    return torch.mul(scratch_h, factor, out=output_h)
