@@ -12,15 +12,15 @@ import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn.cpu_attention import CpuAttention
-from p2pdiloco.learn.cross_entropy import head_of
+from p2pdiloco.learn.cross_entropy import Head, head_of
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.layout import branches_of, fill
-from p2pdiloco.learn.loss import mean_losses
+from p2pdiloco.learn.loss import mean_losses, streamed_scores
 from p2pdiloco.learn.packing import Batch, Row, collate
 from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.learn.prefix_tree import Tree, nodes_max
-from p2pdiloco.learn.shortcuts import objection_to_trees
+from p2pdiloco.learn.shortcuts import evaluation_kernels, objection_to_trees
+from p2pdiloco.learn.streamed_head import is_streamable
 
 TREE_TOKENS = 512
 """The most tokens by which a prefix tree may exceed the longest example. This keeps its mask small.
@@ -48,7 +48,7 @@ def loss_and_matches(
     longest = max(len(each.tokens) for each in examples)
     width = min(pass_tokens, longest + TREE_TOKENS, nodes_max(model))
     outcomes = []
-    with CpuAttention().applied():
+    with evaluation_kernels(model):
         for tree, _ in fill(branches_of(examples), width):
             outcomes += _in_passes(model, tree, len(tree), _as_one_tree, make_batch)
     return _in_order(examples, outcomes)
@@ -101,6 +101,19 @@ def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> list
     examples = [each for row in rows for each in row]
     counts = [each.num_targets for each in examples]
     head = head_of(model)
+    if head and is_streamable(head):
+        nats, is_right, _ = streamed_scores(model, head, batch)
+        losses = [each.mean() for each in nats.split_with_sizes(counts)]
+    else:
+        losses, is_right = _scores_from_logits(model, head, batch, counts)
+    matches = [bool(answer.all()) for answer in is_right.cpu().split_with_sizes(counts)]
+    return list(map(_Outcome, examples, torch.stack(losses).tolist(), matches))
+
+
+def _scores_from_logits(
+    model: PreTrainedModel, head: Head | None, batch: Batch, counts: Sequence[int]
+) -> tuple[list[torch.Tensor], torch.Tensor]:
+    """Returns each example's loss, and whether each target is the likeliest token."""
     num_targets = len(batch.targets_n)
     likeliest: list[torch.Tensor] = []
 
@@ -114,6 +127,4 @@ def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> list
     with hooked.register_forward_hook(record):
         losses, _ = mean_losses(model, batch, counts)
     # A chunked head first sees one position that is not part of the loss.
-    is_right = (torch.cat(likeliest)[-num_targets:] == batch.targets_n).cpu()
-    matches = [bool(answer.all()) for answer in is_right.split_with_sizes(counts)]
-    return list(map(_Outcome, examples, torch.stack(losses).tolist(), matches))
+    return losses, torch.cat(likeliest)[-num_targets:] == batch.targets_n

@@ -11,8 +11,9 @@ from torch.nn.functional import cross_entropy
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn.cross_entropy import head_of
+from p2pdiloco.learn.cross_entropy import Head, head_of
 from p2pdiloco.learn.packing import Batch, Row, collate, forward
+from p2pdiloco.learn.streamed_head import is_streamable, score_targets
 
 
 class Objective:
@@ -61,9 +62,8 @@ def mean_losses(
 ) -> tuple[list[Tensor], Tensor | float]:
     """Returns the mean nats of each consecutive group of `counts` targets, and the balancing loss.
 
-    The head is the largest layer, so a hook passes it only the positions that predict targets. If
-    those exceed one chunk, the hook passes a single position, and the loss is computed in chunks
-    from the head's inputs.
+    The head is the largest layer, so it gets only the positions that predict targets. Their logits
+    are computed whole only if the head cannot be streamed, and if they fit one chunk.
     """
 
     def groups(values: Tensor) -> Sequence[Tensor]:
@@ -75,20 +75,44 @@ def mean_losses(
         logits_bsv, balancing = forward(model, batch)
         logits_nv = _wanted(logits_bsv, batch).float()
         return list(map(cross_entropy, groups(logits_nv), targets)), balancing
-    is_chunked = len(batch.targets_n) > head.chunk_tokens
+    if is_streamable(head):
+        nats_n, _, balancing = streamed_scores(model, head, batch)
+        return [each.mean() for each in groups(nats_n)], balancing
+    if len(batch.targets_n) > head.chunk_tokens:
+        hidden_nh, _, balancing = _forward_to_head(model, head, batch, num_logits=1)
+        return list(map(head.mean_loss, groups(hidden_nh), targets)), balancing
+    _, logits, balancing = _forward_to_head(model, head, batch, len(batch.targets_n))
+    logits_nv = logits.flatten(0, 1).float()
+    return list(map(cross_entropy, groups(logits_nv), targets)), balancing
+
+
+def streamed_scores(
+    model: torch.nn.Module, head: Head, batch: Batch
+) -> tuple[Tensor, Tensor, Tensor | float]:
+    """Returns each target's nats, whether it is the likeliest token, and the balancing loss.
+
+    The head must be streamable.
+    """
+    hidden_nh, _, balancing = _forward_to_head(model, head, batch, num_logits=0)
+    return *score_targets(head, hidden_nh, batch.targets_n), balancing
+
+
+def _forward_to_head(
+    model: torch.nn.Module, head: Head, batch: Batch, num_logits: int
+) -> tuple[Tensor, Tensor, Tensor | float]:
+    """Runs the model, whose head computes the logits of only the first `num_logits` targets.
+
+    Returns the head's inputs for all targets, those logits, and the balancing loss.
+    """
     hidden: list[Tensor] = []
 
     def select(_layer: torch.nn.Module, inputs: tuple[Tensor]) -> Tensor:
-        hidden_nh = _wanted(inputs[0], batch)
-        hidden.append(hidden_nh)
-        return hidden_nh[None, :1] if is_chunked else hidden_nh[None]
+        hidden.append(_wanted(inputs[0], batch))
+        return hidden[0][None, :num_logits]
 
     with head.layer.register_forward_pre_hook(select):
         logits, balancing = forward(model, batch)
-    if is_chunked:
-        return list(map(head.mean_loss, groups(hidden[0]), targets)), balancing
-    logits_nv = logits.flatten(0, 1).float()
-    return list(map(cross_entropy, groups(logits_nv), targets)), balancing
+    return hidden[0], logits, balancing
 
 
 def _wanted(values: Tensor, batch: Batch) -> Tensor:

@@ -10,10 +10,10 @@ takes the plain path. All ranks of a sharded model must run a probe together.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from types import ModuleType
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import numpy as np
 import torch
@@ -58,6 +58,8 @@ _PROBE_ERRORS = (
 
 _TREE_OBJECTIONS: WeakKeyDictionary[torch.nn.Module, str | None] = WeakKeyDictionary()
 _COMPILED: WeakSet[torch.nn.Module] = WeakSet()
+_KERNELS: WeakKeyDictionary[torch.nn.Module, ref["Kernels"]] = WeakKeyDictionary()
+"""The kernels of each model that is being trained."""
 
 
 def leave_to_compiler(model: torch.nn.Module) -> None:
@@ -94,6 +96,7 @@ class Kernels:
                 self.objection = self._probe(is_adapted)
             except _PROBE_ERRORS as error:
                 self.objection = _failure(error)
+        _KERNELS[model] = ref(self)
 
     @property
     def skips_masked_pairs(self) -> bool:
@@ -149,6 +152,17 @@ class Kernels:
         with self.applied():
             fused = _ProbePass.of(model, [example], matrices)
         return None if fused.equals(plain[0], model) else _GRADIENTS_DIFFER
+
+
+@contextmanager
+def evaluation_kernels(model: PreTrainedModel) -> Iterator[None]:
+    """Speeds up the evaluation of a model that takes prefix trees, within the `with` block.
+
+    Its layers are fused only if its trainer has probed them, which an evaluation would not repay.
+    """
+    kernels = _KERNELS[model]() if model in _KERNELS else None
+    with cpu_attention.CpuAttention().applied(), kernels.applied() if kernels else nullcontext():
+        yield
 
 
 @contextmanager

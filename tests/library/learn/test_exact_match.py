@@ -6,7 +6,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn import cross_entropy
+from p2pdiloco.learn import cross_entropy, streamed_head
 from p2pdiloco.learn.evaluate import example_losses, greedy_tokens
 from p2pdiloco.learn.exact_match import loss_and_matches
 
@@ -14,18 +14,20 @@ VOCABULARY = 50
 
 
 @pytest.mark.parametrize("pass_tokens", [1, 40, 1000])
-@pytest.mark.parametrize("head", ["whole", "chunked", "unknown"])
+@pytest.mark.parametrize("head", ["whole", "chunked", "streamed", "unknown"])
 def test_only_what_greedy_decoding_writes_is_a_match(
     head: str, pass_tokens: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if head == "chunked":
         monkeypatch.setattr(cross_entropy, "LOGIT_CHUNK_VALUES", 2 * VOCABULARY)
+    if head == "streamed":
+        monkeypatch.setattr(streamed_head, "BLOCK_TOKENS", 16)
     if head == "unknown":
         monkeypatch.setattr(cross_entropy, "_probe", lambda *_: None)
     torch.manual_seed(0)
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
     config = LlamaConfig(vocab_size=VOCABULARY, num_hidden_layers=1, eos_token_id=None, **sizes)
-    model, right, wrong = LlamaForCausalLM(config), [], []
+    model, right, wrong = LlamaForCausalLM(config).requires_grad_(False), [], []
     for length in (4, 1, 3):
         prompt = list(range(5, 5 + 2 * length))
         tokens = np.array(prompt + greedy_tokens(model, [prompt], [length], (), 600)[0][0])

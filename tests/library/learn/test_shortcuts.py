@@ -141,6 +141,29 @@ def test_an_evaluation_shares_the_prefix_too(pass_tokens: int) -> None:
     assert max(widths) <= pass_tokens and len(widths) < len(SHORT)
 
 
+@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-6), (torch.bfloat16, 1e-3)])
+def test_an_evaluation_uses_the_fused_layers_of_the_trainer(
+    dtype: torch.dtype, tolerance: float
+) -> None:
+    model, peft_calls = adapted(tiny_model().to(dtype)), []
+    loop = loop_of(model, SHORT, Fit("float32" if dtype == torch.float32 else "bf16", 4))
+    loop.step()
+    expected = transformers_loss(model, SHORT).item()
+    matrix = model.model.layers[0].mlp.up_proj.lora_A.default
+    matrix.register_forward_hook(lambda *call: peft_calls.append(call))
+    losses, _ = loss_and_matches(model, SHORT, 1024)
+    assert mean_loss(losses) == pytest.approx(expected, rel=tolerance) and not peft_calls
+
+
+def test_kernels_do_not_keep_their_model_alive() -> None:
+    model = adapted(tiny_model())
+    Kernels(model)
+    reference = weakref.ref(model)
+    del model
+    gc.collect()
+    assert reference() is None
+
+
 def test_projections_that_share_an_input_are_grouped() -> None:
     model = adapted(tiny_model(num_hidden_layers=1))
     names = {layer: name.rpartition(".")[2] for name, layer in model.named_modules()}
