@@ -52,7 +52,7 @@ REGROWTH_STEPS_MAX = 4096
 
 OVERHEAD_TOKENS = 4
 """The tokens of the short pass whose time is taken as the fixed cost of any pass."""
-OVERHEAD_PASSES = 3
+OVERHEAD_PASSES = 2
 """The number of times that the short pass is timed. The fastest time counts."""
 TIMED_PREFIX_TOKENS_MAX = 128
 """The longest common prefix that is timed. The cost of a longer one is extrapolated, which keeps
@@ -339,12 +339,13 @@ class InnerLoop(MicroBatchLoop[Row]):
         # If each example takes a pass of its own anyway, a larger batch saves nothing.
         if self.fit.micro_batch_size == 1 and not takes_more_rows:
             return 0.0
+        shared_tokens = prefix_tokens if shares_prefix else 0
+        timed_tokens = min(shared_tokens, TIMED_PREFIX_TOKENS_MAX)
+        timed_s = self._shortest_pass_s(OVERHEAD_TOKENS + timed_tokens, clock)
+        if timed_tokens == shared_tokens:
+            return timed_s
         empty_s = self._shortest_pass_s(OVERHEAD_TOKENS, clock)
-        if not shares_prefix:
-            return empty_s
-        timed_tokens = min(prefix_tokens, TIMED_PREFIX_TOKENS_MAX)
-        prefix_s = self._shortest_pass_s(OVERHEAD_TOKENS + timed_tokens, clock) - empty_s
-        return empty_s + max(0.0, prefix_s) * prefix_tokens / timed_tokens
+        return empty_s + max(0.0, timed_s - empty_s) * shared_tokens / timed_tokens
 
     def _shortest_pass_s(self, num_tokens: int, clock: Callable[[], float]) -> float:
         """Returns the fastest time of several passes over an example with `num_tokens` inputs.

@@ -6,7 +6,6 @@ import weakref
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from exact_steps import (
@@ -265,6 +264,9 @@ def test_compiled_layers_are_left_to_the_compiler(monkeypatch: pytest.MonkeyPatc
 def test_the_overhead_includes_the_prefix(prefix_tokens: int, expected_s: float) -> None:
     """Passes take 2 s without a prefix, and 5 s with the part of it that is timed."""
     model = tiny_model(max_position_embeddings=256)
-    times = np.cumsum([0, 2] * 3 + [0, 5] * 3).tolist()
+    passes_s: list[float] = []
+    model.get_input_embeddings().register_forward_pre_hook(
+        lambda _, inputs: passes_s.append(5 if inputs[0].numel() > 64 else 2)
+    )
     loop = loop_of(model, SHORT, Fit("float32", 4))
-    assert loop.measure_overhead_s(iter(times).__next__, prefix_tokens) == expected_s
+    assert loop.measure_overhead_s(lambda: sum(passes_s), prefix_tokens) == expected_s
