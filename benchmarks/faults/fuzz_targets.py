@@ -20,7 +20,8 @@ import numpy as np
 
 from benchmarks.faults import fuzz_samples as samples
 from p2pdiloco.compress import codec
-from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
+from p2pdiloco.compress.grid import GRID, GRID_WIRE
+from p2pdiloco.compress.quantize import QUANTIZERS, Quantizer, WireFormat
 from p2pdiloco.data.shards import Shard
 from p2pdiloco.errors import PayloadError, PeerError, StoreError, UserError
 from p2pdiloco.learn import predictions
@@ -129,7 +130,7 @@ def _verdict(data: bytes) -> gate.Verdict:
     return verdict
 
 
-def _codec(name: WireFormat) -> Target:
+def _codec(name: WireFormat, quantizer: Quantizer) -> Target:
     size, payload = samples.VALUES.size, codec.encode(samples.VALUES, name)
 
     def parse(data: bytes) -> object:
@@ -139,7 +140,7 @@ def _codec(name: WireFormat) -> Target:
         assert values.shape == (size,) and values.dtype == np.float32 and np.isfinite(values).all()
         return values
 
-    return Target(parse, [payload, QUANTIZERS[name].pack(samples.VALUES).tobytes()], PayloadError)
+    return Target(parse, [payload, quantizer.pack(samples.VALUES).tobytes()], PayloadError)
 
 
 def _packed_state() -> Target:
@@ -258,7 +259,8 @@ TARGETS: dict[str, Target] = {
     ),
     "hello": _pair(_hello, partial(gate.pack, gate.HELLO), samples.HELLOS),
     "verdict": _pair(_verdict, partial(gate.pack, gate.VERDICT), samples.VERDICTS),
-    **{f"codec-{name}": _codec(name) for name in QUANTIZERS},
+    **{f"codec-{name}": _codec(name, QUANTIZERS[name]) for name in QUANTIZERS},
+    "codec-grid": _codec(GRID_WIRE, GRID),
     "packed-state": _packed_state(),
     "predictions": Target(_predictions, [np.ones(predictions.BUCKETS, "<f2").tobytes()]),
     "shard": Target(_shard, _SHARDS, StoreError),
