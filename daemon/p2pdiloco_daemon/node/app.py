@@ -47,7 +47,7 @@ from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_
 from p2pdiloco_daemon.node.context import NodeContext, bootstrap_peers, find_spec, node_context
 from p2pdiloco_daemon.node.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.node.handover import InheritedFds
-from p2pdiloco_daemon.node.worker_thread import worker_thread
+from p2pdiloco_daemon.node.worker_thread import is_thread_safe, worker_thread
 from p2pdiloco_daemon.preflight.summary import what_is_trained
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
@@ -192,7 +192,8 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         await stack.enter_async_context(awake)
         unmap_whole_vectors()
         # Each helper thread takes memory, so a node that is short of it has none.
-        worker = stack.enter_context(worker_thread(control.threads if cache.holds_states else 1))
+        has_helpers = cache.holds_states and is_thread_safe(signed.spec.sync)
+        worker = stack.enter_context(worker_thread(control.threads if has_helpers else 1))
         directory = context.node_dir.directory
         writes = control.limits.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))

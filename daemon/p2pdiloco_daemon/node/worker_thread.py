@@ -5,6 +5,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 
 from p2pdiloco.compress.threads import HELPERS_MAX, use_helpers
+from p2pdiloco.registry import CODECS, MERGE_RULES
+from p2pdiloco.spec import SyncSpec
+
+
+def is_thread_safe(sync: SyncSpec) -> bool:
+    """Returns whether helpers may share a run's merges.
+
+    An installed codec or merge rule may reuse its buffers, so it must get one piece at a time.
+    """
+    has_installed_codec = CODECS.is_extension(sync.wire) or CODECS.is_extension(sync.mix_wire)
+    return not (has_installed_codec or MERGE_RULES.is_extension(sync.merge))
 
 
 @contextmanager
