@@ -1,10 +1,11 @@
-"""The job that each arm of `benchmarks.finetuning.real_clock` does, and the arm of `SFTTrainer`."""
+"""The jobs of `benchmarks.finetuning.real_clock`, and the arm of `SFTTrainer`."""
 
 import json
 import os
 import subprocess
 import time
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,10 @@ from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 
+JOBS = ("answers", "intents")
+TRAIN_PROBLEMS = 160
+TEST_PROBLEMS = 64
+TINY_PROBLEMS = 8
 NUM_CATEGORIES, TRAIN_STRIDE = 10, 4
 TINY_ROWS = 24
 TIMEOUT_S = 3600.0
@@ -47,8 +52,20 @@ class Workload:
     def facts(self) -> dict[str, object]:
         return {"model": CHAT_MODEL, "rows": len(self.train), "epochs": self.epochs}
 
-    def score(self, model: Path) -> dict[str, int]:
-        return {"right": banking.count_right(model, self.test), "tested": len(self.test)}
+
+def read_job(name: str, folder: Path, *, is_tiny: bool) -> Workload:
+    """Returns one of `JOBS`."""
+    if name == "intents":
+        return Workload.read(folder, is_tiny=is_tiny)
+
+    def problems(part: str, count: int) -> list[Question]:
+        with (folder / f"gsm8k-{part}.jsonl").open() as file:
+            rows = map(json.loads, islice(file, TINY_PROBLEMS if is_tiny else count))
+            return [Question(row["question"], row["answer"]) for row in rows]
+
+    train = problems("train", TRAIN_PROBLEMS)
+    test = problems("test", TEST_PROBLEMS)
+    return Workload(train, test, epochs=1, columns=("question", "answer"))
 
 
 @dataclass(frozen=True, slots=True)

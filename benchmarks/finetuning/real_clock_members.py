@@ -12,8 +12,8 @@ from benchmarks.finetuning import banking
 from benchmarks.finetuning.real_clock_forecast import printed_forecast
 from benchmarks.finetuning.real_clock_job import TIMEOUT_S, Workload, phases, pinned_to
 from benchmarks.finetuning.scores import Owner
-from benchmarks.harness.daemons import PagedDaemon, free_port
-from benchmarks.harness.launchers import LOOPBACK, Executed
+from benchmarks.harness.daemons import PagedDaemon
+from benchmarks.harness.launchers import Executed
 from benchmarks.lab import Lab, Rate, open_lab
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
@@ -56,29 +56,23 @@ class _Progress:
         }
 
 
-def run_members(
-    workload: Workload, seed: int, cores: Sequence[int], work: Path, *, on_loopback: bool = False
-) -> dict[str, Any]:
+def run_members(workload: Workload, seed: int, cores: Sequence[int], work: Path) -> dict[str, Any]:
     """Saves a model as `work`/model, and returns the times. The owner has the first core, and a
     friend on each other core joins as soon as the invite is printed."""
-    data, held_out = work / "intents.csv", work / "held-out.csv"
+    data, held_out = work / "job.csv", work / "held-out.csv"
     banking.write_questions(data, workload.train, workload.columns)
     banking.write_questions(held_out, workload.test[::HELD_OUT_STRIDE], workload.columns)
-    words = ["train", str(work / "intents.toml"), "--out", str(work / "model")]
+    words = ["train", str(work / "job.toml"), "--out", str(work / "model")]
     words += ["--model", CHAT_MODEL, "--data", str(data), "--eval-data", str(held_out)]
     words += ["--epochs", str(workload.epochs), "--seed", str(seed), "--wait-for", str(len(cores))]
-    join_options = []
-    if on_loopback:  # Free ports let arms start side by side.
-        words += ["--listen=127.0.0.1", f"--port={free_port()}", "--status-port=0"]
-        join_options = ["--listen=127.0.0.1:0", "--port=0"]
     with ExitStack() as stack:
-        lab = None if on_loopback else stack.enter_context(open_lab())
+        lab = stack.enter_context(open_lab())
         homes = [_Home(lab, work, core) for core in cores]
         began_at = time.monotonic()
         members = [homes[0].start(Owner, words, stack)]
         for home in homes[1:]:
             invite = members[0].line_starting(PREFIX)
-            members.append(home.start(PagedDaemon, ["join", invite, *join_options], stack))
+            members.append(home.start(PagedDaemon, ["join", invite], stack))
         progress = _follow(members)
         saved_at = time.monotonic()
     facts = [each.facts() for each in progress]
@@ -90,11 +84,11 @@ def run_members(
 
 
 class _Home:
-    """A machine with one core and a home directory of its own, and in a lab also an uplink."""
+    """A machine with one core, an uplink and a home directory of its own."""
 
-    def __init__(self, lab: Lab | None, work: Path, core: int) -> None:
+    def __init__(self, lab: Lab, work: Path, core: int) -> None:
         name = f"core{core}"
-        self._host = lab.public(name, Rate(up=UPLINK_MBIT)) if lab else LOOPBACK
+        self._host = lab.public(name, Rate(up=UPLINK_MBIT))
         self._launcher = Executed(wrapper=pinned_to(core))
         self._directory = work / name / name
         self._directory.parent.mkdir()

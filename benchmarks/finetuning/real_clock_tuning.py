@@ -10,68 +10,67 @@ from typing import Any
 from transformers import AutoTokenizer
 
 from benchmarks.finetuning.real_clock_job import SftArm, Workload
-from benchmarks.finetuning.trl_setting import Candidates, TrlSetting
+from benchmarks.finetuning.real_clock_score import score
+from benchmarks.finetuning.trl_setting import GROUPED, Candidates, TrlSetting
 from benchmarks.finetuning.trl_steps import Row, TrlSteps
-from benchmarks.harness.reporting import machine
+from benchmarks.harness.reporting import machine, table
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 
-SCREENING, TUNING = "screening", "tuning"
-"""The first words of the names of its parts."""
-CANDIDATES = Candidates(batch_sizes=(8, 4, 16))
-SCREENED_ROWS = 48
-ACCURACY_MARGIN = 0.01
+CHOSEN = {
+    "answers": (2e-3, TrlSetting(2, "sdpa", GROUPED)),
+    "intents": (3e-3, TrlSetting(16, "eager", GROUPED)),
+}
+"""The rate and the setting of each job. docs/measurements.md says how they were chosen."""
+
+CANDIDATES = {"answers": Candidates((2, 1, 4)), "intents": Candidates((8, 4, 16))}
+SCREENED_ROWS = {"answers": 8, "intents": 48}
 
 
 def tune(
+    job: str,
     workload: Workload,
     precision: str,
     tried: Sequence[tuple[float, int]],
     stored: Mapping[str, Any],
-    core: int,
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yields the name and the figures of each part that is not stored yet: a screening of attention
     and padding, and then a whole run for each rate and batch."""
-    screening = stored.get(SCREENING)
+    name = f"{job}, screening"
+    screening = stored.get(name)
     if screening is None:
-        screening = _screen(workload, precision)
-        yield SCREENING, screening
+        screening = _screen(job, workload, precision)
+        yield name, screening
+    fastest = TrlSetting(**screening["fastest"])
     for rate, batch_size in tried:
-        name = f"{TUNING}, rate {rate:g}, batch {batch_size}"
+        name = f"{job}, rate {rate:g}, batch {batch_size}"
         if name in stored:
             continue
-        arm = screened_arm(screening, precision, rate, batch_size)
+        arm = SftArm(precision, rate, replace(fastest, batch_size=batch_size))
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
-            figures = asdict(arm) | arm.run(workload, 0, core, Path(work)) | machine()
-            yield name, figures | workload.score(Path(work, "model"))
+            figures = asdict(arm) | arm.run(workload, 0, None, Path(work)) | machine()
+            yield name, figures | score(Path(work, "model"), workload.test)
 
 
-def screened_arm(
-    screening: Mapping[str, Any], precision: str, rate: float, batch_size: int
-) -> SftArm:
-    """Returns the arm with the attention and the padding that were screened as the fastest."""
-    fastest = TrlSetting(**screening["fastest"])
-    return SftArm(precision, rate, replace(fastest, batch_size=batch_size))
-
-
-def tuning_runs_in(stored: Mapping[str, Any]) -> list[dict[str, Any]]:
-    return [each for name, each in stored.items() if name.startswith(TUNING)]
-
-
-def chosen_run(tuning_runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Returns the run with the least CPU time among those within a point of the best accuracy."""
-    most_right = max(each["right"] for each in tuning_runs)
-    good = [
-        run for run in tuning_runs if most_right - run["right"] <= ACCURACY_MARGIN * run["tested"]
+def tuning_report(stored: Mapping[str, Any]) -> str:
+    runs = [
+        (name, f"{run['cpu_s']:.0f} s", run.get("loss", ""), f"{run['right'] / run['tested']:.2%}")
+        for name, run in sorted(stored.items())
+        if "rate" in run
     ]
-    return min(good, key=lambda each: each["cpu_s"])
+    screenings = [
+        table((name, "ms per example, 3 layers"), part["ms_per_example"].items())
+        for name, part in sorted(stored.items())
+        if "fastest" in part
+    ]
+    return "\n\n".join([table(("run", "CPU time", "loss", "exact answers"), runs), *screenings])
 
 
-def _screen(workload: Workload, precision: str) -> dict[str, Any]:
+def _screen(job: str, workload: Workload, precision: str) -> dict[str, Any]:
     tokenizer = AutoTokenizer.from_pretrained(CHAT_MODEL)
-    questions = random.Random(0).sample(workload.train, SCREENED_ROWS)
+    questions = random.Random(0).sample(workload.train, SCREENED_ROWS[job])
     rows = [Row(each.chat(), sum(map(len, each.tokens(tokenizer)))) for each in questions]
-    costs = TrlSteps(CHAT_MODEL, AdapterSpec(), precision).screen(CANDIDATES, rows)
+    costs = TrlSteps(CHAT_MODEL, AdapterSpec(), precision).screen(CANDIDATES[job], rows)
     return {
         "fastest": asdict(next(iter(costs))),
         "ms_per_example": {str(setting): round(1000 * s) for setting, s in costs.items()},
