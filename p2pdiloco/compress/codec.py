@@ -34,7 +34,6 @@ from p2pdiloco.compress.sparse import (
     Totals,
     bytes_per_value,
 )
-from p2pdiloco.compress.threads import ordered_map
 from p2pdiloco.errors import PayloadError
 
 PIECE_VALUES = 1 << 17
@@ -71,7 +70,7 @@ def encode_parts(
     pack: Callable[[Vector], Bytes] = _codec(wire).pack
     if is_sparse(wire) and density is not None:
         pack = partial(SPARSE_CODECS[wire].pack, density=density)
-    return payload_of(ordered_map(pack, _as_pieces(parts, num_values)), num_values, wire)
+    return payload_of(map(pack, _as_pieces(parts, num_values)), num_values, wire)
 
 
 def payload_of(packed_pieces: Iterable[Bytes], num_values: int, wire: WireFormat) -> bytes:
@@ -98,7 +97,7 @@ class EncodedVector:
     """A payload that is decoded lazily, as it is sliced.
 
     It raises the same errors as `decode`. The layout is checked on construction, and the content of
-    a piece when that piece is read. Several threads may read at once.
+    a piece when that piece is read.
 
     A sparse payload keeps its checked entries for later reads, until they take `kept_bytes_max`.
     """
@@ -156,11 +155,9 @@ class EncodedVector:
 
     def piece(self, index: int) -> Vector:
         """Returns the values of one piece. The caller must not change them."""
-        last = self._last
-        if last is None or last[0] != index:
-            last = index, self.decode_piece(index)
-            self._last = last
-        return last[1]
+        if self._last is None or self._last[0] != index:
+            self._last = index, self.decode_piece(index)
+        return self._last[1]
 
     def decode_piece(self, index: int) -> Vector:
         """Works like `piece`, without its cache."""

@@ -9,7 +9,6 @@ from typing import NamedTuple
 import numpy as np
 from blake3 import blake3
 
-from p2pdiloco.compress.threads import ordered_map
 from p2pdiloco.errors import P2PDilocoError, PayloadError
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import Buffer, pieces
@@ -98,7 +97,7 @@ def state_digest(
     head = b"state" + struct.pack("<IQ", fragment, version)
     if uses_blake3:
         # BLAKE3 is fastest on input that is aligned with its tree, so each array is hashed apart.
-        return blake3(head + b"".join(ordered_map(_blake3_of, (anchor, momentum)))).hexdigest()
+        return blake3(head + _blake3_of(anchor) + _blake3_of(momentum)).hexdigest()
     hasher = hashlib.blake2b(head, digest_size=32) if momentum.size else hashlib.sha256(head)
     for piece in chain(pieces(anchor), pieces(momentum)):
         hasher.update(piece.data)

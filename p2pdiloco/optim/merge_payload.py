@@ -17,7 +17,6 @@ from p2pdiloco.compress.codec import (
 )
 from p2pdiloco.compress.quantize import Bytes, WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT
-from p2pdiloco.compress.threads import ordered_map
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, merged_parts, with_shares
 from p2pdiloco.optim.normalized import factors_of
@@ -54,5 +53,5 @@ def merge_payload(
                 sums.add(delta[start:stop], factor)
         return SPARSE_CODECS[wire].pack(sums.mean(), density, sums.total)
 
-    packed = ordered_map(merge_piece, range(0, fragment.size, PIECE_VALUES))
+    packed = map(merge_piece, range(0, fragment.size, PIECE_VALUES))
     return payload_of(packed, fragment.size, wire)

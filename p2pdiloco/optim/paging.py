@@ -3,14 +3,13 @@
 The library allocates plain memory. The daemon's `storage.scratch` backs buffers with files.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.compress.codec import PIECE_VALUES
-from p2pdiloco.compress.threads import ordered_map
 
 T = TypeVar("T", bound=np.generic)
 Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -79,20 +78,6 @@ def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
         if releases:  # A block may lie across two pieces.
             release(values[max(0, start - size) : start + size])
     release(values)  # a page fault maps the pages around it too
-
-
-def for_each_piece(work: Callable[[int, slice], None], *vectors: npt.NDArray[np.float32]) -> None:
-    """Calls `work` with the index and the span of each piece, perhaps in several threads.
-
-    `work` may write that span of the vectors, which is released only afterwards.
-    """
-
-    def work_from(start: int) -> None:
-        work(start // PIECE_VALUES, slice(start, start + PIECE_VALUES))
-
-    done = ordered_map(work_from, range(0, vectors[0].size, PIECE_VALUES))
-    for _ in zip(*map(pieces, vectors), done, strict=True):
-        pass
 
 
 def is_paged(values: npt.NDArray[Any]) -> bool:

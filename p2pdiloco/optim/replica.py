@@ -51,7 +51,7 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm
 from p2pdiloco.optim.merge_payload import merge_payload
 from p2pdiloco.optim.outer import OuterStep, write_outer_step
-from p2pdiloco.optim.paging import Allocator, Buffer, for_each_piece, pieces
+from p2pdiloco.optim.paging import Allocator, Buffer, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
 from p2pdiloco.optim.screening import cosine_of
 from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences
@@ -506,13 +506,11 @@ class Replica:
             return self.scratch.collect(parts, base.anchor.size), NO_MOMENTUM
         buffer = self.scratch.allocate(2 * base.anchor.nbytes)
         anchor, momentum = buffer.view(np.float32).reshape(2, -1)
-
-        def step_piece(index: int, span: slice) -> None:
-            before = base.anchor[span], base.momentum[span], delta.decode_piece(index)
-            write_outer_step(*before, step, out=(anchor[span], momentum[span]))
-            check_finite(anchor[span])  # It is finite only where the momentum is.
-
-        for_each_piece(step_piece, base.anchor, base.momentum, anchor, momentum)
+        before = zip(pieces(base.anchor), pieces(base.momentum), strict=True)
+        after = zip(pieces(anchor), pieces(momentum), strict=True)
+        for index, (old, new) in enumerate(zip(before, after, strict=True)):
+            write_outer_step(*old, delta.decode_piece(index), step, out=new)
+            check_finite(new[0])  # The anchor is finite only where the momentum is.
         return anchor, momentum
 
     def _outer_factor(self, members: float) -> float:

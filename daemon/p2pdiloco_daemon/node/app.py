@@ -15,7 +15,7 @@ plain training.
 import asyncio
 import logging
 from collections.abc import Awaitable, Coroutine
-from concurrent.futures import Executor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -47,7 +47,6 @@ from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_
 from p2pdiloco_daemon.node.context import NodeContext, bootstrap_peers, find_spec, node_context
 from p2pdiloco_daemon.node.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.node.handover import InheritedFds
-from p2pdiloco_daemon.node.worker_thread import is_thread_safe, worker_thread
 from p2pdiloco_daemon.preflight.summary import what_is_trained
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
@@ -191,9 +190,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         awake = keeping_awake("Training a model", context.status.has_work, told=control.state)
         await stack.enter_async_context(awake)
         unmap_whole_vectors()
-        # Each helper thread takes memory, so a node that is short of it has none.
-        has_helpers = cache.holds_states and is_thread_safe(signed.spec.sync)
-        worker = stack.enter_context(worker_thread(control.threads if has_helpers else 1))
+        worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory = context.node_dir.directory
         writes = control.limits.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))

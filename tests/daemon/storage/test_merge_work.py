@@ -1,4 +1,4 @@
-"""A round decodes each payload once, and gives the same bits on any machine and number of cores."""
+"""A round decodes each payload once, and gives the same bits on any machine."""
 
 import hashlib
 import weakref
@@ -18,7 +18,6 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor
-from p2pdiloco_daemon.node.worker_thread import worker_thread
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.error_buffers import Remainder
 from p2pdiloco_daemon.storage.rounds import make_merge
@@ -67,22 +66,14 @@ def digest_after_rounds(replica: Replica) -> str:
     return state.digest[:16]
 
 
-@pytest.mark.parametrize(("num_cores", "is_paged"), [(1, False), (3, False), (8, True)])
+@pytest.mark.parametrize("is_paged", [False, True])
 def test_rounds_give_the_same_bits_everywhere(
-    num_cores: int, is_paged: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    is_paged: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scratch, "LARGE_BYTES", 0)
     replica = new_replica()
     replica.scratch = scratch.Scratch(tmp_path if is_paged else None)
-    with worker_thread(num_cores) as worker:
-        assert worker.submit(digest_after_rounds, replica).result() == "5bd5799993a04884"
-
-
-def test_an_error_in_a_helper_reaches_the_caller() -> None:
-    values = noise("values")
-    values[PIECE_VALUES] = np.nan
-    with worker_thread(4) as worker, pytest.raises(PayloadError, match="not finite"):
-        worker.submit(encode, values, "sparse").result()
+    assert digest_after_rounds(replica) == "5bd5799993a04884"
 
 
 def test_a_round_decodes_each_of_its_three_payloads_once() -> None:
