@@ -21,7 +21,7 @@ from p2pdiloco_daemon.status.view import JsonObject
 
 UPLINK_MBIT = 20
 HELD_OUT_STRIDE = 4
-POLL_S = 1.0
+POLL_S = 3.0
 """A status takes CPU time from the member that gives it, so it is not asked for more often."""
 
 
