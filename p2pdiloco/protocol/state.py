@@ -232,9 +232,8 @@ class CoreState:
 
     @property
     def is_loaded(self) -> bool:
-        """Whether the learner holds the whole model and is not evaluating, and so could step."""
-        is_free = self.ready and self.learner.evaluating_since is None
-        return is_free and all(r.installed is not None for r in self.registers)
+        """Whether the learner holds the whole model, so that the start need not wait for it."""
+        return self.ready and all(r.installed is not None for r in self.registers)
 
     @property
     def pauses_learner(self) -> bool:
