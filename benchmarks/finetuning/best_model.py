@@ -25,7 +25,12 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from p2pdiloco.data.tokenizer import byte_tokenizer
-from p2pdiloco.learn.early_stopping import evaluations_since, is_clearly_better, may_have_improved
+from p2pdiloco.learn.early_stopping import (
+    evaluations_since,
+    is_clearly_better,
+    is_contender,
+    may_have_improved,
+)
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.models.fit import Fit
 from p2pdiloco.models.run_model import set_weights
@@ -143,7 +148,7 @@ def judge(curve: Curve, on_curve: int, on_result: int, is_paired: bool) -> dict[
         if not may_have_improved(score(best, on_curve), score(point, on_curve), best + 1):
             conclusive.append(point)
         is_stopped |= evaluations_since(best, conclusive, len(curve)) >= PATIENCE
-    if score(last, on_curve).loss < score(best, on_curve).loss:
+    if not is_contender(score(best, on_curve), score(last, on_curve)):
         best = last
     exports_earlier = is_clearly_better(score(best, on_result), score(last, on_result), last)
     exported = curve[best if exports_earlier else last]

@@ -50,6 +50,14 @@ def swing_of_one_example(num_examples: int) -> float:
     return MISTAKE_NATS / num_examples if num_examples else 0.0
 
 
+def is_contender(best: Evaluated, last: Evaluated) -> bool:
+    """Returns whether the best model's lead on the curve is worth testing on a larger sample.
+
+    The last points of a curve are nearly one model, so one of them often leads by a hair.
+    """
+    return last.loss - best.loss > NEGLIGIBLE_NATS
+
+
 def is_clearly_better(best: Evaluated, last: Evaluated, num_candidates: int = 1) -> bool:
     """Returns whether the best of `num_candidates` earlier models is clearly better than the last.
 

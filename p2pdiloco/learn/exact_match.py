@@ -29,6 +29,13 @@ TREE_TOKENS = 512
 _Collate = Callable[[Sequence[Row]], Batch]
 
 
+class Graded(NamedTuple):
+    """A model's loss on one example, and whether it would write exactly that answer."""
+
+    loss: ExampleLoss
+    is_match: bool
+
+
 class _Outcome(NamedTuple):
     example: Example
     loss: float
@@ -37,8 +44,8 @@ class _Outcome(NamedTuple):
 
 def loss_and_matches(
     model: PreTrainedModel, examples: list[Example], pass_tokens: int
-) -> tuple[list[ExampleLoss], int]:
-    """Returns the loss of each example, in order, and the number of those that match exactly.
+) -> list[Graded]:
+    """Returns the loss of each example, in order, and whether it matches exactly.
 
     Short examples share a pass of at most `pass_tokens`, which computes their common prefix once.
     """
@@ -56,20 +63,20 @@ def loss_and_matches(
 
 def padded_loss_and_matches(
     model: PreTrainedModel, examples: list[Example], pass_tokens: int, make_batch: _Collate
-) -> tuple[list[ExampleLoss], int]:
+) -> list[Graded]:
     """Works like `loss_and_matches`, but `make_batch` collates each example in a row of its own."""
     ordered = sorted(examples, key=lambda each: len(each.tokens))
     size = max(1, pass_tokens // len(ordered[-1].tokens))
     return _in_order(examples, _in_passes(model, ordered, size, _as_separate_rows, make_batch))
 
 
-def _in_order(
-    examples: Sequence[Example], outcomes: Sequence[_Outcome]
-) -> tuple[list[ExampleLoss], int]:
+def _in_order(examples: Sequence[Example], outcomes: Sequence[_Outcome]) -> list[Graded]:
     """Undoes the sorting of the passes, so that losses pair up however they were computed."""
-    by_identity = {id(each.example): each.loss for each in outcomes}
-    losses = [ExampleLoss(by_identity[id(each)], each.num_targets) for each in examples]
-    return losses, sum(each.is_match for each in outcomes)
+    by_identity = {
+        id(example): Graded(ExampleLoss(loss, example.num_targets), is_match)
+        for example, loss, is_match in outcomes
+    }
+    return [by_identity[id(each)] for each in examples]
 
 
 def _as_separate_rows(examples: Sequence[Example]) -> list[Row]:

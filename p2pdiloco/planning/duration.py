@@ -40,6 +40,8 @@ class Work:
     """An evaluation on the standard sample, or 0 if the run carries no held-out data."""
     held_out: HeldOutSize = UNKNOWN_SIZE
     num_members: int = 1
+    waits_for_members: bool = False
+    """Whether the owner's learner waits for the start, and so evaluates the base first."""
     shares_cores: bool = False
     """Whether the learner computes on all cores, so that the rest of the node holds it up."""
 
@@ -68,7 +70,9 @@ def forecast_duration(work: Work) -> Duration:
     steps_s = work.steps_s + min(work.period_s, work.steps_s) / 2
     merges_s = work.merge_s * steps_s / work.period_s if work.shares_cores else 0.0
     training_s = slowdown * (steps_s + merges_s)
-    evaluations = forecast_evaluations(training_s, slowdown * work.standard_sample_s, work.held_out)
+    evaluations = forecast_evaluations(
+        training_s, slowdown * work.standard_sample_s, work.held_out, work.waits_for_members
+    )
     # Only the owner's learner pauses for the curve, and the others take over some of its steps.
     training_s += evaluations.during_s / work.num_members
 

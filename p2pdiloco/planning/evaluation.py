@@ -84,8 +84,7 @@ SAMPLE_SHARE_MAX = 7 / 8
 EARLY_SAMPLE_MAX = 2.0
 """While the run waits for members, the base is evaluated for the result on at most this sample.
 
-The last member may have to wait for that, which takes a few steps. A short run gets the time back
-at its end.
+The others may start meanwhile. Their first merge then waits for as long as a few steps take.
 """
 CORRECTION_RATIO = 1.5
 """The base is evaluated again if its time shows that the sample's size is off by this factor."""
@@ -228,8 +227,8 @@ class Facts:
     sample_share: float = STANDARD_SAMPLE
     """The sample that the evaluations so far have used."""
     has_base: bool = False
-    num_base_tries: int = 0
-    """How often an evaluation of the base has been tried."""
+    may_correct_sample: bool = True
+    """Whether the sample's size is still a guess, which may be corrected before the first point."""
     has_base_failed: bool = False
     """Whether evaluating the base has failed. It is then evaluated together with the next model."""
     has_curve: bool = False
@@ -326,6 +325,14 @@ def next_evaluation(facts: Facts, now: float) -> Decision:
     return wanted
 
 
+def is_missized(sample_share: float, facts: Facts) -> bool:
+    """Returns whether the time that the base has just taken on this sample calls for another."""
+    if facts.costs is None or facts.has_curve:
+        return False
+    with_base = replace(facts, has_base=True, sample_share=sample_share)
+    return _sample_share(with_base, facts.costs) != sample_share
+
+
 def next_local_evaluation(facts: LocalFacts, now: float) -> Decision:
     """Returns whether a member evaluates its own model now.
 
@@ -388,17 +395,19 @@ def longest_pause_share(standard_sample_s: float) -> float:
 
 
 def forecast_evaluations(
-    run_s: float, standard_sample_s: float, held_out: HeldOutSize
+    run_s: float, standard_sample_s: float, held_out: HeldOutSize, waits_for_members: bool = False
 ) -> EvaluationTimes:
     """Forecasts the time for the curve and the result of a run that trains for `run_s`."""
     point_s = standard_sample_s * curve_share(run_s, standard_sample_s, held_out)
-    result_s = standard_sample_s * result_share(run_s, standard_sample_s, held_out)
+    result_s = max(point_s, standard_sample_s * result_share(run_s, standard_sample_s, held_out))
     num_points = expected_points(run_s, point_s)
-    if not num_points:
-        return EvaluationTimes(during_s=0.0, after_s=2 * result_s)
-    # The final model is the curve's last point. A larger sample needs it and the base again.
-    again_s = 2 * result_s if result_s > point_s else 0.0
-    return EvaluationTimes(during_s=(1 + num_points) * point_s, after_s=point_s + again_s)
+    early_base_s = point_s if num_points else 0.0
+    if waits_for_members and held_out.least_result_share <= EARLY_SAMPLE_MAX:
+        early_base_s = max(early_base_s, standard_sample_s * held_out.least_result_share)
+    # The base and the final model are each evaluated once on every example of the result.
+    return EvaluationTimes(
+        during_s=early_base_s + num_points * point_s, after_s=2 * result_s - early_base_s
+    )
 
 
 def expected_points(run_s: float, evaluation_s: float) -> int:
@@ -505,6 +514,5 @@ def _sample_share(facts: Facts, costs: Costs) -> float:
         return affordable if affordable >= ratio * present else present
     if not facts.has_base:
         return affordable
-    # Only the base has been evaluated, so the size can still be corrected, but only once.
     is_off = max(affordable / present, present / affordable) >= CORRECTION_RATIO
-    return affordable if is_off and facts.num_base_tries < 2 else present
+    return affordable if is_off and facts.may_correct_sample else present

@@ -11,7 +11,7 @@ import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from p2pdiloco.export.same_tokens import differences, probes
 from p2pdiloco.export.streaming import trained_model
 from p2pdiloco.export.weights import write_beside_adapter, write_model, write_run_adapter
 from p2pdiloco.learn.evaluate import greedy_tokens
+from p2pdiloco.learn.known_outcomes import KnownOutcomes
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.models.accelerators import float_type, traits_of
@@ -60,6 +61,8 @@ class Score:
     """The number of examples that were evaluated, or 0 if that is not known."""
     examples: Sequence[ExampleLoss] = ()
     """The loss of each example, in a fixed order. Their weighted mean is `nats_per_token`."""
+    has_reused: bool = False
+    """Whether some examples were known already, so that the evaluation's time predicts nothing."""
 
     def reported_examples(self) -> tuple[ExampleLoss, ...]:
         """Returns `examples` in the compact form in which they are sent and stored.
@@ -141,6 +144,16 @@ class Task(ABC):
         finally:
             self._wanted_share = STANDARD_SAMPLE
             self.sample_share = STANDARD_SAMPLE
+
+    def score_once(self, model: PreTrainedModel, sample_share: float, digest: str) -> Score | None:
+        """Works like `score_part`, but reuses what is known of the weights with this digest."""
+        with self._known.of_model(digest):
+            score = self.score_part(model, sample_share)
+        return replace(score, has_reused=True) if score and self._known.was_reused else score
+
+    @cached_property
+    def _known(self) -> KnownOutcomes:
+        return KnownOutcomes()
 
     def held_out_size(self) -> HeldOutSize:
         """Counts the held-out examples. Without this, no sample exceeds the standard one."""
@@ -311,11 +324,13 @@ class Task(ABC):
         # Special tokens that the model has learnt to write must not be hidden when it is decoded.
         shown = set(self.lessons.special_tokens) - set(ends)
         texts = texts_of(self.stored_examples(), tokenizer)
-        if shown or not is_there or any(differences(tokenizer, texts + probes(tokenizer), folder)):
+        checked = differences(tokenizer, texts + probes(tokenizer), folder)
+        is_replaced = bool(shown) or not is_there or any(checked)
+        if is_replaced:
             settings.write_tokenizer(tokenizer, self.files.tokenizer, folder, shown)
         if is_there and self._changes_template():
             settings.replace_template(folder, tokenizer.chat_template)
-        return list(differences(tokenizer, texts, folder))
+        return list(differences(tokenizer, texts, folder)) if is_replaced else []
 
     def _changes_template(self) -> bool:
         """Returns whether the export's chat template may differ from the checkpoint's."""

@@ -6,14 +6,14 @@ steps and evaluations are those of text with fewer targets.
 
 import math
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from statistics import median
 
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn.exact_match import loss_and_matches
+from p2pdiloco.learn.exact_match import Graded, loss_and_matches
 from p2pdiloco.learn.layout import usual_prefix
 from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.planning.answers import ANSWER_TOKENS_MIN
@@ -54,13 +54,13 @@ class ChatTask(TextTask):
     def _loss_and_accuracy(
         self, model: PreTrainedModel, examples: list[Example]
     ) -> tuple[list[ExampleLoss], float]:
-        losses, matches = self._loss_and_matches(model, examples)
+        graded = self._known.complete(examples, partial(self._loss_and_matches, model))
+        losses = [each.loss for each in graded]
+        matches = sum(each.is_match for each in graded)
         are_short = median(each.num_targets for each in examples) <= SHORT_ANSWER_TOKENS
         return losses, matches / len(examples) if are_short else math.nan
 
-    def _loss_and_matches(
-        self, model: PreTrainedModel, examples: list[Example]
-    ) -> tuple[list[ExampleLoss], int]:
+    def _loss_and_matches(self, model: PreTrainedModel, examples: list[Example]) -> list[Graded]:
         return loss_and_matches(model, examples, self.spec.data.sequence_length)
 
     @cached_property

@@ -8,6 +8,7 @@ Shapes: P pairs.
 import math
 from collections.abc import Sequence
 from contextlib import nullcontext
+from functools import partial
 from itertools import chain
 
 import torch
@@ -95,15 +96,18 @@ class DpoTask(ChatTask):
         half."""
         count = self.num_to_score()
         pairs = self.held_out if thorough else self.held_out[:count]
+        margins_p = torch.tensor(self._known.complete(pairs, partial(self._margins, model)))
+        accuracy = (1 + margins_p.sign().mean().item()) / 2
+        losses = [ExampleLoss(-each) for each in logsigmoid(margins_p).tolist()]
+        return Score(mean_loss(losses), math.nan, accuracy, len(pairs), losses)
+
+    def _margins(self, model: PreTrainedModel, pairs: list[Example]) -> list[float]:
         objective = self.objective(model)
         takes_trees = objection_to_trees(model) is None
         tree_tokens = nodes_max(model) if takes_trees else 0
         rows = (Tree([pair]) if len(pair.tokens) <= tree_tokens else [pair] for pair in pairs)
         with evaluating(model), CpuAttention().applied() if takes_trees else nullcontext():
-            margins_p = torch.cat([objective.margins([row])[0] for row in rows])
-        accuracy = (1 + margins_p.sign().mean().item()) / 2
-        losses = [ExampleLoss(-each) for each in logsigmoid(margins_p).tolist()]
-        return Score(mean_loss(losses), math.nan, accuracy, len(pairs), losses)
+            return torch.cat([objective.margins([row])[0] for row in rows]).tolist()
 
     def held_out_size(self) -> HeldOutSize:
         return HeldOutSize(min(len(self.held_out), SCORE_PAIRS), len(self.held_out))

@@ -17,10 +17,9 @@ from p2pdiloco.data.pictures.processor import PictureProcessor
 from p2pdiloco.data.pictures.settings import SETTINGS_FILES
 from p2pdiloco.data.records import Example, PictureExample
 from p2pdiloco.learn.evaluate import greedy_tokens
-from p2pdiloco.learn.exact_match import padded_loss_and_matches
+from p2pdiloco.learn.exact_match import Graded, padded_loss_and_matches
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.packing import Batch, Row
-from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fit import Precision
 from p2pdiloco.models.picture_tower import split_off_tower, tower_of
@@ -80,9 +79,7 @@ class PictureTask(ChatTask):
     def predictions(self, model: PreTrainedModel) -> bytes:
         return b""  # A probe of tokens alone would leave the pictures' slots empty.
 
-    def _loss_and_matches(
-        self, model: PreTrainedModel, examples: list[Example]
-    ) -> tuple[list[ExampleLoss], int]:
+    def _loss_and_matches(self, model: PreTrainedModel, examples: list[Example]) -> list[Graded]:
         collate = self.objective(model).collate
         return padded_loss_and_matches(model, examples, self.spec.data.sequence_length, collate)
 

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from statistics import fmean
 
 import numpy as np
@@ -89,7 +89,9 @@ class TextTask(Task):
     def _loss_and_accuracy(
         self, model: PreTrainedModel, examples: list[Example]
     ) -> tuple[list[ExampleLoss], float]:
-        return example_losses(model, examples), math.nan
+        if self._cuts_sample:
+            return example_losses(model, examples), math.nan
+        return self._known.complete(examples, partial(example_losses, model)), math.nan
 
     def prompts(self) -> Iterator[Prompt]:
         return (self._opening(example.tokens) for example in self.held_out)
@@ -115,12 +117,14 @@ class TextTask(Task):
     def held_out(self) -> Shard:
         return Shard(self.files.data / HELD_OUT_SHARD)
 
-    def _held_out_sample(self) -> list[Example]:
-        """Returns the examples that `score` evaluates.
+    @property
+    def _cuts_sample(self) -> bool:
+        """Whether the sample ends within an example, as a part of a few long windows does."""
+        return not self.spec.traits.marks_answers and self.sample_share < STANDARD_SAMPLE
 
-        The standard sample of text is only a few long windows, so a part of it cuts the last one.
-        """
-        if self.spec.traits.marks_answers or self.sample_share == STANDARD_SAMPLE:
+    def _held_out_sample(self) -> list[Example]:
+        """Returns the examples that `score` evaluates."""
+        if not self._cuts_sample:
             return list(self.held_out[: self.num_to_score()])
         sample = _first_examples(self.held_out, SCORE_TOKENS)
         num_tokens = self.part_of(sum(len(example.tokens) for example in sample))

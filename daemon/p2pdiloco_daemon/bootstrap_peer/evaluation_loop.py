@@ -28,6 +28,7 @@ from p2pdiloco.planning.evaluation import (
     Facts,
     HeldOutSize,
     Job,
+    is_missized,
     is_too_large_for_child,
     longest_pause_share,
     next_evaluation,
@@ -84,6 +85,10 @@ class _LearnerLeft(Exception):
     """The learner for which a sample was chosen has gone, so the schedule must choose again."""
 
 
+class _Missized(Exception):
+    """The base's time calls for another sample, so its loss on this one is not shown."""
+
+
 class EvaluationLoop:
     """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses."""
 
@@ -97,7 +102,7 @@ class EvaluationLoop:
         self._tried_preparations: set[EvaluationOptions] = set()
         self._wake_up = asyncio.Event()
         self._speeds: deque[float] = deque(maxlen=SPEED_POLLS)
-        self._num_base_tries = 0
+        self._may_correct_sample = True
         self._has_base_failed = False
         self._last_point_at = 0.0
         self._last_point_tokens = 0
@@ -189,7 +194,7 @@ class EvaluationLoop:
             left_s=self._left_s(),
             sample_share=evaluator.scores.sample_share,
             has_base=evaluator.scores.base is not None,
-            num_base_tries=self._num_base_tries,
+            may_correct_sample=self._may_correct_sample,
             has_base_failed=self._has_base_failed,
             has_curve=bool(evaluator.scores.curve),
             last_point_at=self._last_point_at,
@@ -321,9 +326,27 @@ class EvaluationLoop:
             check.answer.set_result(score)
 
     async def _add_base(self, sample_share: float) -> None:
-        await self._evaluator.evaluate_base(self._evaluate_interruptibly, sample_share)
-        self._num_base_tries += 1
+        """Starts the curve, unless the evaluation shows that it needs another sample."""
+        # Without a learner's speed or the run's length, the first sample is only a guess.
+        lacks_facts = self._executors.uses_child or self._left_s() is None
+        is_guess = lacks_facts and self._evaluator.scores.base is None
+        try:
+            await self._evaluator.evaluate_base(self._evaluate_and_check_size, sample_share)
+        except _Missized:
+            self._may_correct_sample = False
+            return
+        self._may_correct_sample &= is_guess
         self._has_base_failed = self._evaluator.scores.on_sample(sample_share).base is None
+
+    async def _evaluate_and_check_size(
+        self, anchors: Sequence[Vector], wanted: EvaluationOptions
+    ) -> Findings:
+        """Evaluates, and raises `_Missized` rather than start a curve that would be replaced."""
+        findings = await self._evaluate_interruptibly(anchors, wanted)
+        facts = self._facts(await self._costs())
+        if findings.base and not facts.has_base and is_missized(findings.sample_share, facts):
+            raise _Missized
+        return findings
 
     async def _add_point(self, sample_share: float) -> None:
         """Adds a point to the curve, and notes when that was done and what it cost."""

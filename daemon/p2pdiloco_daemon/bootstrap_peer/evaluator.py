@@ -27,6 +27,7 @@ from p2pdiloco.learn.early_stopping import (
     Evaluated,
     evaluations_since,
     is_clearly_better,
+    is_contender,
     may_have_improved,
     swing_of_one_example,
 )
@@ -331,7 +332,7 @@ class Evaluator:
             return
         self._record(self._scores.model_copy(update={"base": base}), 0, base)
         sample = on_sample(base.num_examples, self._scores.sample_share)
-        logger.info("%s before training%s", self._scale.words(base.loss), sample)
+        logger.info("the curve starts at %s%s", self._scale.words(base.loss), sample)
 
     def _report_comparison_failure(self, reason: str) -> None:
         self._comparison_problem = f"the comparison with the base model failed: {reason}"
@@ -438,10 +439,14 @@ class Evaluator:
         final = newest.with_score(score, findings.sample_share)
         best = final
         if self.best and not self.best.has_weights_of(final):
-            earlier, _ = await self._reevaluate_best(evaluate, score.precision, final.sample_share)
+            earlier = None
+            if is_contender(self.best, newest):
+                earlier, _ = await self._reevaluate_best(
+                    evaluate, score.precision, final.sample_share
+                )
             if earlier and earlier.loss < final.loss:
                 best = earlier
-            else:  # The curve's smaller sample was misleading: the final model is the best.
+            else:  # The curve's lead was negligible or misleading: the final model is the best.
                 await self._keeper.keep(newest, anchors, at_once=True)
         base = findings.base
         if base and not math.isfinite(base.loss):

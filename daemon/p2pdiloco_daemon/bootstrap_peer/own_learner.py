@@ -314,7 +314,7 @@ class OwnLearner:
         elif sample_share < STANDARD_SAMPLE:
             request = Request.EVALUATE_PART + SAMPLE_SHARE.pack(sample_share)
         reply = await self._ask(request, anchors)
-        if sample_share >= STANDARD_SAMPLE:
+        if sample_share >= STANDARD_SAMPLE and reply.times_its_sample:
             self._check_s = reply.seconds / sample_share
         return reply.score
 

@@ -12,6 +12,7 @@ the local values (`Blend`). The server also knows whether the daemon lets the le
 from collections.abc import Callable
 
 import numpy as np
+from blake3 import blake3
 
 from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco_daemon.learner import messages
@@ -118,6 +119,13 @@ class FragmentServer:
             if version is not None and self._local.tokens[p] and p not in self._unreleased:
                 request = TakeSnapshot(messages.UNREQUESTED, p, version, self._serials[p])
                 self._send_snapshot(request)
+
+    def incoming_digest(self) -> str:
+        """Returns a digest of the model in the `incoming` vectors."""
+        hasher = blake3()
+        for incoming in self._memory.incoming:
+            hasher.update(incoming.data.cast("B"))
+        return hasher.hexdigest()
 
     def swap_with_incoming(self) -> None:
         """Swaps the local values with the `incoming` vectors, one fragment at a time.

@@ -121,11 +121,11 @@ class Group(LocalFragments):
         self._send_if_sharded(_Signal.SAVE)
         self._trainer.save(path)
 
-    def score(self, sample_share: float = 1.0) -> Score | None:
+    def score(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
         if self._is_sharded:
             self._ranks.send(_Signal.EVALUATE)
-            self._ranks.shared_bytes(repr(sample_share).encode())
-        return self._run_evaluation(partial(self._evaluator.score, sample_share))
+            self._ranks.shared_bytes(f"{sample_share!r} {digest}".encode())
+        return self._run_evaluation(partial(self._evaluator.score, sample_share, digest))
 
     def answers(self, budget_s: float) -> Answers | None:
         """Returns rank 0's answers, or None if the model is sharded.
@@ -151,8 +151,8 @@ class Group(LocalFragments):
                 case _Signal.SAVE:
                     self._trainer.help_to_save()
                 case _Signal.EVALUATE:
-                    sample_share = float(self._ranks.shared_bytes(b""))
-                    self._run_evaluation(partial(self._evaluator.score, sample_share))
+                    share, digest = self._ranks.shared_bytes(b"").decode().split(" ")
+                    self._run_evaluation(partial(self._evaluator.score, float(share), digest))
                 case _Signal.PREDICT:
                     self._run_evaluation(self._evaluator.predictions)
 

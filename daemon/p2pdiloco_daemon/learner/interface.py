@@ -50,8 +50,11 @@ class Trainer(Fragments, Protocol):
 class Evaluator(Protocol):
     """Evaluates the model between steps."""
 
-    def score(self, sample_share: float = 1.0) -> "Score | None":
-        """Evaluates this multiple of the standard sample. Returns None if there is no result."""
+    def score(self, sample_share: float = 1.0, digest: str = "") -> "Score | None":
+        """Evaluates this multiple of the standard sample. Returns None if there is no result.
+
+        `digest` names weights that may be evaluated again, on a sample of another size.
+        """
 
     def answers(self, budget_s: float) -> Answers | None:
         """Returns answers to held-out prompts, or None if this learner cannot generate them."""

@@ -533,9 +533,9 @@ class Learner(Supervisor[Command, Message]):
 
     def _charge(self, command: ScoreIncoming, reply: IncomingScored) -> None:
         """Charges the time of a requested evaluation to the budget for evaluations."""
-        has_loss = reply.was_scored and not command.wants_answers
+        is_timed = reply.times_its_sample and not command.wants_answers
         if self.evaluations.has_stepped:  # time before the first step is not charged
-            sample_share = command.sample_share if has_loss else None
+            sample_share = command.sample_share if is_timed else None
             self.evaluations.account.charge(reply.seconds, sample_share)
 
     def _note(self, message: Message) -> None:

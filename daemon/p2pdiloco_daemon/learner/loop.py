@@ -207,9 +207,14 @@ class LearnerProcess:
 
     def _evaluate_incoming(self, command: messages.ScoreIncoming) -> messages.IncomingScored:
         """Evaluates the weights in `incoming` by swapping them in, which needs no second model."""
+        answers = None
+        score = None
+        digest = self._server.incoming_digest()
         self._server.swap_with_incoming()
-        answers = self._evaluator.answers(command.answers_s) if command.wants_answers else None
-        score = None if command.wants_answers else self._evaluator.score(command.sample_share)
+        if command.wants_answers:
+            answers = self._evaluator.answers(command.answers_s)
+        else:
+            score = self._evaluator.score(command.sample_share, digest)
         self._server.swap_with_incoming()
         if answers is not None:
             # A request for answers computes no loss, so NaN stands in for it.
@@ -222,6 +227,7 @@ class LearnerProcess:
             accuracy=score.accuracy,
             num_examples=score.num_examples,
             examples=json.dumps(score.reported_examples()),
+            has_reused=score.has_reused,
         )
 
     def _step(self) -> None:

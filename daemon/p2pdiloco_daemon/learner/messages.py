@@ -416,6 +416,11 @@ class IncomingScored:
     seconds: float = 0.0
 
     @property
+    def times_its_sample(self) -> bool:
+        """Whether `seconds` is the time of the whole sample, and so predicts other evaluations."""
+        return self.was_scored
+
+    @property
     def score(self) -> HeldOutScore:
         accuracy = None if math.isnan(self.accuracy) else self.accuracy
         return HeldOutScore(self.loss, accuracy, self.precision, self.num_examples)
@@ -427,6 +432,12 @@ class ExamplesScored(IncomingScored):
 
     examples: str = "[]"
     """A list of `ExampleLoss` as JSON."""
+    has_reused: bool = False
+    """Whether the learner knew some of the examples' losses already."""
+
+    @property
+    def times_its_sample(self) -> bool:
+        return self.was_scored and not self.has_reused
 
     @property
     def score(self) -> HeldOutScore:
@@ -436,6 +447,7 @@ class ExamplesScored(IncomingScored):
     def without_examples(self) -> IncomingScored:
         values = asdict(self)
         del values["examples"]
+        del values["has_reused"]
         return IncomingScored(**values)
 
 

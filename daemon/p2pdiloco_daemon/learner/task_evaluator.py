@@ -27,8 +27,8 @@ class TaskEvaluator:
     _model: torch.nn.Module
     _rank: int = 0
 
-    def score(self, sample_share: float = 1.0) -> Score | None:
-        score = partial(self._task.score_part, sample_share=sample_share)
+    def score(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
+        score = partial(self._task.score_once, sample_share=sample_share, digest=digest)
         return self._if_it_fits("held-out evaluation", score)
 
     def answers(self, budget_s: float) -> messages.Answers | None:

@@ -53,6 +53,7 @@ def time_forecast(
             standard_sample_s=target_s * task.score_tokens() if evaluates else 0.0,
             held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
             num_members=size,
+            waits_for_members=size > 1 and spec.sync.wait_for > 1,
             shares_cores=shares_cores,
         )
         return forecast_duration(work)

@@ -157,6 +157,25 @@ def test_a_run_of_two_minutes_or_more_gets_the_base_early_and_four_points_within
     assert costs.spent_s <= (0.10 if costs.elapsed_s < 600 else 0.05) * costs.elapsed_s
 
 
+@pytest.mark.parametrize("misjudged_by", [0.5, 1, 3])
+def test_the_owner_reads_one_starting_loss(
+    run: TrainingRun, misjudged_by: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    run.misjudged_by = misjudged_by
+    status = run.train(falling(150)).status()
+    assert caplog.text.count("the curve starts at") == 1
+    assert 0.15 < status.curve_sample_share < 0.35
+
+
+@pytest.mark.parametrize(("lead", "num_models"), [(0.002, 1), (0.02, 2)])
+def test_a_negligible_lead_on_the_curve_does_not_lengthen_the_end(
+    run: TrainingRun, lead: float, num_models: int
+) -> None:
+    run.train([2.0] * 50 + [2.0 + lead] * 10)
+    assert sum(wanted.sample_share == 1 for wanted in run.asked) == num_models
+
+
 def test_a_long_run_has_the_full_sample_and_its_result_reuses_the_base(run: TrainingRun) -> None:
     status = run.train(falling(1800)).status()
     assert {wanted.sample_share for wanted in run.asked} == {1}

@@ -118,7 +118,7 @@ class FakeTrainer:
 
 
 class FakeJudge:
-    def score(self, sample_share: float = 1.0) -> Score:
+    def score(self, sample_share: float = 1.0, digest: str = "") -> Score:
         return Score(nats_per_token=5.0 * sample_share, nats_per_byte=1.25)
 
     def predictions(self) -> bytes:

@@ -149,7 +149,7 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
         assert loss < 5.5, "that of random bytes"
         scores = status["overview"]["evaluation"]
         assert scores["curve"][0] == [0, scores["base_loss"]] and len(scores["samples"]) == 3
-        assert f"{scores['base_loss']:.4f} before training" in first.log.read_text()
+        assert f"starts at held-out loss {scores['base_loss']:.4f}" in first.log.read_text()
         assert "this node ends with training loss" in steady.words()
         assert address in (steady.directory / "peers.json").read_text(), "read from the DHT"
         newest = exported(directory, tmp_path / "newest")

@@ -121,6 +121,11 @@ def test_a_larger_sample_begins_with_the_standard_one(
     for count in (1, 3):
         expected = [pytest.approx(each, rel=1e-5) for each in whole.examples[:count]]
         assert run.task.score_part(model, count).examples == expected
+        once = run.task.score_once(model, count, "trained")
+        assert once.examples == expected and once.has_reused == (count == 3)
+    assert run.task.score_once(model, 0.5, "trained").examples == [
+        pytest.approx(each, rel=1e-5) for each in run.task.score_part(model, 0.5).examples
+    ]
 
 
 def test_a_task_with_a_loss_of_its_own_sees_no_share_above_one_and_is_not_paired(

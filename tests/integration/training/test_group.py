@@ -80,7 +80,7 @@ class Examples:
 class Scorer:
     model: torch.nn.Module
 
-    def score(self, sample_share: float = 1.0) -> Score:
+    def score(self, sample_share: float = 1.0, digest: str = "") -> Score:
         loss = total_loss(self.model, Examples().next_batch(round(2 * sample_share)))
         return Score(loss, loss)
 

@@ -37,9 +37,9 @@ def test_only_what_greedy_decoding_writes_is_a_match(
         wrong += [
             Example((tokens + (places == at)) % VOCABULARY, is_target) for at in places[is_target]
         ]
-    losses, matches = loss_and_matches(model, wrong + right, pass_tokens)
-    assert matches == 3
-    assert losses == [
+    graded = loss_and_matches(model, wrong + right, pass_tokens)
+    assert [each.is_match for each in graded] == [False] * len(wrong) + [True] * 3
+    assert [each.loss for each in graded] == [
         pytest.approx(each, rel=1e-5) for each in example_losses(model, wrong + right)
     ]
-    assert loss_and_matches(model, wrong, pass_tokens)[1] == 0
+    assert not any(each.is_match for each in loss_and_matches(model, wrong, pass_tokens))

@@ -136,7 +136,8 @@ def test_an_evaluation_shares_the_prefix_too(pass_tokens: int) -> None:
     expected = transformers_loss(model, SHORT).item()
     loss_and_matches(model, SHORT[:1], pass_tokens)  # makes the probes
     model.get_input_embeddings().register_forward_hook(lambda *c: widths.append(c[2].shape[1]))
-    assert mean_loss(loss_and_matches(model, SHORT, pass_tokens)[0]) == pytest.approx(expected)
+    losses = [each.loss for each in loss_and_matches(model, SHORT, pass_tokens)]
+    assert mean_loss(losses) == pytest.approx(expected)
     assert max(widths) <= pass_tokens and len(widths) < len(SHORT)
 
 
@@ -150,7 +151,7 @@ def test_an_evaluation_uses_the_fused_layers_of_the_trainer(
     expected = transformers_loss(model, SHORT).item()
     matrix = model.model.layers[0].mlp.up_proj.lora_A.default
     matrix.register_forward_hook(lambda *call: peft_calls.append(call))
-    losses, _ = loss_and_matches(model, SHORT, 1024)
+    losses = [each.loss for each in loss_and_matches(model, SHORT, 1024)]
     assert mean_loss(losses) == pytest.approx(expected, rel=tolerance) and not peft_calls
 
 

@@ -68,10 +68,10 @@ def test_a_short_run_gets_a_part_of_the_sample_but_its_checks_get_all() -> None:
 
 
 def test_the_sample_is_corrected_once_and_only_before_the_curve_begins() -> None:
-    facts = replace(SHORT_RUN, has_base=True, num_base_tries=1, sample_share=1 / 16)
+    facts = replace(SHORT_RUN, has_base=True, sample_share=1 / 16)
     corrected = next_evaluation(facts, NOW)
     assert (corrected.job, corrected.sample_share) == (Job.BASE, 1 / 8)
-    for later in (replace(facts, num_base_tries=2), replace(facts, has_curve=True)):
+    for later in (replace(facts, may_correct_sample=False), replace(facts, has_curve=True)):
         kept = next_evaluation(later, NOW)
         assert (kept.job, kept.sample_share) == (Job.CURVE, 1 / 16)
 
@@ -130,7 +130,8 @@ def test_a_short_run_on_short_examples_keeps_to_the_standard_sample() -> None:
     held_out = HeldOutSize(62, 256)
     assert result_share(480, 13, held_out) == 1
     times = forecast_evaluations(300, 13, held_out)
-    assert 0 < times.during_s < 0.08 * 300 and 2 * 13 < times.after_s < 3 * 13
+    assert 0 < times.during_s < 0.08 * 300 and 13 < times.after_s < 2 * 13
+    assert forecast_evaluations(300, 13, held_out, waits_for_members=True).after_s == 13
 
 
 @pytest.mark.parametrize(("left_s", "sample_share"), [(100, 4), (3600, 16)])
