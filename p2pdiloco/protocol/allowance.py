@@ -14,12 +14,14 @@ from p2pdiloco.protocol.actions import LimitLearner
 from p2pdiloco.protocol.ending import Progress
 from p2pdiloco.protocol.state import CoreState
 
-SURPLUS = 1 / 32
+SURPLUS = 1 / 128
 """The fraction by which all shares together exceed the run's tokens.
 
 With this surplus, one merge usually reaches the end, and the learners of a long run get there
-before they have to rest.
+before they have to rest. It is small, because rates that decay are next to zero by then.
 """
+SURPLUS_UNHURRIED = 1 / 32
+"""Replaces `SURPLUS` where a further merge would keep resting learners waiting for long."""
 REST_MAX_S = 60.0
 REST_MAX_PERIODS = 3
 """If nothing is merged for `REST_MAX_S` plus this many periods, the learner's limit is lifted.
@@ -74,7 +76,9 @@ class Allowance:
             return None
         if node.is_ending:  # The learner is paused, but a dense last merge may need one more step.
             return 1
-        left = max(0, math.ceil(self._progress.share_left((1 + SURPLUS) * node.end_tokens)))
+        hurries = node.config.features.hurries_at_rest and not node.config.gossip
+        surplus = SURPLUS if hurries else SURPLUS_UNHURRIED
+        left = max(0, math.ceil(self._progress.share_left((1 + surplus) * node.end_tokens)))
         return left if left or self._may_rest() else None
 
     def _may_rest(self) -> bool:

@@ -71,6 +71,14 @@ def test_so_do_random_ones_of_which_each_has_35_steps_or_more(seed: int) -> None
     assert steps <= finish(world, machines, within_s=1200) <= 1.2 * steps
 
 
+@pytest.mark.parametrize(("rules", "steps"), [("0.6", 132), ("0.7", 129)])
+def test_a_new_run_takes_fewer_steps_past_its_end(rules: str, steps: int) -> None:
+    payloads = replace(SWARMS["scaled"].adaptive, rules=rules)
+    world, machines = short_run([0.01], 128, adaptive=payloads)
+    world.start_all()
+    assert finish(world, machines, within_s=120) == steps
+
+
 @pytest.mark.parametrize("num_members", [1, 2, 4])
 def test_the_last_merges_follow_the_last_step_at_once(num_members: int) -> None:
     step_s = 8.0
@@ -147,9 +155,9 @@ def test_a_learner_rests_below_the_quorum_and_goes_on_when_the_end_is_moved() ->
     world, (anna, bert) = short_run([0.05] * 2, 64, quorum=2)
     world.start(anna)
     world.run(150)
-    assert anna.learner.steps_total == 66 and not anna.node.state.standstill.is_stalled
+    assert anna.learner.steps_total == 65 and not anna.node.state.standstill.is_stalled
     world.owner.issue(Amendment(end_tokens=128 * STEP_TOKENS))
     world.run(170)
-    assert anna.learner.steps_total == 132
+    assert anna.learner.steps_total == 129
     world.start(bert)
     finish(world, [anna, bert])
