@@ -99,6 +99,8 @@ class Features:
     """A two-stage merge is scaled by the members of its groups, and not by the number of groups."""
     hurries_at_rest: bool
     """While all learners rest, each round opens as soon as the one before has ended."""
+    spreader_streams: bool
+    """A spreader passes a merge on while it arrives, and not only once it has applied it."""
     uses_blake3: bool
     """The digests of states are made with BLAKE3."""
     sends_grids: bool
@@ -150,6 +152,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         budgets_cpu=plans_rounds and since("0.7"),
         counts_group_members=plans_rounds and since("0.7"),
         hurries_at_rest=plans_rounds and since("0.7"),
+        spreader_streams=plans_rounds and since("0.7"),
         uses_blake3=since("0.7"),
         sends_grids=since("0.7"),
     )

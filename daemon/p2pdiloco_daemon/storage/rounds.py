@@ -1,5 +1,6 @@
 """Holds the contributions of the rounds that this node runs, and computes their merges."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import ParamSpec, Protocol, TypeVar
@@ -82,6 +83,8 @@ class Rounds:
     def __init__(self, replica: Replica, compute: Compute) -> None:
         self._replica = replica
         self._compute = compute
+        self._hashing = asyncio.Lock()
+        """Keeps the digests in order, so that no contribution overtakes an earlier one."""
         self.running: dict[RoundId, OpenRound] = {}
 
     def open(self, round_id: RoundId) -> None:
@@ -102,8 +105,14 @@ class Rounds:
 
     async def digest(self, payload: Buffer) -> str:
         """Returns the digest by which a record names a contribution, or "" unless the run is
-        robust."""
-        return await self._compute(payload_digest, payload) if self._replica.is_robust else ""
+        robust.
+
+        The hash is quick, so it does not queue behind the worker thread's long jobs.
+        """
+        if not self._replica.is_robust:
+            return ""
+        async with self._hashing:
+            return await asyncio.to_thread(payload_digest, payload)
 
     async def aggregate(
         self, round_id: RoundId, parts: Sequence[Contributor], density: float | None = None

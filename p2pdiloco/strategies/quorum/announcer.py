@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.wire import Committed, Heartbeat
+from p2pdiloco.protocol.wire import Committed, Descendant, Heartbeat
 from p2pdiloco.strategies.quorum import stream_tree
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.state import QuorumState
@@ -99,8 +99,12 @@ class Announcer(ABC):
     def _hand_over(self, record: Record, spreader: PeerId) -> None:
         """Asks the spreader to pass our merge on, and starts watching whether it does."""
         node = self.node
-        node.send(spreader, Committed(record, route="pass_on"))
         others = {member.peer for member in node.membership.alive(node.now)} - {spreader}
+        if node.config.features.spreader_streams and stream_tree.uses_trees(node):
+            leaves = tuple(Descendant(peer, 0) for peer in sorted(others))
+            node.send(spreader, Committed(record, route="stream", descendants=leaves))
+        else:
+            node.send(spreader, Committed(record, route="pass_on"))
         wait_s = SPREAD_S + node.membership.lag_s
         due_at = node.now + wait_s + 3 * record.payload_bytes / node.uplink_of(node.me)
         self._handovers[record.fragment] = _Handover(record, spreader, due_at, others)

@@ -3,11 +3,12 @@
 import pytest
 from protocol_builders import BOOT, A, B, C, D, Script, head_of, make_record, training
 
+from p2pdiloco.features import Rules
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action, Send
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.wire import Committed
+from p2pdiloco.protocol.wire import Committed, Descendant
 from p2pdiloco.strategies.quorum.announcer import SPREAD_S
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
@@ -17,8 +18,9 @@ OURS, THEIRS = make_record(synchronizer=A), make_record(synchronizer=B)
 DUE_S = SPREAD_S + 3 * OURS.payload_bytes / SLOW_MB_S / 1e6 + 0.1
 
 
-def slow_swarm(first_mb_s: float = 1.0, version: int = 6) -> Script:
-    script = training(B, C, D, protocol=version, adaptive=Payloads(num_values=1000, density=0.1))
+def slow_swarm(first_mb_s: float = 1.0, version: int = 6, rules: Rules = "0.3") -> Script:
+    payloads = Payloads(num_values=1000, density=0.1, rules=rules)
+    script = training(B, C, D, protocol=version, adaptive=payloads)
     state = script.node.state
     state.uplink_mb_s, script.now = SLOW_MB_S, 0.5
     script.beat(B, C, D, uplink_mb_s=SLOW_MB_S)
@@ -81,8 +83,17 @@ def test_those_whom_the_spreader_serves_tell_nobody() -> None:
     assert not told(apply(slow_swarm(), BOOT, Committed(THEIRS, route="passed_on")))
 
 
-def test_a_spreader_that_passes_nothing_on_is_replaced_by_the_synchronizer() -> None:
-    script = slow_swarm()
+def test_in_a_new_run_the_spreader_is_asked_to_stream_to_all_others() -> None:
+    leaves = tuple(Descendant(peer, 0) for peer in (B, C, D))
+    done = commit(slow_swarm(rules="0.7"))
+    assert told(done) == {BOOT: "stream"}
+    assert Send(BOOT, Committed(OURS, route="stream", descendants=leaves)) in done
+    assert told(commit(slow_swarm(rules="0.6"))) == {BOOT: "pass_on"}
+
+
+@pytest.mark.parametrize("rules", ["0.3", "0.7"])
+def test_a_spreader_that_passes_nothing_on_is_replaced_by_the_synchronizer(rules: Rules) -> None:
+    script = slow_swarm(rules=rules)
     commit(script)
     script.now += 1.0
     assert not told(script.beat(B, C, D))
