@@ -95,6 +95,8 @@ class UploadCap(Generic[Ticket]):
     """Bytes that were paid for, but not yet seen to leave."""
     _backlog: int = 0
     """The bytes that were in the system's buffers at the last measurement."""
+    _recent: float = 0.0
+    """The bytes that the last measurement saw leave, and those that were paid for since."""
     _waiting: dict[Lane, dict[Ticket, float]] = field(
         default_factory=lambda: {lane: {} for lane in Lane}
     )
@@ -111,6 +113,11 @@ class UploadCap(Generic[Ticket]):
     def read_bytes(self) -> int:
         """The bytes to read in one turn."""
         return int(self.turn_bytes / ACKNOWLEDGEMENTS / 2)
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether so little is leaving that a measurement would have next to nothing to correct."""
+        return self._recent + self._backlog < self.turn_bytes
 
     @property
     def deadline(self) -> float | None:
@@ -161,6 +168,7 @@ class UploadCap(Generic[Ticket]):
         self._fill(now)
         self._tokens = max(self._tokens - cost, -SHARE * self.cap * DEBT_MAX_S)
         self._unconfirmed += cost
+        self._recent += cost
 
     def confirm(self, cost: float) -> None:
         """Treats paid bytes as sent, because no measurement will see them leave."""
@@ -175,6 +183,7 @@ class UploadCap(Generic[Ticket]):
         self.spend(max(0.0, sent_bytes - self._unconfirmed), now)
         self._unconfirmed = min(self._unconfirmed - sent_bytes, self._rate * BURST_S)
         self._backlog = backlog_bytes
+        self._recent = sent_bytes
 
     @property
     def _rate(self) -> float:

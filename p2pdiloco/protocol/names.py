@@ -8,6 +8,7 @@ its short id instead.
 import re
 import unicodedata
 from collections.abc import Mapping
+from functools import lru_cache
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import UserError
@@ -80,6 +81,7 @@ def _normalized(text: str) -> str:
     return re.sub(" +", " ", unicodedata.normalize("NFKC", text)).strip(" ")
 
 
+@lru_cache(maxsize=256)  # A status checks the same few names in each of its lines.
 def _problem(name: str) -> str | None:
     """Returns why a normalized name is invalid, or None if it is valid."""
     if len(name) > NAME_LENGTH_MAX:

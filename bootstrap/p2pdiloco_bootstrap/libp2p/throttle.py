@@ -22,7 +22,7 @@ from p2pdiloco_bootstrap.libp2p.tcp_meter import Reading, TcpMeter
 METER_S = 1.0
 """The pause between readings of the system's counters, which take a millisecond."""
 METER_CAPPED_S = 0.2
-"""The same pause while there is a cap."""
+"""The same pause while there is a cap, and traffic for it to limit."""
 
 Turn = Callable[[], None]
 """A callback that is called when it is a writer's turn."""
@@ -132,7 +132,15 @@ class Throttle:
                 self._take(reading, is_under_this_cap=bucket is self.bucket)
             is_first = False
             bucket = self.bucket
-            await asyncio.sleep(METER_CAPPED_S if bucket else METER_S)
+            await self._await_next_reading()
+
+    async def _await_next_reading(self) -> None:
+        """Waits for `METER_S`, or less once a cap has traffic to limit."""
+        pause_s = METER_CAPPED_S if self.bucket else METER_S
+        for _ in range(round(METER_S / pause_s)):
+            await asyncio.sleep(pause_s)
+            if self.bucket and not self.bucket.is_quiet:
+                return
 
     def _take(self, reading: Reading, is_under_this_cap: bool) -> None:
         """Adds a reading to the counts, and corrects the cap's estimate unless the cap has

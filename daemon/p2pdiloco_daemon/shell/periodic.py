@@ -7,7 +7,7 @@ import asyncio
 import logging
 from collections.abc import Collection
 from contextlib import suppress
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 
 from p2pdiloco.bandwidth.uplink import SLOW_LINK
@@ -25,6 +25,8 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 SAVE_PERIOD_S = 2.0
+SAVES_PER_MEASUREMENT = 15
+"""The disk space in use is measured once in this many saves, because that visits every file."""
 DISCOVERY_S = (1.0, 60.0)
 """The first and the longest pause between two looks. The pause doubles each time."""
 SLOW_DISCOVERY_S = 240.0
@@ -142,10 +144,11 @@ async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: P
 
     It also answers an export's request to save, and measures the disk space in use.
     """
-    while True:
+    for num_saves in count():
         await asyncio.sleep(SAVE_PERIOD_S)
         if storage.ledger_bucket.allows():
             shell.save()
         storage.disk.save_deferred()
         await storage.answer_save_request()
-        await storage.measure_disk(directory)
+        if num_saves % SAVES_PER_MEASUREMENT == 0:
+            await storage.measure_disk(directory)

@@ -369,7 +369,8 @@ class Store:
     # ---------------------------------------------------------------- JSON files
 
     def save_json(self, name: str, value: Json) -> None:
-        self._write(self._json_path(name), json.dumps(value, indent=1).encode(), [])
+        # Indentation would need json's slow encoder, and the ledger is saved every few seconds.
+        self._write(self._json_path(name), json.dumps(value).encode(), [])
 
     def load_json(self, name: str) -> Json:
         """Returns the saved value, or None if it is missing or damaged."""

@@ -14,10 +14,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Self
 
-TICK_S = 0.05
-"""The interval of the timer. Each tick wakes the daemon, and ticks of 20 ms would take much of its
-CPU time with a small model."""
-WINDOW_TICKS = 1200
+TICK_S = 0.2
+"""The interval of the timer. Each tick wakes the daemon, which costs more than the tick itself. A
+stall is measured up to one tick too short."""
+WINDOW_TICKS = 300
 """The number of ticks over which the percentiles are taken, which is one minute's worth."""
 STALL_S = 0.25
 """A loop that is blocked for longer is running work that belongs in a thread."""

@@ -88,3 +88,15 @@ def test_a_lane_that_was_idle_has_saved_nothing_up() -> None:
         bucket.add(f"bulk {number}", Lane.BULK, 5000)
     bucket.add("round", Lane.ROUND, 5000)
     assert "round" in [bucket.take_due(bucket.deadline) for _ in range(2)]
+
+
+@pytest.mark.parametrize(("paid", "sent", "backlog"), [(1e5, 0, 0), (0, 10**5, 0), (0, 0, 10**5)])
+def test_a_cap_is_quiet_only_without_bodies_unpaid_traffic_or_a_backlog(
+    paid: float, sent: int, backlog: int
+) -> None:
+    bucket = UploadCap[str](1e6, 0.0)
+    bucket.measured(sent, backlog, 1.0)
+    bucket.spend(paid, 1.0)
+    assert not bucket.is_quiet
+    bucket.measured(1000, 0, 2.0)
+    assert bucket.is_quiet
