@@ -16,6 +16,7 @@ from typing import Any, Literal, TypeVar, get_args
 from rich.filesize import decimal
 
 from p2pdiloco.display import duration
+from p2pdiloco.planning.gain import rounded_down
 
 JsonObject = dict[str, Any]
 _T = TypeVar("_T")
@@ -90,6 +91,7 @@ UNITS: dict[str, Callable[[Any], str]] = {
     "bytes": decimal,
     "percent": lambda share: "< 0.1 %" if share and share < 0.001 else f"{100 * share:.1f} %",
     "times": "{:.1f} \N{MULTIPLICATION SIGN}".format,
+    "speed_up": lambda factor: f"{rounded_down(factor)} \N{MULTIPLICATION SIGN}",
     "ms": "{:.1f} ms".format,
     "duration": duration,
     "ago": lambda s: "now" if s < 1 else f"{duration(int(s))} ago",

@@ -69,7 +69,7 @@ class Plan:
     speed_up: Annotated[
         float | None,
         Metric("plan_speed_up", "Forecast of the speed-up over the fastest member alone."),
-        Figure("Expected speed-up", "times", "plan", "(of those here, over the fastest alone)"),
+        Figure("Expected speed-up", "speed_up", "plan", "(of those here, over the fastest alone)"),
     ] = None
     """None with fewer than two learners, and in runs without a forecast."""
     offers: Annotated[str | None, Figure("This learner offers", "text", "plan")]

@@ -300,7 +300,7 @@ class Overview:
     """It covers only the tokens that the run counts, which in chats are the answers."""
     speed_up: Annotated[
         float | None,
-        Figure("Speed-up", "times", "headline", "expected, over the fastest", optional=True),
+        Figure("Speed-up", "speed_up", "headline", "expected, over the fastest", optional=True),
     ] = None
     """The same forecast as a member's `plan.speed_up`."""
     accounts: Sequence[Account] = ()

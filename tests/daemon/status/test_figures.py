@@ -7,6 +7,7 @@ from typing import Annotated
 import aiohttp
 import pytest
 
+from p2pdiloco.planning.gain import rounded_down
 from p2pdiloco_daemon.cli import status as command
 from p2pdiloco_daemon.status import metrics, view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
@@ -130,3 +131,8 @@ def test_a_loss_on_training_examples_is_not_called_held_out() -> None:
 def test_a_rate_below_one_is_not_shown_as_zero() -> None:
     shown = [UNITS["count"](value) for value in (0, 0.21, 1.2, 1234.5678)]
     assert shown == ["0", "0.21", "1", "1,235"]
+
+
+def test_every_speed_up_is_rounded_as_in_the_warning_beside_it() -> None:
+    units = [each.unit for path, each in declared(view.Status, Figure) if path[-1] == "speed_up"]
+    assert {UNITS[unit](0.58).split()[0] for unit in units} == {rounded_down(0.58)}
