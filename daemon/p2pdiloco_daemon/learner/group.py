@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
+import msgpack
 import torch
 import torch.distributed as dist
 
@@ -124,7 +125,7 @@ class Group(LocalFragments):
     def score(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
         if self._is_sharded:
             self._ranks.send(_Signal.EVALUATE)
-            self._ranks.shared_bytes(f"{sample_share!r} {digest}".encode())
+            self._ranks.shared_bytes(msgpack.packb((sample_share, digest)))
         return self._run_evaluation(partial(self._evaluator.score, sample_share, digest))
 
     def answers(self, budget_s: float) -> Answers | None:
@@ -151,8 +152,8 @@ class Group(LocalFragments):
                 case _Signal.SAVE:
                     self._trainer.help_to_save()
                 case _Signal.EVALUATE:
-                    share, digest = self._ranks.shared_bytes(b"").decode().split(" ")
-                    self._run_evaluation(partial(self._evaluator.score, float(share), digest))
+                    share, digest = msgpack.unpackb(self._ranks.shared_bytes(b""))
+                    self._run_evaluation(partial(self._evaluator.score, share, digest))
                 case _Signal.PREDICT:
                     self._run_evaluation(self._evaluator.predictions)
 
