@@ -27,6 +27,7 @@ import aiohttp
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco.bandwidth.relay_share import RelayLoad
 from p2pdiloco_bootstrap.libp2p import interfaces, paths
 from p2pdiloco_bootstrap.libp2p.connection_pruning import close_dead_links, replace_relayed_links
@@ -46,6 +47,7 @@ from p2pdiloco_bootstrap.libp2p.host_options import (
     why_tunnel_is_off,
 )
 from p2pdiloco_bootstrap.libp2p.limits import raise_descriptor_limit
+from p2pdiloco_bootstrap.libp2p.local_networks import LocalNetworks
 from p2pdiloco_bootstrap.libp2p.meeting_points import MEETING_PROTOCOL, MeetingPoints, meeting_point
 from p2pdiloco_bootstrap.libp2p.neighbours import BootstrapStatus, Neighbours
 from p2pdiloco_bootstrap.libp2p.p2pd import NetworkDaemon, running_p2pd
@@ -92,6 +94,9 @@ ANNOUNCE_POLL_S = 2.0
 """How often the host checks whether its DHT record is out of date."""
 ANNOUNCE_RETRY_S = 5.0
 """The wait after a record could not be stored."""
+
+INTERFACES_POLL_S = 5.0
+"""A change of this machine's networks is noticed within this time."""
 
 MEMBERS_POLL_S = 0.5
 """The tunnel treats a newcomer as a stranger for at most this long after its admission."""
@@ -149,6 +154,7 @@ class Host:
         self._options = options
         self._daemon = daemon
         self._control = control
+        self._local_networks = LocalNetworks()
         self._p2p = p2p
         self._handshakes = handshakes
         self._session = new_session(self.open_stream, self.seek, options.throttle)
@@ -256,6 +262,21 @@ class Host:
     def paths(self) -> dict[str, PeerPath]:
         """Returns the most recently seen path to each peer, or why it has none."""
         return paths.describe_paths(self._control.last_connections, self._dialer.failures)
+
+    def distance_to(self, peer: str) -> Distance | None:
+        """Returns the distance of a peer's shortest connection, or None if none is known yet."""
+        round_trip_s = self.round_trips.least(peer)
+        outer_ips = self._control.outer_ips()
+        distances = (
+            self._local_networks.distance_to(ip, round_trip_s, outer_ips)
+            for ip in self._control.remote_ips.get(peer, ())
+        )
+        return min(filter(None, distances), default=None)
+
+    def distances(self) -> dict[str, Distance]:
+        """Returns the distances of the connected peers, as far as they are known."""
+        found = {peer: self.distance_to(peer) for peer in self._control.remote_ips}
+        return {peer: distance for peer, distance in found.items() if distance}
 
     def why_stays_relayed(self) -> str | None:
         """Returns the cause if this host depends on a free relay for all its tunnels."""
@@ -441,6 +462,14 @@ class Host:
             if self._reachability or self._options.announced:
                 tasks.create_task(self._announce_changes(), name="new addresses")
 
+    async def _follow_interfaces(self) -> None:
+        while True:
+            try:
+                self._local_networks = LocalNetworks.read()
+            except OSError as error:
+                log.debug("cannot list the network interfaces: %s", error)
+            await asyncio.sleep(INTERFACES_POLL_S)
+
     async def _maintain_tunnel(self) -> None:
         """Runs the tunnel and the tasks around it, and tells it which peers to trust.
 
@@ -573,6 +602,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             stack.push_async_callback(_cancelled, host._maintenance[-1])
 
         maintain(daemon.kill_when_hung(control.connections), "p2pd watchdog")
+        maintain(host._follow_interfaces(), "interfaces")
         if options.throttle:
             maintain(options.throttle.follow(TcpMeter(daemon.pid), host.tunnel), "traffic meter")
         if handshakes:

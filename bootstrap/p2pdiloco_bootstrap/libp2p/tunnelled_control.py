@@ -13,7 +13,7 @@ from p2pdiloco_bootstrap.libp2p.host_options import HostOptions, local_host, why
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import allowed_relays, is_url
-from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel
+from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel, TunnelPath
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +27,8 @@ class TunnelledControl(P2pdClient):
         self.tunnel: Tunnel | None = None
         self.last_connections: dict[str, tuple[str, ...]] = {}
         """The last result of `connections`, which a host calls at least once a second."""
+        self.remote_ips: dict[str, list[multiaddrs.IpAddress | None]] = {}
+        """The address at the far end of each of those connections, or None for a relayed one."""
 
     async def connections(self) -> dict[str, tuple[str, ...]]:
         legs_before = self.tunnel.legs if self.tunnel else {}
@@ -37,7 +39,15 @@ class TunnelledControl(P2pdClient):
             peer: tuple(multiaddrs.tunnelled(legs[a].relay) if a in legs else a for a in addresses)
             for peer, addresses in seen.items()
         }
+        self.remote_ips = {
+            peer: [_remote_ip(address, legs.get(address)) for address in addresses]
+            for peer, addresses in seen.items()
+        }
         return self.last_connections
+
+    def outer_ips(self) -> list[multiaddrs.IpAddress]:
+        """Returns this home's addresses on the internet, as far as the tunnel knows them."""
+        return list(map(_ip_of_socket, self.tunnel.report.outer_addresses)) if self.tunnel else []
 
 
 async def tunnel_for(
@@ -64,3 +74,15 @@ async def tunnel_for(
         port = int(own.split("/")[4])
     urls = tuple(filter(is_url, allowed_relays(options.tunnel_relays)))
     return Tunnel(identity, urls, (host, port), (target_host, port))
+
+
+def _remote_ip(address: str, path: TunnelPath | None) -> multiaddrs.IpAddress | None:
+    """Returns where a connection ends, which p2pd sees at `address`. A tunnelled one has a path."""
+    if path:
+        return _ip_of_socket(path.remote_address) if path.remote_address else None
+    return None if multiaddrs.is_relayed(address) else multiaddrs.ip_of(address)
+
+
+def _ip_of_socket(address: str) -> multiaddrs.IpAddress:
+    host = address.rpartition(":")[0].strip("[]")
+    return ipaddress.ip_address(host.partition("%")[0])

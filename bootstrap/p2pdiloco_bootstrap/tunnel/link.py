@@ -90,6 +90,7 @@ class Link:
         self._direct_at = self.began_at
         self._relay: str | None = ""
         """The URL of the path's relay, None for a direct path, or "" before any path is known."""
+        self._remote_address: str | None = None
         self._legs: set[str] = set()
         """The multiaddrs by which p2pd knows this link: the entrance, and each incoming leg."""
         self._num_streams = 0
@@ -166,12 +167,14 @@ class Link:
         path = next((each for each in paths if each.is_selected), None)
         if path:
             self._relay = path.remote_addr if path.is_relay else None
+            self._remote_address = path.remote_addr if path.is_ip else None
         now = time.monotonic()
         if self._relay is None:
             self._direct_at = now
         return LinkReport(
             key=self.key,
             relay=self._relay,
+            remote_address=self._remote_address,
             relayed_s=now - self._direct_at,
             round_trip_ms=path.rtt_ms if path else 0,
             legs=sorted(self._legs),

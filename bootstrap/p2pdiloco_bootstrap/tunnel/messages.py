@@ -81,6 +81,8 @@ class LinkReport:
     key: str
     relay: str | None
     """The URL of the relay that carries the connection, or None if its path is direct."""
+    remote_address: str | None
+    """The peer's HOST:PORT if the path is direct."""
     relayed_s: float
     """The time since the connection was last direct, or else since it began."""
     round_trip_ms: int
@@ -94,12 +96,17 @@ class Report:
 
     home_relay: str | None = None
     """The URL of the relay that has accepted us, and at which peers find us."""
-    has_outer_address: bool = False
+    outer_addresses: Sequence[str] = ()
+    """Our HOST:PORT on the internet, as far as it is known."""
     port: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
     """This count and `sent_bytes` begin at the child's start, and include the packets' headers."""
     links: Sequence[LinkReport] = ()
+
+    @property
+    def has_outer_address(self) -> bool:
+        return bool(self.outer_addresses)
 
 
 Message = Start | Configure | Dial | HangUp | Poll | Dialed | Report

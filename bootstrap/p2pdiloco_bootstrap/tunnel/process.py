@@ -91,7 +91,7 @@ class TunnelProcess:
         sent_bytes, received_bytes = self._links.traffic()
         report = messages.Report(
             home_relay=address.relay_url() if self._is_online else None,
-            has_outer_address=any(map(is_outer, address.direct_addresses())),
+            outer_addresses=list(filter(is_outer, address.direct_addresses())),
             port=self._port,
             sent_bytes=sent_bytes,
             received_bytes=received_bytes,

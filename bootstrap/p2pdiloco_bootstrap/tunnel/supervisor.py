@@ -93,6 +93,8 @@ class TunnelPath:
     relay: str | None
     """None for a direct path, and otherwise a URL that the run names or a meeting point's peer
     id."""
+    remote_address: str | None
+    """The peer's HOST:PORT if the path is direct."""
     relayed_s: float
     """The time since the link was last direct, or else since it began."""
     round_trip_ms: int
@@ -362,6 +364,7 @@ class Tunnel:
         return TunnelPath(
             peer=peer_id_of(bytes.fromhex(link.key)),
             relay=None if link.relay is None else self._name_of(link.relay),
+            remote_address=link.remote_address,
             relayed_s=link.relayed_s,
             round_trip_ms=link.round_trip_ms,
         )
