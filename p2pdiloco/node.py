@@ -248,6 +248,8 @@ class Node:
                 pass
             case events.ClockRead(unix_s):
                 state.clock_offset_s = unix_s - state.now
+            case events.UplinkMeasured(mb_s):
+                state.uplink_mb_s = mb_s
             case events.MessageArrived(sender, message, credential):
                 if sender != state.me and invites.admits(state, sender, credential):
                     self._receive(sender, message)

@@ -83,8 +83,12 @@ BUDGET_PER_S = 4e6 / 3600
 """In the long run, probes take at most 4 MB an hour."""
 BUDGET_SHARE = 0.005
 """In the long run, probes also take at most this share of the link."""
-CREDIT_S = 16 * 3600.0
-"""The budget of this much time may be spent in advance, on the start and a few changes."""
+BODIES_SHARE = 0.02
+"""Beyond that, probes may take this share of the bodies sent, so a busy link is watched closely."""
+CREDIT_S = 8 * 3600.0
+"""No measurement begins while the budget of this much time is spent in advance."""
+ROUTINE_CREDIT_S = 4 * 3600.0
+"""The same while there is an estimate and no message queues. It leaves room for an urgent one."""
 
 
 @dataclass(slots=True)
@@ -198,6 +202,8 @@ class CapacityMeter:
     """The capacity to announce, or 0 until it is known. It changes only beyond `TOLERANCE`."""
     latest: float = 0.0
     """The rate that paces bodies: the estimate, or the best probe until there is one."""
+    not_before: float = field(default=-inf, kw_only=True)
+    """No probe is due until this time."""
     _probes: list[Probe] = field(default_factory=list)
     """The probes of the current measurement."""
     _best_peer: str | None = None
@@ -214,12 +220,24 @@ class CapacityMeter:
         """Whether a probe has disagreed with the estimate, and more are to follow."""
         return any(probe.rate for probe in self._probes)
 
+    def restarted(self) -> "CapacityMeter":
+        """Returns a meter that measures anew at once, and keeps this one's debt to the budget."""
+        return CapacityMeter(self.rng, not_before=self.not_before, _paid_at=self._paid_at)
+
+    def bodies_sent(self, num_bytes: int) -> None:
+        """Adds `BODIES_SHARE` of these bytes to the budget."""
+        self._paid_at -= BODIES_SHARE * num_bytes / BUDGET_PER_S
+
     def is_due(self, now: float, messages_queue: bool) -> bool:
         """Returns whether to probe now. Messages that queue are a reason to probe early."""
+        if now < self.not_before:
+            return False
         waited_s = now - self._probed_at
         if self._probes:
             return waited_s >= PROBE_GAP_S
-        if self._paid_at > now + CREDIT_S:
+        is_first = self._probed_at == -inf
+        credit_s = CREDIT_S if messages_queue or not self.estimate else ROUTINE_CREDIT_S
+        if self._paid_at > now + credit_s and not is_first:
             return False
         return waited_s >= self._pause_s or (messages_queue and waited_s >= self._alarm_pause_s)
 

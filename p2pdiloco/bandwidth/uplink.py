@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+from p2pdiloco.bandwidth.distance import Distances
 
 DELAY_S = 0.15
 """The queueing delay that counts as saturation.
@@ -139,6 +140,10 @@ class Uplink:
     _is_probing: bool = False
     _measured: float | None = None
     _share: float = inf
+    distances: Distances = field(default_factory=Distances, compare=False)
+    """Tells which peers lie across this link."""
+    sent_bytes: int = 0
+    """The bytes of all bodies that have crossed this link."""
 
     # ---------------------------------------------------------------- probes
 
@@ -179,7 +184,11 @@ class Uplink:
         """Takes a new upload cap, and forgets what was measured under the old one."""
         if allowed != self.allowed:
             self.allowed = allowed
-            self.rate = self.carried = self.capacity = self._measured = None
+            self.reset()
+
+    def reset(self) -> None:
+        """Forgets what probes and delays have shown."""
+        self.rate = self.carried = self.capacity = self._measured = None
 
     # ---------------------------------------------------------------- bodies that yield
 
@@ -240,6 +249,7 @@ class Uplink:
         Where the queue has a limit (`_queue_s`), the write waits until the queue ahead of it is
         that short. Otherwise the token bucket decides.
         """
+        self.sent_bytes += num_bytes
         self._sent.append((now, num_bytes))
         self._forget(now)
         ahead_s = max(0.0, self._drained_at - now)
@@ -265,6 +275,8 @@ class Uplink:
         `path_s` is the shortest ping to that peer. At most once a second, this also adapts the
         rate.
         """
+        if self.distances.bypasses_uplink(peer):
+            return  # Its prompt answers would hide the uplink's queue.
         best = self._best.pop(peer, None)
         if best is None or took_s <= best.took_s or now > best.at + BEST_KEPT_S:
             best = _Best(min(took_s, max(BEST_MAX_S, path_s)), now)

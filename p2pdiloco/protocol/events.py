@@ -251,6 +251,13 @@ class ModelEvaluated:
 
 
 @dataclass(frozen=True, slots=True)
+class UplinkMeasured:
+    """The rate in MB/s for which this node plans its uploads has changed. It is 0 if unknown."""
+
+    mb_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class ClockRead:
     """The wall clock was read, in seconds since 1970.
 
@@ -480,5 +487,6 @@ QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | Rollout
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
 PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened | InvitesListed
-LocalEvent = Woke | ClockRead | MachineMeasured | OrdersFound | SettleAsked | LeaveAsked
+SensorEvent = ClockRead | MachineMeasured | UplinkMeasured
+LocalEvent = Woke | SensorEvent | OrdersFound | SettleAsked | LeaveAsked
 Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

@@ -162,7 +162,7 @@ async def send_body(
             size = min(CHUNK_BYTES, stop - start)
             if isinstance(source, GrowingBody):  # The uplink is charged only for what is there.
                 size = len(await source.read(start, start + size))
-            size = await _wait_for_uplink(traffic, size, traffic.uplink.must_yield(is_bulk))
+            size = await _wait_for_uplink(traffic, size, is_bulk)
             chunk = await source.read(start, start + size)
             async with asyncio.timeout(WRITE_TIMEOUT_S):
                 await response.write(chunk)
@@ -198,12 +198,13 @@ def _mark_bulk(request: web.Request, is_bulk: bool) -> None:
         request.transport.is_bulk = is_bulk
 
 
-async def _wait_for_uplink(traffic: Traffic, most: int, yields: bool) -> int:
-    """Waits until up to `most` bytes may be written, and returns how many.
-
-    With `yields`, more urgent bodies go first.
-    """
+async def _wait_for_uplink(traffic: Traffic, most: int, is_bulk: bool) -> int:
+    """Waits until up to `most` bytes may be written, and returns how many."""
     uplink = traffic.uplink
+    if uplink.distances.bypasses_uplink(sender()):
+        await asyncio.sleep(0)  # A long body must not starve the other tasks.
+        return uplink.write_bytes(most)
+    yields = uplink.must_yield(is_bulk)
     now = asyncio.get_running_loop().time
     if yields:
         async with traffic.turn:

@@ -250,7 +250,7 @@ def _background_tasks(
         "uplink": (
             report_uplink_capacity(run.shell, context.exchange, context.traffic, context.network)
             if run.signed.spec.sync.adaptive
-            else report_uplink_usage(run.shell, context.traffic)
+            else report_uplink_usage(run.shell, context.traffic, context.network)
         ),
         "settling": drain_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),

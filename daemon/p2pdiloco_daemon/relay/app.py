@@ -31,6 +31,8 @@ from p2pdiloco_daemon.system.signals import run_until, stop_signals
 
 POLL_S = 20.0
 """The interval at which the relay reads the DHT, and asks a member for the owner's orders."""
+DISTANCES_POLL_S = 2.0
+"""The interval at which it checks which members lie across its uplink."""
 
 UNREACHABLE = (
     "a relay is of use only where members can dial it: open or forward its TCP port, and name the "
@@ -156,9 +158,14 @@ async def _measure_uplink(host: Host, connected: list[str]) -> None:
 
     traffic = Traffic(round_trips=host.round_trips)
     exchange = Exchange(host.session(), traffic)
-    await measure_capacity(
+    probing = measure_capacity(
         exchange, traffic.uplink, probed, direct, announce, lambda: len(connected)
     )
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(probing, name="probes")
+        while True:
+            traffic.uplink.distances.update(host.distances(), connected)
+            await asyncio.sleep(DISTANCES_POLL_S)
 
 
 def _reach(audience: Audience) -> list[str]:

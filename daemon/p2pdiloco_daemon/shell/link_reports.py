@@ -11,6 +11,7 @@ from math import inf
 from p2pdiloco.bandwidth.relay_share import Share, free_relay_share, tightest_share
 from p2pdiloco.bandwidth.uplink import SLOW_LINK, Uplink
 from p2pdiloco.display import short_id
+from p2pdiloco.protocol.events import UplinkMeasured
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
@@ -22,9 +23,13 @@ from p2pdiloco_daemon.shell.node_shell import NodeShell
 
 USAGE_PERIOD_S = 2.0
 """The interval between two reports to the core."""
+DISTANCES_PERIOD_S = 1.0
+"""A host lists its connections this often."""
 PROBED_SLOWER_MAX = 64
 """A peer on a slow link is not probed if our uplink is more than this many times faster. The probe
 would measure that peer's queue instead of our uplink."""
+OBSERVER_WAIT_S = 10.0
+"""A bootstrap peer lets the owner's node measure a new link first, or each would find half."""
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +45,8 @@ async def report_uplink_capacity(
     """
     state = shell.node.state
     now = asyncio.get_running_loop().time
-    uplink = Uplink() if state.config.is_observer else traffic.uplink
+    is_observer = state.config.is_observer
+    uplink = Uplink(distances=traffic.uplink.distances) if is_observer else traffic.uplink
     measured_mb_s = 0.0
     share_mb_s = inf
     behind_limiting_relay: set[str] = set()
@@ -64,7 +70,7 @@ async def report_uplink_capacity(
         """Takes a measurement, and gives the core the lower of it and the relay's share."""
         nonlocal measured_mb_s
         measured_mb_s = mb_s
-        state.uplink_mb_s = share_mb_s if share_mb_s < (mb_s or inf) else mb_s
+        _report_rate(shell, share_mb_s if share_mb_s < (mb_s or inf) else mb_s)
 
     def num_served() -> int:
         """Counts the peers that use this node as their relay."""
@@ -73,8 +79,10 @@ async def report_uplink_capacity(
 
     async with asyncio.TaskGroup() as tasks:
         direct = network.direct_peers
-        probing = measure_capacity(exchange, uplink, probed, direct, announce, num_served)
+        wait_s = OBSERVER_WAIT_S if is_observer else 0.0
+        probing = measure_capacity(exchange, uplink, probed, direct, announce, num_served, wait_s)
         tasks.create_task(probing, name="probes")
+        tasks.create_task(_follow_distances(state, uplink, network), name="distances")
         while True:
             await asyncio.sleep(USAGE_PERIOD_S)
             host = network.host
@@ -96,6 +104,22 @@ async def report_uplink_capacity(
             uplink.keep_within(1e6 * share_mb_s)
             announce(measured_mb_s)
             _tell_of_limit(traffic, share, state.me)
+
+
+async def _follow_distances(state: CoreState, uplink: Uplink, network: Network) -> None:
+    while True:
+        _update_distances(state, uplink, network)
+        await asyncio.sleep(DISTANCES_PERIOD_S)
+
+
+def _update_distances(state: CoreState, uplink: Uplink, network: Network) -> None:
+    if network.host:
+        uplink.distances.update(network.host.distances(), state.membership.members)
+
+
+def _report_rate(shell: NodeShell, mb_s: float) -> None:
+    if mb_s != shell.node.state.uplink_mb_s:
+        shell.post(UplinkMeasured(mb_s))
 
 
 def _separate_observers(state: CoreState, relays: Iterable[str]) -> list[str]:
@@ -129,21 +153,26 @@ def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:
         traffic.relay_limit = words
 
 
-async def report_uplink_usage(shell: NodeShell, traffic: Traffic) -> None:
+async def report_uplink_usage(shell: NodeShell, traffic: Traffic, network: Network) -> None:
     """Keeps the core's uplink rate at the recent peak of what was sent, within the upload cap.
 
     This task runs in runs that are not adaptive, which send no probes.
     """
     state = shell.node.state
-    sent_before = traffic.up.total()
+    uplink = traffic.uplink
+    peak_mb_s = 0.0
     while True:
+        sent_before = uplink.sent_bytes
+        distance = uplink.distances.farthest
         await asyncio.sleep(USAGE_PERIOD_S)
-        sent = traffic.up.total()
-        rate_mb_s = (sent - sent_before) / USAGE_PERIOD_S / 1e6
-        carried_mb_s = (traffic.uplink.carried or 0.0) / 1e6
-        peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * state.uplink_mb_s)
-        state.uplink_mb_s = min(peak_mb_s, (traffic.uplink.allowed or inf) / 1e6)
-        sent_before = sent
+        rate_mb_s = (uplink.sent_bytes - sent_before) / USAGE_PERIOD_S / 1e6
+        carried_mb_s = (uplink.carried or 0.0) / 1e6
+        peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * peak_mb_s)
+        _update_distances(state, uplink, network)
+        if uplink.distances.farthest is not distance:
+            uplink.reset()
+            peak_mb_s = 0.0
+        _report_rate(shell, min(peak_mb_s, (uplink.allowed or inf) / 1e6))
 
 
 async def report_round_trips(shell: NodeShell, traffic: Traffic) -> None:

@@ -10,6 +10,7 @@ from aiohttp import web
 from yarl import URL
 
 from p2pdiloco.bandwidth.capacity import UPLOAD_BYTES_MAX
+from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.errors import PeerError
 from p2pdiloco_bootstrap.http import probe_route
@@ -39,6 +40,7 @@ async def upload(app: web.Application, *sizes: int) -> None:
 
 def test_the_measured_capacity_is_announced_and_paces_bodies() -> None:
     uplink, announced = Uplink(), asyncio.Queue[float]()
+    uplink.distances.update({"ann": Distance.MACHINE}, ["ann"])
 
     async def direct() -> set[str]:
         return set()
@@ -56,6 +58,7 @@ def test_the_measured_capacity_is_announced_and_paces_bodies() -> None:
 
 def test_a_cap_is_announced_at_once_and_the_link_is_measured_anew_when_it_is_lifted() -> None:
     uplink, announced = Uplink(), asyncio.Queue[float]()
+    uplink.distances.update({"ann": Distance.MACHINE}, ["ann"])
 
     async def direct() -> set[str]:
         return set()
