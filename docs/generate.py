@@ -36,7 +36,7 @@ from p2pdiloco_daemon.status.figures import Metric
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.view import Status
 
-REFERENCE = Path(__file__).parent / "reference"
+DOCS = Path(__file__).parent
 MARKER = "<!-- `make docs` generates the rest of this page from the source. -->\n"
 
 NEW_OPTIONS = {
@@ -56,7 +56,7 @@ SIGNED_KEYS = ("genesis", "protocol_version")
 
 def page_text(name: str) -> str:
     """Returns the page of that name as it should be."""
-    head, _ = (REFERENCE / name).read_text("utf-8").split(MARKER)
+    head, _ = (DOCS / name).read_text("utf-8").split(MARKER)
     return head + MARKER + "\n" + "\n\n".join(filter(None, PAGES[name]())) + "\n"
 
 
@@ -203,7 +203,7 @@ def _allowed(key: Mapping[str, Any]) -> str:
         return ", ".join(f"`{choice}`" for choice in choices)
     if built_in := key.get("examples"):
         names = ", ".join(f"`{name}`" for name in built_in)
-        return f"{names}, or an [extension](../how-to/extending.md)"
+        return f"{names}, or an [extension](../internals/extending.md)"
     signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
     bounds = [f"{sign} {key[name]:.10g}" for name, sign in signs.items() if name in key]
     return " ".join([key["type"], ", ".join(bounds)])
@@ -298,13 +298,13 @@ def _line(text: str) -> str:
 
 
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
-    "cli.md": commands,
-    "models.md": families,
-    "protocol.md": protocol_versions,
-    "spec.md": spec_keys,
-    "status.md": status_fields,
+    "reference/cli.md": commands,
+    "reference/models.md": families,
+    "internals/protocol.md": protocol_versions,
+    "reference/spec.md": spec_keys,
+    "reference/status.md": status_fields,
 }
 
 if __name__ == "__main__":
     for page in PAGES:
-        (REFERENCE / page).write_text(page_text(page), "utf-8")
+        (DOCS / page).write_text(page_text(page), "utf-8")

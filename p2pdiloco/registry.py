@@ -2,7 +2,7 @@
 
 An entry is "module:name" within this package, or an entry point of an installed one. It is imported
 on first use, so that a spec can be validated without torch. Only a task's definition, which has no
-torch, is imported for that. See docs/how-to/extending.md.
+torch, is imported for that. See docs/internals/extending.md.
 """
 
 import json

@@ -12,7 +12,7 @@ from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.storage.directories import data_directory
 
 ROOT = Path(__file__).parent.parent
-PATTERNS = ("*.md", "docs/**/*.md", "benchmarks/**/*.md")
+PATTERNS = ("*.md", "docs/**/*.md", "changelogs/*.md", "benchmarks/**/*.md")
 PAGES = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
 SOURCE_ROOTS = (ROOT, ROOT / "daemon", ROOT / "bootstrap")
 SOURCE_FOLDERS = ("p2pdiloco", "daemon", "bootstrap", "benchmarks", "examples", "tests")
@@ -77,9 +77,12 @@ def test_pages_that_the_source_cites_exist() -> None:
     assert sorted(each for each in cited if not resolves(ROOT / "README.md", each[0])) == []
 
 
-def test_the_readme_links_to_every_page_of_the_manual() -> None:
-    linked = {link.partition("#")[0] for link in RELATIVE_LINK.findall(prose(ROOT / "README.md"))}
-    assert {str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md")} - linked == set()
+def test_the_index_links_to_every_page_of_the_manual() -> None:
+    index = ROOT / "docs/README.md"
+    links = RELATIVE_LINK.findall(prose(index))
+    linked = {index.parent / link.partition("#")[0] for link in links}
+    assert set(ROOT.glob("docs/**/*.md")) - linked == {index}
+    assert "docs/README.md" in RELATIVE_LINK.findall(prose(ROOT / "README.md"))
 
 
 def test_the_readme_s_command_can_be_pasted_in_a_clone() -> None:
@@ -115,14 +118,14 @@ def test_a_generated_page_is_current_on_any_terminal_and_account(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "37")
     monkeypatch.setenv("HOME", str(tmp_path))
-    stored = (generate.REFERENCE / name).read_text("utf-8")
+    stored = (generate.DOCS / name).read_text("utf-8")
     assert stored == generate.page_text(name), "run `make docs`"
 
 
 def test_every_declared_metric_is_in_the_reference() -> None:
     source = "".join(path.read_text("utf-8") for path in (ROOT / "daemon").rglob("*.py"))
     declared = set(re.findall(r'\bMetric\(\s*"(\w+)"', source))
-    metrics = (generate.REFERENCE / "status.md").read_text("utf-8").partition("## Metrics")[2]
+    metrics = (generate.DOCS / "reference/status.md").read_text("utf-8").partition("## Metrics")[2]
     assert declared
     assert declared - set(re.findall(r"^\| `(\w+)`", metrics, re.MULTILINE)) == set()
 
@@ -134,5 +137,5 @@ def test_troubleshooting_quotes_only_what_the_program_says() -> None:
     parts = [part for quote in re.findall(r'"(.+?)"', page) for part in quote.split(" … ")]
     assert parts
     assert [part for part in parts if part not in source] == []
-    commands = (generate.REFERENCE / "cli.md").read_text("utf-8")
+    commands = (generate.DOCS / "reference/cli.md").read_text("utf-8")
     assert set(FLAG.findall(page)) - set(FLAG.findall(commands)) == set()

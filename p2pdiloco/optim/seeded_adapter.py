@@ -4,7 +4,7 @@ The distributions are peft's. Its values cannot be used, because torch's random 
 between instruction sets, and numpy's distributions may change between releases. Here the bits come
 from BLAKE3, and pass only through integer arithmetic and operations that IEEE 754 defines exactly.
 
-docs/reference/protocol.md specifies the values. Signed runs hold their digests, so they must not
+docs/internals/protocol.md specifies the values. Signed runs hold their digests, so they must not
 change.
 """
 

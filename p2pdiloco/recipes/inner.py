@@ -1,6 +1,6 @@
 """The inner optimizer and learning rates that suit a model's width.
 
-docs/explanation/training.md explains them under "Learning rates".
+docs/internals/training.md explains them under "Learning rates".
 """
 
 from collections.abc import Mapping

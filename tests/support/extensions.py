@@ -1,10 +1,10 @@
-"""The examples of docs/how-to/extending.md, and their package as an installer leaves it."""
+"""The examples of docs/internals/extending.md, and their package as an installer leaves it."""
 
 import re
 import tomllib
 from pathlib import Path
 
-_PAGE = (Path(__file__).parents[2] / "docs/how-to/extending.md").read_text()
+_PAGE = (Path(__file__).parents[2] / "docs/internals/extending.md").read_text()
 
 
 def _blocks(language: str, text: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""A node's data in memory and on disk; see docs/explanation/storage.md.
+"""A node's data in memory and on disk; see docs/internals/storage.md.
 
 `store.py` has the files, which are a log of merges and snapshots for each fragment.
 `lineage_log.py` decides what is written to them and when, within the budget of `write_budget.py`,

@@ -1,4 +1,4 @@
-"""Each example of docs/how-to/extending.md works, from an installed package or in a fork.
+"""Each example of docs/internals/extending.md works, from an installed package or in a fork.
 
 `test_packaged_task.py` has the task.
 """

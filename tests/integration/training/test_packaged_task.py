@@ -1,4 +1,4 @@
-"""The task of docs/how-to/extending.md works from an installed package, in every command."""
+"""The task of docs/internals/extending.md works from an installed package, in every command."""
 
 import json
 import os

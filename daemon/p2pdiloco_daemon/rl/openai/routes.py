@@ -1,9 +1,9 @@
 """Serves the model in training through OpenAI's API.
 
-It has completions, chats and the list of models. docs/how-to/serving.md lists the parameters and
-the extensions. `Completions` answers with this node's rollout worker, the child process that
-generates text. The bootstrap peer has no worker, so `forward` passes its requests to the node on
-the same machine.
+It has completions, chats and the list of models. docs/reference/openai-api.md lists the
+parameters and the extensions. `Completions` answers with this node's rollout worker, the child
+process that generates text. The bootstrap peer has no worker, so `forward` passes its requests to
+the node on the same machine.
 
     200    the answer, or with `stream` a stream of server-sent events, ended by `[DONE]`
     400    invalid request     413   too large     415   not JSON
