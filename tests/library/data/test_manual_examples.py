@@ -193,6 +193,13 @@ def test_the_rules_leave_their_examples_to_the_page_that_is_tested() -> None:
     assert examples_in("reference/data.md") == examples_in("how-to/vision.md") == []
 
 
+def test_the_example_in_the_guide_to_data_is_read(tmp_path: Path) -> None:
+    [(_, content)] = examples_in("how-to/prepare-data.md")
+    path = tmp_path / "chats.jsonl"
+    path.write_text(content, "utf-8")
+    assert transcript_of(path) == "user: Where is my card?\nassistant: [It is on its way.]"
+
+
 @pytest.mark.parametrize(("ending", "content"), examples_in("how-to/dpo.md"))
 def test_an_example_in_the_guide_to_dpo_is_read(tmp_path: Path, ending: str, content: str) -> None:
     path = tmp_path / f"a.{ending}"
