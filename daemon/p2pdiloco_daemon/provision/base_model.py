@@ -11,7 +11,7 @@ from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import listed
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_daemon.provision.hub_files import HubFetcher, is_weights, matching, name_of
-from p2pdiloco_daemon.provision.peers import PeerFetcher
+from p2pdiloco_daemon.provision.peers import RELAYED_BASE_BYTES_MAX, PeerFetcher
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.provision.store import FileStore
 
@@ -79,6 +79,13 @@ class BaseFetcher:
         """Reports the source of the base model, if this file holds weights."""
         if is_weights(file):
             self._report.set_base_source(source)
+
+
+def bulk_files(spec: RunSpec) -> list[RunFile]:
+    """Returns the files that must not pass a free relay: the weights of a large base model."""
+    weights = list(filter(is_weights, listed(spec, "base/")))
+    is_large = sum(file.num_bytes for file in weights) > RELAYED_BASE_BYTES_MAX
+    return weights if is_large else []
 
 
 def _why_log_in(num_bytes: int) -> str:

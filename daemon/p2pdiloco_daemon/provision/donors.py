@@ -40,7 +40,7 @@ class Donors:
         find_members: Callable[[], Awaitable[Sequence[str]]],
         may_send_bulk: Callable[[str], bool] = lambda _peer: True,
     ) -> None:
-        self._may_send_bulk = may_send_bulk
+        self.may_send_bulk = may_send_bulk
         self.bootstrap_peers = bootstrap_peers
         self._exchange = exchange
         self._find_members = find_members
@@ -69,14 +69,6 @@ class Donors:
         """Returns the bootstrap peers, then a sample of the members."""
         await self._renew_sample()
         return sorted(self._sample, key=lambda peer: peer not in self.bootstrap_peers)
-
-    def may_send(self, peer: str, file: RunFile) -> bool:
-        """Returns whether the file may be fetched from this peer.
-
-        The weights of a base model take gigabytes, so they must never pass through a free relay.
-        """
-        is_base = file.name.startswith("base/") and file.name.endswith(".safetensors")
-        return not is_base or self._may_send_bulk(peer)
 
     def why_none(self, file: RunFile) -> str:
         """Returns in words why no donor was found for the file."""

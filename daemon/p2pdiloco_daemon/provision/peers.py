@@ -6,7 +6,7 @@ fetched again from one donor at a time, which reveals who sends wrong bytes.
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.display import short_id
@@ -27,11 +27,11 @@ ATTEMPTS_MAX = 3
 """The attempts in one `fetch`. The first uses all donors, and each later one a single donor. The
 next `fetch` continues with the donors that are left."""
 
-ONLY_BY_FREE_RELAY = (
-    "the peers that have it are reached only through a free relay, which is not meant for a base "
-    "model. Copy the model to this machine and join with --base FOLDER, or ask the owner to add a "
-    "relay with `p2pdiloco relay INVITE`"
-)
+RELAYED_BASE_BYTES_MAX = 32_000_000
+"""The largest base model, over all its files of weights, that is fetched through a free relay.
+
+It equals about a minute of the traffic that a relayed member may plan while it trains.
+"""
 
 logger = logging.getLogger(__name__)
 
@@ -43,16 +43,38 @@ class Unavailable(Exception):
         super().__init__(f"Cannot get {file.name}: {reason}.")
 
 
+class TooLargeForRelay(Unavailable):
+    """A large base model is held only by peers that are reached through a free relay."""
+
+    def __init__(self, file: RunFile) -> None:
+        super().__init__(
+            file,
+            "the peers that have it are reached only through a free relay, which is not used for "
+            f"a base model of more than {RELAYED_BASE_BYTES_MAX // 10**6} MB. Copy the model to "
+            "this machine and join with --base FOLDER, or ask the owner to add a relay with "
+            "`p2pdiloco relay INVITE`",
+        )
+
+
 class PeerFetcher:
-    """Fetches the run's files from peers into the store, one file at a time."""
+    """Fetches the run's files from peers into the store, one file at a time.
+
+    The `bulk_files` are never fetched through a free relay.
+    """
 
     def __init__(
-        self, exchange: Exchange, donors: Donors, store: FileStore, report: ProvisionReport
+        self,
+        exchange: Exchange,
+        donors: Donors,
+        store: FileStore,
+        report: ProvisionReport,
+        bulk_files: Container[RunFile],
     ) -> None:
         self.donors = donors
         self._exchange = exchange
         self._store = store
         self._report = report
+        self._bulk_files = bulk_files
         self._arrived_corrupt: set[RunFile] = set()
 
     async def fetch(self, file: RunFile) -> None:
@@ -102,12 +124,15 @@ class PeerFetcher:
         donors = await self.donors.of(file, patient=is_suspect)
         if not donors:
             raise Unavailable(file, self.donors.why_none(file))
-        donors = [donor for donor in donors if self.donors.may_send(donor, file)]
+        donors = [donor for donor in donors if self._may_send(donor, file)]
         if not donors:
-            raise Unavailable(file, ONLY_BY_FREE_RELAY)
+            raise TooLargeForRelay(file)
         if is_suspect:
             return [max(donors, key=lambda d: (d in sources, d in self.donors.bootstrap_peers))]
         return donors
+
+    def _may_send(self, donor: str, file: RunFile) -> bool:
+        return file not in self._bulk_files or self.donors.may_send_bulk(donor)
 
     async def _fetch_segment(
         self, file: RunFile, start: int, donors: Sequence[str], progress: Progress
@@ -122,7 +147,7 @@ class PeerFetcher:
         async def fetch(
             donor: str, at: int, place: memoryview, alive: Callable[[int], None]
         ) -> None:
-            if not self.donors.may_send(donor, file):
+            if not self._may_send(donor, file):
                 raise ConnectionError("its path now leads through a free relay")
             chunk = Chunk(path, start + at, file.num_bytes, place, ANSWER_S, alive)
             await self._exchange.fetch_chunk(donor, chunk)

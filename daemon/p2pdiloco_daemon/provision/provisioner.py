@@ -11,7 +11,7 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, 
 from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.provision.base_model import BaseFetcher
+from p2pdiloco_daemon.provision.base_model import BaseFetcher, bulk_files
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.first_states import FirstStates
 from p2pdiloco_daemon.provision.own_data import own_paths, tokenize
@@ -56,7 +56,7 @@ class Provisioner:
         self._reads_data = not options.attaches
         self._is_own = self._reads_data and spec.data.source == "own"
         self.store = FileStore(self._files.root, report)
-        self._peers = PeerFetcher(exchange, donors, self.store, report)
+        self._peers = PeerFetcher(exchange, donors, self.store, report, bulk_files(spec))
         self._exchange = exchange
         self.shards: ShardKeeper | None = None
         reads_shards = self._reads_data and not self._is_own

@@ -18,13 +18,15 @@ logger = logging.getLogger(__name__)
 class ProvisionReport:
     """The state of provisioning, as the log, the terminal and the status page show it.
 
-    It may name the member's own files, so nothing in it is ever sent to a peer.
+    It may name the member's own files, so none of its text is ever sent to a peer.
     """
 
     def __init__(self) -> None:
         self.files = view.Files()
         self.lacks_room = False
         """Whether a full disk is the cause of the problem in `files`."""
+        self.error_type: type[Exception] | None = None
+        """The type of the error behind the problem in `files`."""
         self.stage: tuple[Cause, str] | None = None
         """The cause and headline of the current stage of provisioning, if one is under way."""
         self._meters: dict[Meter, bool] = {}
@@ -34,6 +36,11 @@ class ProvisionReport:
     def is_receiving(self) -> bool:
         """Whether any file or state is arriving over the network now."""
         return any(is_transfer and m.bytes_per_s for m, is_transfer in self._meters.items())
+
+    @property
+    def download(self) -> Meter | None:
+        """The meter of the oldest transfer that is under way."""
+        return next((meter for meter, is_transfer in self._meters.items() if is_transfer), None)
 
     @contextmanager
     def in_stage(self, cause: Cause, headline: str) -> Iterator[None]:
@@ -61,6 +68,7 @@ class ProvisionReport:
     def set_problem(self, problem: str | None, cause: Exception | None = None) -> None:
         """Sets the problem that holds up provisioning, or clears it. A new problem is logged."""
         self.lacks_room = is_disk_full(cause)
+        self.error_type = type(cause) if cause else None
         if problem and problem != self.files.problem:
             logger.warning("%s", problem, extra={REPORTED_CAUSE: Cause.FILE_UNAVAILABLE.name})
         self.files = replace(self.files, problem=problem)

@@ -25,7 +25,7 @@ from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_bo
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.provision import donors, hub_files, peers, provisioner, shards
+from p2pdiloco_daemon.provision import base_model, donors, hub_files, peers, provisioner, shards
 from p2pdiloco_daemon.provision.report import ProvisionReport
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(180)]
@@ -82,6 +82,7 @@ class Swarm:
         self.report = ProvisionReport()
         self.offers: dict[str, dict[str, Path]] = {"first": {}}
         self.traffic: dict[str, Traffic] = {}
+        self.relayed: set[str] = set()
 
     def offer(self, donor: str, names: Iterable[str] = CONTENT, *, wrong: bool = False) -> None:
         for name in names:
@@ -106,7 +107,12 @@ class Swarm:
                 urls[donor] = await stack.enter_async_context(serving_on_tcp(app))
             session = await stack.enter_async_context(aiohttp.ClientSession())
             exchange = Exchange(session, Traffic(), lambda peer, path: URL(urls[peer] + path))
-            found = donors.Donors(exchange, ["first"], lambda: asyncio.sleep(0, list(urls)))
+            found = donors.Donors(
+                exchange,
+                ["first"],
+                lambda: asyncio.sleep(0, list(urls)),
+                lambda peer: peer not in self.relayed,
+            )
             yield provisioner.Provisioner(
                 self.spec, self.options, "me", exchange, found, self.report
             )
@@ -144,6 +150,44 @@ def test_the_first_step_needs_one_training_shard(swarm: Swarm) -> None:
     assert swarm.holds(WEIGHTS, *SMALL, SHARDS[FIRST])
     assert shards_in(swarm.files.data) == [FIRST]
     assert swarm.report.files.base_source == "from peers, because HF_HUB_OFFLINE is set"
+
+
+def test_a_small_base_passes_a_free_relay(swarm: Swarm) -> None:
+    swarm.offer("first")
+    swarm.relayed.add("first")
+    asyncio.run(swarm.join())
+    assert swarm.holds(WEIGHTS)
+
+
+def test_a_large_base_waits_for_a_direct_path(
+    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(base_model, "RELAYED_BASE_BYTES_MAX", len(CONTENT[WEIGHTS]) - 1)
+    swarm.offer("first")
+    swarm.relayed.add("first")
+
+    def connect_directly() -> None:
+        assert swarm.report.error_type is peers.TooLargeForRelay
+        assert swarm.sent("first") < len(CONTENT[WEIGHTS])
+        swarm.relayed.clear()
+
+    asyncio.run(swarm.join_despite("--base FOLDER", connect_directly))
+    assert swarm.holds(WEIGHTS) and swarm.report.error_type is None
+
+
+@pytest.mark.parametrize(("num_files", "num_bulk"), [(2, 0), (3, 3)])
+def test_the_relays_budget_covers_all_files_of_a_base_together(
+    num_files: int, num_bulk: int
+) -> None:
+    assert SPEC.genesis and SPEC.manifest
+    half = peers.RELAYED_BASE_BYTES_MAX // 2
+    files = tuple(
+        specs.RunFile(name=f"base/{n}.safetensors", num_bytes=half, sha256="0" * 64)
+        for n in range(num_files)
+    )
+    manifest = SPEC.manifest.model_copy(update={"files": files})
+    genesis = SPEC.genesis.model_copy(update={"manifest": manifest})
+    assert len(base_model.bulk_files(SPEC.model_copy(update={"genesis": genesis}))) == num_bulk
 
 
 def test_enough_members_spare_the_bootstrap_peer(swarm: Swarm) -> None:
