@@ -25,15 +25,15 @@ from p2pdiloco_bootstrap.libp2p.p2pd_errors import reasons_of
 
 log = logging.getLogger(__name__)
 
-RETRY_S = (2.0, 60.0)
-"""The first and the longest pause between refreshes.
+RETRY_S = (2.0, 10.0)
+"""The first and the longest pause after a failed refresh.
 
-The pause doubles after a failure, is the longest after a success, and is reset when a bootstrap
-peer is lost.
+The pause doubles, and is reset when a bootstrap peer is lost. It stays short, so that a peer that
+returns is found soon. The tunnel decides by itself how many of these dials reach the relays.
 """
 
-ALONE_RETRY_S_MAX = 10.0
-"""The longest pause while no peer at all is connected."""
+REFRESH_S = 60.0
+"""The pause after a successful refresh, unless no peer at all is connected."""
 
 POLL_S = 2.0
 """The interval between checks for a lost bootstrap peer, each a query to p2pd of 1 ms."""
@@ -108,13 +108,11 @@ class Neighbours:
         while True:
             lost = await self._wait_for_disconnect(pause)
             if await self.refresh():
-                pause = longest
+                pause = longest if self._alone else REFRESH_S
             elif lost:
                 pause = RETRY_S[0]
             else:
                 pause = min(2 * pause, longest)
-            if self._alone:
-                pause = min(pause, ALONE_RETRY_S_MAX)
 
     async def _wait_for_disconnect(self, timeout_s: float) -> bool:
         """Waits for `timeout_s`, or returns True as soon as a peer is lost or a relay is new."""

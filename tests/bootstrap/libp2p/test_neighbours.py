@@ -6,7 +6,7 @@ from typing import Any
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
-from p2pdiloco_bootstrap.libp2p.neighbours import ALONE_RETRY_S_MAX, POLL_S, RETRY_S, Neighbours
+from p2pdiloco_bootstrap.libp2p.neighbours import POLL_S, RETRY_S, Neighbours
 from p2pdiloco_bootstrap.membership.identity import Identity
 
 FIRST, OTHER = Identity.generate().peer_id, Identity.generate().peer_id
@@ -48,17 +48,17 @@ class Hosted(P2pdClient):
         return [round(b - a) for a, b in zip(self.dialed_at, self.dialed_at[1:], strict=False)]
 
 
-def test_a_bootstrap_peer_that_is_down_is_dialed_less_and_less_often() -> None:
+def test_a_bootstrap_peer_that_is_down_is_dialed_every_ten_seconds_in_the_end() -> None:
     host = Hosted()
     host.peers = {OTHER}
-    run_virtual(host.maintain(300))
-    assert host.pauses() == [4, 8, 16, 32, 60, 60, 60]
+    run_virtual(host.maintain(60))
+    assert host.pauses() == [4, 8, 10, 10, 10, 10]
 
 
 def test_a_host_that_is_alone_keeps_dialing() -> None:
     host = Hosted()
     run_virtual(host.maintain(60))
-    assert max(host.pauses()) == ALONE_RETRY_S_MAX
+    assert max(host.pauses()) == RETRY_S[1]
     assert len(host.pauses()) >= 5
 
 
