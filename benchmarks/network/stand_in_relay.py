@@ -1,44 +1,70 @@
-"""Stands in for iroh's public relays, inside a lab.
+"""Stands in for iroh's four public relays, inside a lab.
 
-It is the product's relay server on plain HTTP, open to anybody. iroh trusts no certificate that a
-lab could make, so a mirror takes the place of the real relays' address discovery.
+Each is the product's relay server on a port of one host, on plain HTTP and open to anybody. iroh
+trusts no certificate that a lab could make, so a mirror takes the place of the real relays' address
+discovery. A relay answers the pings of every fourth subnet sooner, so homes have different nearest
+relays.
 """
 
 import asyncio
-import json
 import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from enum import Enum
 from typing import TYPE_CHECKING
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from benchmarks.lab import Host
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.tunnel.relay_server import RelayServer
+from p2pdiloco_bootstrap.tunnel.relay_server import Outbox, RelayServer
 
 if TYPE_CHECKING:
     import iroh
 
 PORT = 3340
+"""The TCP port of the first relay, which the others follow, and the UDP port of the mirror."""
+NUM_RELAYS = 4
+FARTHER_S = 0.08
+"""A ping takes this much longer at the relays that are not the nearest."""
 MIRROR = Identity.from_secret(bytes(range(32)))
 """The key is fixed, so that the relay keeps its URL over a restart."""
+
+_FILTER = """
+table inet relay{port} {{ chain input {{ type filter hook input priority 0; }}; }}
+flush chain inet relay{port} input
+add rule inet relay{port} input iifname eth0 tcp dport {port} {verdict}
+"""
 
 _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
+class Fault(Enum):
+    """A way in which one relay fails. Unless it has vanished, it still answers pings."""
+
+    NONE = "none"
+    REFUSES = "refuses"
+    HANGS = "hangs"
+    DROPS_DATAGRAMS = "drops-datagrams"
+    VANISHES = "vanishes"
+
+
 class StandInRelay:
-    """The relay's process on a public host of a lab."""
+    """The relays' process on a public host of a lab."""
 
     def __init__(self, host: Host) -> None:
         self.host = host
         self.url = f"http://{host.address}:{PORT}/#{MIRROR.peer_id}"
+        """The first relay, for a run with only one."""
+        others = (f"http://{host.address}:{PORT + number}/" for number in range(1, NUM_RELAYS))
+        self.urls = (self.url, *others)
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Returns once the relay listens."""
+        """Returns once the relays listen."""
         command = [*self.host.prefix, sys.executable, "-m", __name__]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self._process.stdout
@@ -50,12 +76,24 @@ class StandInRelay:
             self._process.communicate()
             self._process = None
 
-    def carried_bytes(self) -> int:
-        """Returns the bytes that the relay has passed on since its start."""
+    def nearest_to(self, host: Host) -> str:
+        return self.urls[_nearest_to(host.address)]
 
-        def ask() -> int:
-            with _DIRECT.open(f"http://127.0.0.1:{PORT}/carried", timeout=60) as response:
-                return int(json.load(response))
+    def set_fault(self, url: str, fault: Fault) -> None:
+        """Makes one relay fail from now on, or with `Fault.NONE` work again."""
+        port = PORT + self.urls.index(url)
+        rules = _FILTER.format(port=port, verdict="drop" if fault is Fault.VANISHES else "accept")
+        subprocess.run([*self.host.prefix, "nft", "-f", "-"], input=rules.encode(), check=True)
+        self._ask(port, f"fault/{fault.value}")
+
+    def carried_bytes(self) -> int:
+        """Returns the bytes that the relays have passed on since their start."""
+        return sum(int(self._ask(PORT + number, "carried")) for number in range(NUM_RELAYS))
+
+    def _ask(self, port: int, path: str) -> bytes:
+        def ask() -> bytes:
+            with _DIRECT.open(f"http://127.0.0.1:{port}/{path}", timeout=60) as response:
+                return bytes(response.read())
 
         return self.host.call(ask)
 
@@ -70,17 +108,54 @@ def running_stand_in(host: Host) -> Iterator[StandInRelay]:
         relay.kill()
 
 
+class _FallibleRelay(RelayServer):
+    """One of the relays, with routes by which the lab controls it."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__(admits=lambda _peer: True)
+        self._number = number
+        self._fault = Fault.NONE
+
+    def application(self) -> web.Application:
+        app = super().application()
+        app.middlewares.append(self._delay_or_fail)
+        app.router.add_get("/carried", self._tell_carried)
+        app.router.add_get("/fault/{name}", self._set_fault)
+        return app
+
+    @web.middleware
+    async def _delay_or_fail(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.path == "/ping" and _nearest_to(request.remote or "") != self._number:
+            await asyncio.sleep(FARTHER_S)
+        if request.path == "/relay" and self._fault is Fault.REFUSES:
+            raise web.HTTPServiceUnavailable()
+        if request.path == "/relay" and self._fault is Fault.HANGS:
+            await asyncio.Event().wait()
+        return await handler(request)
+
+    def _route(self, frame: bytes, sender: bytes, senders_outbox: Outbox) -> None:
+        is_ping = len(frame) < len(sender)  # A datagram begins with a key.
+        if self._fault is Fault.NONE or (self._fault is Fault.DROPS_DATAGRAMS and is_ping):
+            super()._route(frame, sender, senders_outbox)
+
+    async def _tell_carried(self, _request: web.Request) -> web.Response:
+        return web.json_response(self.carried_bytes)
+
+    async def _set_fault(self, request: web.Request) -> web.Response:
+        self._fault = Fault(request.match_info["name"])
+        return web.Response()
+
+
+def _nearest_to(address: str) -> int:
+    return int(address.split(".")[2]) % NUM_RELAYS
+
+
 async def _serve() -> None:
-    server = RelayServer(admits=lambda _peer: True)
-
-    async def tell_carried(_request: web.Request) -> web.Response:
-        return web.json_response(server.carried_bytes)
-
-    app = server.application()
-    app.router.add_get("/carried", tell_carried)
-    runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
-    await runner.setup()
-    await web.TCPSite(runner, "0.0.0.0", PORT).start()
+    for number in range(NUM_RELAYS):
+        app = _FallibleRelay(number).application()
+        runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
+        await runner.setup()
+        await web.TCPSite(runner, "0.0.0.0", PORT + number).start()
     async with asyncio.TaskGroup() as tasks:
         mirroring = tasks.create_task(_mirror())
         await asyncio.to_thread(sys.stdin.read)
