@@ -47,6 +47,7 @@ async def report_uplink_capacity(
     now = asyncio.get_running_loop().time
     is_observer = state.config.is_observer
     uplink = Uplink(distances=traffic.uplink.distances) if is_observer else traffic.uplink
+    uplink.allow(traffic.uplink.allowed)
     measured_mb_s = 0.0
     share_mb_s = inf
     behind_limiting_relay: set[str] = set()
@@ -85,6 +86,7 @@ async def report_uplink_capacity(
         tasks.create_task(_follow_distances(state, uplink, network), name="distances")
         while True:
             await asyncio.sleep(USAGE_PERIOD_S)
+            uplink.allow(traffic.uplink.allowed)  # An observer's own `Uplink` follows the cap too.
             host = network.host
             if not host:
                 continue
@@ -161,11 +163,15 @@ async def report_uplink_usage(shell: NodeShell, traffic: Traffic, network: Netwo
     state = shell.node.state
     uplink = traffic.uplink
     peak_mb_s = 0.0
+
+    def sent_bytes() -> int:
+        return uplink.sent_bytes + traffic.up["message"]
+
     while True:
-        sent_before = uplink.sent_bytes
+        sent_before = sent_bytes()
         distance = uplink.distances.farthest
         await asyncio.sleep(USAGE_PERIOD_S)
-        rate_mb_s = (uplink.sent_bytes - sent_before) / USAGE_PERIOD_S / 1e6
+        rate_mb_s = (sent_bytes() - sent_before) / USAGE_PERIOD_S / 1e6
         carried_mb_s = (uplink.carried or 0.0) / 1e6
         peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * peak_mb_s)
         _update_distances(state, uplink, network)
