@@ -52,7 +52,7 @@ source = "files"
 paths = ["{inputs}/chats.jsonl"]
 sequence_length = 64
 [end]
-epochs = 10.0
+epochs = {epochs}
 """
 STAGES = {
     "snapshot": ("move_out", "rebased"),
@@ -206,7 +206,7 @@ def main() -> None:
         for num_members in options.members:
             for code in options.code:
                 defaults = DEFAULTS if code == TODAY else defaults_of(code)
-                draft = DRAFT.format(inputs=inputs, defaults=defaults)
+                draft = DRAFT.format(inputs=inputs, defaults=defaults, epochs=10.0)
                 spec, figures = measure(draft, launchers[code], num_members, options)
                 arms[f"{num_members} members, {code}"] = figures
                 print(f"{num_members} members, {code}: {_column(figures)}", flush=True)
