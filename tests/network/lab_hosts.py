@@ -22,6 +22,7 @@ from p2pdiloco_bootstrap.libp2p import p2pd as p2pd_module
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
+from p2pdiloco_bootstrap.libp2p.local_networks import LocalNetworks
 from p2pdiloco_bootstrap.libp2p.serving import new_application
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_bootstrap.tunnel import supervisor
@@ -50,6 +51,8 @@ def put_p2pd_into_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "_spawn", lambda: spawn_tunnel(_machine.get().prefix))
     look = interfaces.local_interfaces
     monkeypatch.setattr(interfaces, "local_interfaces", lambda: _machine.get().call(look))
+    read = LocalNetworks.read
+    monkeypatch.setattr(LocalNetworks, "read", lambda: _machine.get().call(read))
     listen = meeting_points._local_port
     monkeypatch.setattr(meeting_points, "_local_port", lambda: _machine.get().call(listen))
     ask = tcp_meter._open_netlink

@@ -15,7 +15,13 @@ from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.errors import PeerError
 from p2pdiloco_bootstrap.http import probe_route
 from p2pdiloco_bootstrap.http.peer_api import STEPS_HEADER, TOKENS_HEADER, contribution_path
-from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_body, serving_on_tcp
+from p2pdiloco_bootstrap.libp2p.serving import (
+    PLAIN_TCP,
+    Traffic,
+    new_application,
+    send_body,
+    serving_on_tcp,
+)
 from p2pdiloco_daemon.peers.capacity import measure_capacity
 from p2pdiloco_daemon.peers.client import Exchange, Refused
 
@@ -122,3 +128,23 @@ def test_a_busy_donor_still_delivers_its_contribution_and_its_state() -> None:
             assert await exchange.get("ann", "/v1/state", len(body)) == body
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("distance", Distance)
+def test_only_bodies_that_cross_the_uplink_are_charged_to_it(distance: Distance) -> None:
+    traffic = Traffic()
+    peers = {PLAIN_TCP: distance, "friend": Distance.INTERNET}
+    traffic.uplink.distances.update(peers, peers)
+    body = bytes(1000)
+
+    async def state(request: web.Request) -> web.StreamResponse:
+        return await send_body(request, body, "state", traffic)
+
+    async def main() -> None:
+        app = new_application(1000)
+        app.router.add_get("/v1/state", state)
+        async with client_of(app) as exchange:
+            assert await exchange.get("ann", "/v1/state", len(body)) == body
+
+    asyncio.run(main())
+    assert traffic.uplink.sent_bytes == (len(body) if distance is Distance.INTERNET else 0)

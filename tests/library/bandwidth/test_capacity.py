@@ -95,6 +95,33 @@ def test_a_link_that_keeps_changing_stays_within_the_budget() -> None:
     assert sent < 1.1 * BUDGET_PER_S * (CREDIT_S + link.now)
 
 
+def unsteady_hour(link: Link, messages_queue: bool) -> int:
+    """Returns the bytes of an hour's probes on a link whose rate changes every ten seconds."""
+    sent = 0
+    while link.now < HOUR:
+        link.rate = link.rng.uniform(10, 100) * MBIT
+        sent += link.run(10, messages_queue)
+    return sent
+
+
+@pytest.mark.parametrize(("messages_queue", "credit_mb"), [(False, 16), (True, 32)])
+def test_probes_keep_the_stated_budget(messages_queue: bool, credit_mb: int) -> None:
+    hour_mb = 4
+    measurement_mb = 13
+    assert unsteady_hour(Link(20), messages_queue) < 1e6 * (credit_mb + hour_mb + measurement_mb)
+
+
+def test_a_restart_gets_one_measurement_and_only_bodies_earn_more() -> None:
+    link = Link(20)
+    unsteady_hour(link, messages_queue=True)
+    link.meter = link.meter.restarted()
+    link.run(12)
+    assert link.meter.estimate
+    assert not link.run(600)
+    link.meter.bodies_sent(2 * 10**9)
+    assert link.run(10)
+
+
 def test_failed_probes_keep_the_estimate() -> None:
     link = Link(5)
     link.run(10)
