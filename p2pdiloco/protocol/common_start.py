@@ -5,10 +5,13 @@ member can therefore start a run early, as it could by training alone, but canno
 """
 
 from collections.abc import Sequence
+from itertools import islice
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import PauseLearner
-from p2pdiloco.protocol.membership import MEMBERS_MAX, Member
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.state import CoreState
 
 NAMES_SHOWN = 6
@@ -68,15 +71,18 @@ class CommonStart:
             return ""
         known = node.membership.members.values()
         heard = [(m, m.heartbeat) for m in known if m.heartbeat and not m.heartbeat.is_observer]
-        ready = node.is_loaded + sum(h.is_loaded for m, h in heard if m.alive(node.now))
-        loading = [self._name(m) for m, h in heard if m.alive(node.now) and not h.is_loaded]
-        away = [self._name(m) for m, _ in heard if not m.alive(node.now)]
+        loaded = {m.peer for m, h in heard if m.alive(node.now) and h.is_loaded}
+        loading = {m.peer: "still loading" for m, _ in heard if m.alive(node.now)}
+        away = {m.peer: "offline" for m, _ in heard if not m.alive(node.now)}
+        names_by_stage: dict[str, list[str]] = {}
+        for peer, stage in {**loading, **away, **self.invites.stages}.items():
+            if peer not in loaded:
+                names_by_stage.setdefault(stage, []).append(self._name(peer))
+        ready = node.is_loaded + len(loaded)
         parts = [f"{ready} of {num} members {'is' if ready == 1 else 'are'} ready"]
-        if loading:
-            parts.append(f"{_names_with_verb(loading)} still loading")
-        if away:
-            parts.append(f"{_names_with_verb(away)} offline")
-        missing = num - ready - len(loading) - len(away)
+        for stage, names in islice(names_by_stage.items(), NAMES_SHOWN):
+            parts.append(f"{_names_with_verb(names)} {stage}")
+        missing = num - ready - sum(map(len, names_by_stage.values()))
         if missing > 0:
             parts.append(f"{missing} {'has' if missing == 1 else 'have'} not joined yet")
         unused = self.invites.unused
@@ -86,8 +92,9 @@ class CommonStart:
         remedy = " `p2pdiloco start` starts without them." if node.config.is_observer else ""
         return f"Waiting to start: {'; '.join(parts)}.{remedy}"
 
-    def _name(self, member: Member) -> str:
-        return self.invites.names.get(member.peer) or member.name
+    def _name(self, peer: PeerId) -> str:
+        member = self._node.membership.members.get(peer)
+        return self.invites.names.get(peer) or (member.name if member else short_id(peer))
 
 
 def _names_with_verb(names: Sequence[str]) -> str:

@@ -283,6 +283,8 @@ class InvitesListed:
 
     names: Mapping[PeerId, str] = field(default_factory=dict)
     unused: tuple[str, ...] = ()
+    stages: Mapping[PeerId, str] = field(default_factory=dict)
+    """What each member is doing, such as "preparing data", even before its first heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)

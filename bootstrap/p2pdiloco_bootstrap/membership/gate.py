@@ -127,6 +127,11 @@ class Gate:
         self.refusals: Counter[str] = Counter()
         """The number of refused requests, by reason."""
         self.refusals_by_peer: Counter[str] = Counter()
+        self.refused_invites: dict[str, tuple[str, Refusal]] = {}
+        """The last peer that was refused with each invite, and why.
+
+        Only invites that the owner has signed get here, so strangers cannot fill it.
+        """
         self.complaint: str | None = None
         """Why a member refused us in the last handshake, if it did."""
         self.on_orders: Callable[[Sequence[Order]], None] = self._add_orders
@@ -212,6 +217,7 @@ class Gate:
             return error.refusal, Verdict(error.refusal.value)
         refusal = self.refusal_of(certificate)
         if refusal:
+            self.refused_invites[certificate.invite] = peer, refusal
             order = self._orders.revocation_of(peer, certificate.invite)
             return refusal, Verdict(refusal.value, orders=(order,) if order else ())
         self.certificates[peer] = certificate

@@ -31,6 +31,7 @@ from p2pdiloco_daemon.bootstrap_peer.evaluation_warnings import evaluation_warni
 from p2pdiloco_daemon.bootstrap_peer.invite_addresses import InviteAddresses
 from p2pdiloco_daemon.bootstrap_peer.linger import linger
 from p2pdiloco_daemon.bootstrap_peer.member_registry import MemberRegistry
+from p2pdiloco_daemon.bootstrap_peer.member_stages import MemberStages
 from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.bootstrap_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.bootstrap_peer.observer import Observer, running_observer
@@ -199,6 +200,7 @@ async def _bootstrap_peer(
             traffic=status.traffic,
             status=status,
             registry=registry,
+            stages=MemberStages(registry),
             orders=orders if signed.spec.takes_orders else None,
             gate=gate,
         )
@@ -236,6 +238,7 @@ async def _on_the_network(
     genesis = GenesisContent(signed, paths)
     app = observer.application(genesis) if observer else exchange_application(genesis, peer.traffic)
     add_files(app, options.files, peer.traffic)
+    peer.stages.add_route(app)
     async with host.serving(app), asyncio.TaskGroup() as tasks:
         peer.registry.update_run(peer=host.peer_id, page_url=peer.status.page_url)
         tasks.create_task(addresses.keep(host), name="invite addresses")

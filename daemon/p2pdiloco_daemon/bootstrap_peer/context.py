@@ -9,6 +9,7 @@ from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
 from p2pdiloco_daemon.bootstrap_peer.member_registry import MemberRegistry
+from p2pdiloco_daemon.bootstrap_peer.member_stages import MemberStages
 from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, OwnerFiles
 from p2pdiloco_daemon.bootstrap_peer.relay_choice import RelayChoice
 from p2pdiloco_daemon.node.assembly import PeerContext
@@ -83,3 +84,4 @@ class BootstrapPeer(PeerContext):
 
     options: BootstrapPeerOptions
     registry: MemberRegistry
+    stages: MemberStages

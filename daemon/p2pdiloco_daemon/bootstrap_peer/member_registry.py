@@ -10,6 +10,7 @@ from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.protocol.state import Condition, CoreState
 from p2pdiloco_bootstrap.membership.addresses import is_public, is_relayed
+from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_daemon.bootstrap_peer.member_label import label_of
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile
@@ -53,6 +54,14 @@ class MemberRegistry:
             self.update(peer, invite=invite, invite_name=name, admitted_at=certificate.admitted_at)
         for peer, count in gate.refusals_by_peer.items():
             self.update(peer, requests_refused=self._refused_before.get(peer, 0) + count)
+        refused = (
+            f"{label_of(peer, invite_names.get(invite, ''), '')} has tried to join with "
+            f"{refusal.value}. `p2pdiloco invite` makes a new one."
+            for invite, (peer, refusal) in gate.refused_invites.items()
+            if not (peer in self.entries and self.entries[peer].is_member)
+            and refusal is not Refusal.REVOKED
+        )
+        self.update_run(refused_newcomers=tuple(refused))
 
     def take_addresses(self, members: Iterable[Sequence[str]]) -> None:
         """Records the live members' addresses, public ones first. With none, the old ones stay."""
@@ -136,6 +145,11 @@ class MemberRegistry:
                 tokens_merged=entry.tokens_merged,
                 last_seen_s=entry.last_seen and max(0.0, time.time() - entry.last_seen),
                 is_revoked=orders.revocation_of(entry.peer, entry.invite) is not None,
+                is_joining=entry.is_joining,
+                stage=entry.stage,
+                download=entry.download,
+                obstacle=entry.obstacle,
+                advice=entry.advice,
             )
             for entry in self.entries.values()
             if entry.is_member

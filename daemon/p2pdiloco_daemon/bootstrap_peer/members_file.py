@@ -39,6 +39,16 @@ class MemberEntry(BaseModel, frozen=True):
     """Why the swarm has flagged it as faulty."""
     num_orders: int = 0
     """The number of orders that it held at its last heartbeat."""
+    is_joining: bool = False
+    """Whether the member is connected, but sends no heartbeats yet."""
+    stage: str | None = None
+    """What the member is doing, by its own report. Releases up to 0.6.0 send none."""
+    download: str | None = None
+    """The progress of its current download, in words."""
+    obstacle: str | None = None
+    """What holds it up, by its last report."""
+    advice: str | None = None
+    """What the owner can do about the obstacle."""
 
     @property
     def is_member(self) -> bool:
@@ -76,6 +86,8 @@ class MembersFile(BaseModel, frozen=True):
     Releases up to 0.3.0 do not write this field.
     """
     members: tuple[MemberEntry, ...] = ()
+    refused_newcomers: tuple[str, ...] = ()
+    """A sentence for each expired or revoked invite with which somebody has tried to join."""
 
 
 def read_members(directory: Path) -> MembersFile | None:

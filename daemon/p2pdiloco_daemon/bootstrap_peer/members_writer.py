@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from p2pdiloco.protocol.events import InvitesListed
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco_bootstrap.libp2p.reach import PathKind
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.bootstrap_peer.directory import Outage
 from p2pdiloco_daemon.bootstrap_peer.members_file import WRITE_PERIOD_S, MembersFile, write_members
@@ -53,6 +54,8 @@ class MembersWriter:
         if self._observer:
             await self._observer.update_registry()
             peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_final)
+        paths = peer.network.paths()
+        peer.stages.refresh({each for each in paths if paths[each].kind is not PathKind.NONE})
         peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
         with self._outage:
             await asyncio.to_thread(self._save, peer.registry.file(is_running))
@@ -72,7 +75,12 @@ class MembersWriter:
         ]
         joined = {PeerId(each.peer): names[each.invite] for each in members if each.invite in names}
         unused = [each for each in usable if each.key not in used and each.name != OWNER_INVITE]
-        return InvitesListed(joined, tuple(each.name for each in unused))
+        stages = {
+            PeerId(each.peer): f"{each.stage} ({each.obstacle})" if each.obstacle else each.stage
+            for each in members
+            if each.stage and not (orders and orders.revocation_of(each.peer, each.invite))
+        }
+        return InvitesListed(joined, tuple(each.name for each in unused), stages)
 
     def _save(self, members: MembersFile) -> None:
         with self._saving:  # A write whose caller was cancelled may still be running.

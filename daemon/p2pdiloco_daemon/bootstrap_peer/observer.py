@@ -258,6 +258,9 @@ class Observer:
         assert self.shell.node.state.orders
         return self._peer.registry.accounts(self.shell.node.state.orders)
 
+    def refused_newcomers(self) -> Sequence[str]:
+        return self._peer.registry.run.refused_newcomers
+
     async def _write_curves(self) -> None:
         """Adds the swarm's figures to the TensorBoard curves whenever the merged tokens change."""
         node = self.shell.node

@@ -47,6 +47,7 @@ from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_
 from p2pdiloco_daemon.node.context import NodeContext, bootstrap_peers, find_spec, node_context
 from p2pdiloco_daemon.node.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.node.handover import InheritedFds
+from p2pdiloco_daemon.node.stage_reports import reporting_stages
 from p2pdiloco_daemon.preflight.summary import what_is_trained
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
@@ -96,6 +97,7 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
         async with (
             control.watching(),
             node_context(options, inherited, control, signalled) as context,
+            reporting_stages(context),
         ):
             signed = await _until_stopped(find_spec(context), context.stop)
             if signed:

@@ -60,6 +60,7 @@ class OwnerView(Protocol):
     def invite_name_of(self, peer: PeerId) -> str | None: ...
     def evaluation(self) -> whole_run.Evaluation: ...
     def accounts(self) -> Sequence[whole_run.Account]: ...
+    def refused_newcomers(self) -> Sequence[str]: ...
 
 
 @dataclass
@@ -393,6 +394,7 @@ class Reporter:
             speed_up=self._gain.newest.speed_up if self._gain.newest else None,
             accounts=accounts[: view.MEMBERS_MAX],
             num_accounts=len(accounts),
+            refused_newcomers=owner.refused_newcomers(),
         )
 
     def _invite_name_or_id(self, peer: PeerId) -> str | None:

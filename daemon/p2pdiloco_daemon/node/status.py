@@ -155,7 +155,11 @@ class StatusBuilder:
 
     def has_work(self) -> bool:
         """Returns whether the node trains, prepares to train, or looks for the others to resume."""
-        return not any(each.cause in _IDLE for each in diagnose(self._facts()).findings)
+        return not any(cause in _IDLE for cause in self.causes())
+
+    def causes(self) -> list[Cause]:
+        """Returns the causes of the current findings, which is cheaper than `build`."""
+        return [each.cause for each in diagnose(self._facts()).findings]
 
     def _base(self) -> view.Status:
         """Returns the sections that need no core."""

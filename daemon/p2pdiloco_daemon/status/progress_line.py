@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict
 
 from p2pdiloco.display import printable, rough_duration, short_id
+from p2pdiloco.protocol.names import DEFAULT_INVITE
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.merge_rate import JUMPS_NEEDED
@@ -180,16 +181,22 @@ def line_of(status: Status, own_loss: str = "") -> str:
     if _has_figures(status):
         bar = bar_of(status, own_loss)
         return f"{bar.label}: {bar.figures}, {bar.details}"
-    return "" if status.state is NodeState.FINISHED else printable(status.sentence)
+    if status.state is NodeState.FINISHED:
+        return ""
+    # The sentence of a run that waits for its start names the newcomers itself.
+    is_waiting = any(each.cause is Cause.AWAITING_START for each in status.findings)
+    newcomers = [] if is_waiting else [f"{each}." for each in _newcomers(status)]
+    return " ".join([printable(status.sentence), *newcomers])
 
 
 def bar_of(status: Status, own_loss: str = "") -> LiveBar:
     """Returns the progress bar of a peer that trains, or follows a run in which others do."""
+    members = "; ".join([_members(status), *_newcomers(status)])
     return LiveBar(
         label=", ".join(each.label for each in status.findings if each.cause not in _TOLD_ONCE),
         percent=status.completion.percent if status.completion else None,
         figures=", ".join([*_progress(status), _rate(status)]),
-        details=", ".join(filter(None, (own_loss, *losses_of(status), _members(status)))),
+        details=", ".join(filter(None, (own_loss, *losses_of(status), members))),
     )
 
 
@@ -262,6 +269,17 @@ def _members(status: Status) -> str:
     if len(names) > NAMES_MAX:
         listed += f" and {len(names) - NAMES_MAX} more"
     return f"{plural(len(names), 'member')}: {listed}" if names else "no members"
+
+
+def _newcomers(status: Status) -> Iterator[str]:
+    """Yields the stages of members that send no heartbeats yet. Only the owner knows them."""
+    accounts = status.overview.accounts if status.overview else ()
+    joining = [each for each in accounts if each.is_joining]
+    for each in joining[:NAMES_MAX]:
+        invite_name = None if each.invite_name == DEFAULT_INVITE else each.invite_name
+        words = f"{printable(invite_name or short_id(each.peer))} is {each.stage}"
+        detail = each.obstacle or each.download
+        yield f"{words} ({detail})" if detail else words
 
 
 def _name_of(member: Member, status: Status) -> str:

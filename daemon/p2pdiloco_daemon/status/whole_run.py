@@ -257,7 +257,7 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Account:
-    """The contribution of one member, present or past."""
+    """The contribution and the stage of one member, present or past."""
 
     peer: str
     name: str
@@ -266,6 +266,16 @@ class Account:
     last_seen_s: float | None = None
     """The seconds since the member was last seen."""
     is_revoked: bool = False
+    is_joining: bool = False
+    """Whether the member is connected, but sends no heartbeats yet."""
+    stage: str | None = None
+    """What the member is doing, by its own report. Releases up to 0.6.0 send none."""
+    download: str | None = None
+    """The progress of its current download, in words."""
+    obstacle: str | None = None
+    """What holds it up, by its last report."""
+    advice: str | None = None
+    """What the owner can do about the obstacle."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -307,3 +317,5 @@ class Overview:
     """The members' contributions, sorted by tokens merged, the largest first."""
     num_accounts: int = 0
     """The number of accounts, including those that are not listed."""
+    refused_newcomers: Sequence[str] = ()
+    """A sentence for each expired or revoked invite with which somebody has tried to join."""

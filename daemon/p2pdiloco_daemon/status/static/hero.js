@@ -1,6 +1,10 @@
 // The top of the page: what the node is doing and why, what is wrong, and how far its work is.
 
-import { byId, clean, el, fill, setText, withAttributes } from "./text.js";
+import { byId, clean, el, fill, inviteNames, setText, shortPeer, withAttributes } from "./text.js";
+
+// Further and older obstacles appear only in the list of members.
+const OBSTACLES_MAX = 4;
+const OBSTACLE_SHOWN_S = 3600;
 
 /** Shows a finding of the node, or one of the page's own, as the foremost. */
 export function announce({ cause, label, tone, headline, detail = "", advice = "" }) {
@@ -24,7 +28,7 @@ export function drawHero(status) {
   setText("export-command", command || "");
   fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",
     el("b", "", member.words), el("div", "", remedy(status, member)))));
-  fill(byId("problems"), [...others, ...faults(status)].map(({ tone, headline, detail, advice }) => el("li", tone,
+  fill(byId("problems"), [...others, ...faults(status), ...obstacles(status)].map(({ tone, headline, detail, advice }) => el("li", tone,
     el("b", "", headline), detail ? ` ${detail}` : null, advice ? el("div", "", ...withCode(advice)) : null)));
   drawProgress(status);
 }
@@ -45,6 +49,19 @@ function faults({ tokens, control }) {
     control?.problem && { tone: "warn", headline: "Pause and limits may not outlast a restart.", detail: control.problem },
     tokens && !tokens.adds_up && { tone: "bad", headline: "The token ledger does not add up.", advice: "Please report this as a bug." },
   ].filter(Boolean);
+}
+
+/** What holds up members and newcomers, which only the bootstrap peer knows. */
+function obstacles(status) {
+  const { accounts = [], refused_newcomers: refused = [] } = status.overview ?? {};
+  const names = inviteNames(status);
+  const isRecent = (each) => each.last_seen_s < OBSTACLE_SHOWN_S;
+  const heldUp = accounts.filter((each) => each.obstacle && !each.is_revoked && isRecent(each));
+  return [
+    ...heldUp.map(({ peer, stage, obstacle, advice }) => (
+      { tone: "warn", headline: `${names.get(peer) ?? shortPeer(peer)} is ${stage}:`, detail: `${obstacle}.`, advice })),
+    ...refused.map((advice) => ({ tone: "warn", headline: "A newcomer was refused.", advice })),
+  ].slice(0, OBSTACLES_MAX);
 }
 
 function drawProgress({ progress, completion, state }) {

@@ -85,11 +85,17 @@ function drawMembers(status) {
   const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${invited.get(m.peer) ?? clean(m.name)} ${m.peer}`;
   const sorted = [...status.members].sort((a, b) => (order(a) < order(b) ? -1 : 1));
   const paths = new Map((status.network.paths ?? []).map((path) => [path.peer, path]));
-  const rows = sorted.map((member) =>
-    memberRow(member, invited.get(member.peer), isNamed(status, member.peer), status.run.unit, paths.get(member.peer)));
+  // Only the bootstrap peer has accounts. They also cover members that send no heartbeats yet.
+  const accounts = new Map((status.overview?.accounts ?? []).filter((each) => !each.is_revoked).map((each) => [each.peer, each]));
+  const newcomers = [...accounts.values()]
+    .filter(({ peer, is_joining: isJoining, obstacle }) => (isJoining || obstacle) && !sorted.some((m) => m.peer === peer))
+    .map((account) => ({ ...account, alive: false, has_left: !account.is_joining, last_heard_s: account.last_seen_s }));
+  const listed = [...newcomers, ...sorted];
+  const rows = listed.map((member) => memberRow(
+    member, invited.get(member.peer), isNamed(status, member.peer), status.run.unit, paths.get(member.peer), accounts.get(member.peer)));
   const unlisted = status.num_members - sorted.length;
   if (unlisted > 0) rows.push(el("li", "empty", `and ${count(unlisted)} more`));
-  if (!sorted.some((m) => !m.is_self)) rows.push(el("li", "empty", "Nobody else has been found yet."));
+  if (!listed.some((m) => !m.is_self)) rows.push(el("li", "empty", "Nobody else has been found yet."));
   fill(byId("members"), rows);
 }
 
@@ -99,19 +105,20 @@ function speedOf(member, unit) {
   return member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} target ${unit}s/s`;
 }
 
-function memberRow(member, invited, isFaulty, unit, path) {
-  const [tone, label] = isFaulty ? ["bad", "faulty"] : memberState(member);
+function memberRow(member, invited, isFaulty, unit, path, account) {
+  const [tone, label] = isFaulty ? ["bad", "faulty"] : memberState(member, account);
   const speed = member.alive ? speedOf(member, unit) : "";
   const heard = member.is_self || member.last_heard_s === null ? "" : `heard ${ago(member.last_heard_s)}`;
   const way = path && !member.has_left && clean(path.words, 240);
-  const row = el("li", member.alive ? "" : "away",
+  const row = el("li", member.alive || account?.is_joining ? "" : "away",
     el("span", "name",
       el("bdi", "", invited || clean(member.name) || shortPeer(member.peer)),
       member.is_self && el("span", "tag", "this node"),
       member.is_synchronizer && el("span", "tag accent", "synchronizer")),
     el("span", "right", el("span", `tag ${tone}`, label)),
     el("span", "soft", origin(member, invited, [heard, way].filter(Boolean).join(" · "))),
-    el("span", "right soft", speed));
+    el("span", "right soft", speed),
+    Boolean(account?.stage) && el("span", "stage", [account.stage, account.obstacle ?? account.download].filter(Boolean).join(": ")));
   return withAttributes(row, { title: member.peer });
 }
 
@@ -124,7 +131,8 @@ function origin({ peer, name, invite_name: invite }, invited, more = "") {
   return [...facts, more].filter(Boolean).join(" · ");
 }
 
-function memberState(member) {
+function memberState(member, account) {
+  if (account?.is_joining) return account.obstacle ? ["warn", "stuck"] : ["", "joining"];
   if (!member.alive) return ["", member.has_left ? "away" : "silent"];
   if (!member.ready) return ["warn", "not ready"];
   if (member.versions_behind === null) return ["", "unknown"];

@@ -1,0 +1,134 @@
+"""The report in which a member tells the owner its stage, and any obstacle.
+
+A report holds only names from fixed lists, and numbers. It therefore cannot disclose a member's
+paths, and cannot put a member's words into the owner's terminal.
+"""
+
+from enum import Enum
+from typing import Annotated, Self
+
+from pydantic import BaseModel, Field
+from rich.filesize import decimal
+
+STAGE_PATH = "/v1/stage"
+
+REPORT_BYTES_MAX = 512
+"""The largest report. One with all fields has under 200 bytes."""
+
+REPEAT_S = 60.0
+"""A member repeats an unchanged report this often, to show that it is still current."""
+
+_Bytes = Annotated[int, Field(ge=0, le=2**50)]
+
+
+class MemberStage(Enum):
+    """What a member is doing, in the usual order. `words` complete the sentence "Anna is ..."."""
+
+    words: str
+
+    STARTING = "starting", "starting"
+    FETCHING_FILES = "fetching_files", "fetching the run's files"
+    PREPARING_DATA = "preparing_data", "preparing data"
+    FETCHING_BASE = "fetching_base", "fetching the base model"
+    FETCHING_MODEL = "fetching_model", "fetching the current weights"
+    LOADING = "loading", "loading the model"
+    NO_SCRIPT = "no_script", "waiting for a script"
+    READY = "ready", "ready to start"
+    TRAINING = "training", "training"
+    IDLE = "idle", "not training"
+    FINISHING = "finishing", "finishing"
+    FINISHED = "finished", "finished"
+    PAUSED = "paused", "paused"
+    STOPPED = "stopped", "stopped"
+
+    def __new__(cls, value: str, words: str) -> Self:
+        stage = object.__new__(cls)
+        stage._value_ = value
+        stage.words = words
+        return stage
+
+    @property
+    def precedes_training(self) -> bool:
+        stages = list(MemberStage)
+        return stages.index(self) < stages.index(MemberStage.TRAINING)
+
+    @property
+    def is_last(self) -> bool:
+        """Whether a member may leave the network in this stage, so that no report follows."""
+        return self in (MemberStage.FINISHED, MemberStage.PAUSED, MemberStage.STOPPED)
+
+
+class MemberObstacle(Enum):
+    """What holds a member up, with advice for the owner."""
+
+    words: str
+    advice: str
+
+    RELAYED_BASE = (
+        "relayed_base",
+        "the base model is too large for a free relay, and there is no direct path",
+        (
+            "Give them a copy for `join --base FOLDER`, or run `p2pdiloco relay INVITE` on a "
+            "machine that can be dialed."
+        ),
+    )
+    NO_DONOR = "no_donor", "no peer delivers what it needs"
+    DISK_FULL = (
+        "disk_full",
+        "its disk has too little space",
+        "They can free some, or use another `--dir`.",
+    )
+    DISK_ERROR = "disk_error", "its disk cannot be written"
+    MEMORY = "memory", "its machine has too little free memory for this run"
+    MEMORY_LIMIT = (
+        "memory_limit",
+        "its memory limit is too low for this run",
+        "They can raise it with `p2pdiloco limit --memory SIZE`.",
+    )
+    UNSUPPORTED = (
+        "unsupported",
+        "its installation does not support this run",
+        "They need your version of p2pdiloco, and any extension that the run uses.",
+    )
+    NO_CONSENT = (
+        "no_consent",
+        "its user has not yet agreed to run your code",
+        "The question is in their terminal.",
+    )
+    LEARNER_DEAD = "learner_dead", "its learner has crashed"
+    LEARNER_STUCK = "learner_stuck", "its learner takes no steps"
+    ROLLOUTS_DEAD = "rollouts_dead", "its rollout worker has crashed"
+    ISOLATED = "isolated", "it reaches no other member that trains"
+    SLOW_UPLINK = "slow_uplink", "its uplink is too slow for the rounds"
+    GPU_UNUSED = "gpu_unused", "it uses the CPU, although its machine has a GPU"
+    ERROR = "error", "its node has ended with an error"
+
+    def __new__(
+        cls, value: str, words: str, advice: str = "Their terminal has the details."
+    ) -> Self:
+        obstacle = object.__new__(cls)
+        obstacle._value_ = value
+        obstacle.words = words
+        obstacle.advice = advice
+        return obstacle
+
+
+class DownloadProgress(BaseModel, frozen=True):
+    """The progress of the file or state that a member is fetching."""
+
+    done_bytes: _Bytes
+    total_bytes: _Bytes
+    bytes_per_s: _Bytes
+
+    @property
+    def words(self) -> str:
+        amount = f"{decimal(self.done_bytes)} of {decimal(self.total_bytes)}"
+        return f"{amount} of the current download, at {decimal(self.bytes_per_s)}/s"
+
+
+class StageReport(BaseModel, frozen=True):
+    """The JSON body that a member posts to `STAGE_PATH` of the bootstrap peer."""
+
+    stage: MemberStage
+    obstacle: MemberObstacle | None = None
+    download: DownloadProgress | None = None
