@@ -47,7 +47,6 @@ from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.cli.drafting.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, merge_costs
@@ -55,6 +54,7 @@ from p2pdiloco_daemon.preflight.pace import pace_of
 from p2pdiloco_daemon.preflight.prospects import card_overhead_s, card_step_s
 from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.train.drafting.drafts import data_of, pretrained_draft
 
 OUTPUT = RESULTS / "device_operations"
 CARD = Device(free_bytes=23 * 10**9, fastest="bf16", traits=AMPERE)

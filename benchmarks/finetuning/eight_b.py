@@ -51,12 +51,12 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.bootstrap_peer.owner_files import lock_after_commands
-from p2pdiloco_daemon.cli.check import resolve_draft
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.preflight import draft_check, signing
 from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
+from p2pdiloco_daemon.train.drafting.defaults import resolve_draft
 
 OUTPUT = RESULTS / "eight_b"
 SHAPE = {

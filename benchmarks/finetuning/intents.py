@@ -45,11 +45,11 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.cli.drafting.drafts import pretrained_draft
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.train.drafting.drafts import pretrained_draft
 
 TRAIN_STRIDE, TEST_STRIDE, NUM_INTENTS = 5, 4, 77
 SYSTEM = "Classify"

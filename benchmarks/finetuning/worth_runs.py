@@ -25,11 +25,11 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.text import TextTask
-from p2pdiloco_daemon.cli.drafting.drafts import pretrained_draft
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.train.drafting.drafts import pretrained_draft
 
 CELL = ADAPTER_CELLS["lora-4-at-20"]
 MEMBERS = tuple(f"m{i}" for i in range(len(CELL.speeds)))

@@ -26,10 +26,10 @@ from p2pdiloco.models.fit import Device, Preferences, plan_fit, smallest_fit
 from p2pdiloco.recipes.drafts import SEQUENCE_LENGTH
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import sha256_of
-from p2pdiloco_daemon.cli.drafting.spec_file import write_draft
 from p2pdiloco_daemon.demo import reading
 from p2pdiloco_daemon.limits.estimates import node_bytes
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.train.drafting.spec_file import write_draft
 
 OUTPUT = RESULTS / "rl_memory"
 

@@ -38,13 +38,13 @@ from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.cli.drafting.spec_file import write_draft
 from p2pdiloco_daemon.demo import orders
 from p2pdiloco_daemon.demo.warm_start import write_warm_start
 from p2pdiloco_daemon.preflight.signing import prepare_run
 from p2pdiloco_daemon.rl.held_out import play_unseen
 from p2pdiloco_daemon.rl.user_code.contents import TRAINING
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.train.drafting.spec_file import write_draft
 
 OUTPUT = RESULTS / "rl_agent"
 LEARNING_ARMS = ("swarm", "trl")

@@ -52,7 +52,7 @@ from benchmarks.rl.two_nodes import NODES
 from benchmarks.rollouts.review import MODEL, MODULES, REQUESTS, functions_of, source_text
 from p2pdiloco.recipes import fine_tuning, for_rl
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
-from p2pdiloco_daemon.cli.drafting.spec_file import write_draft
+from p2pdiloco_daemon.train.drafting.spec_file import write_draft
 
 OUTPUT = RESULTS / "rl_war"
 NUM_GROUPS = {"low": 1, "high": 3}

@@ -10,8 +10,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile
-from p2pdiloco_daemon.cli.options.numbers import positive_number_of, token_count
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.options.numbers import positive_number_of, token_count
 
 LEAD_VERSIONS = 2
 """How many versions ahead of the newest merge new learning rates take effect.
@@ -49,7 +49,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    owned = OwnedRun.open(arguments)
+    owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
     owned.require_orders()
     rates = _rates(arguments, owned.spec)
     end_tokens = _end_tokens(arguments, owned.spec)

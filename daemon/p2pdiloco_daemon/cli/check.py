@@ -12,14 +12,13 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import draft_warnings, release_warning, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli.options.numbers import count_of
+from p2pdiloco_daemon.options.numbers import count_of
 from p2pdiloco_daemon.preflight.launch import CheckRequest
 from p2pdiloco_daemon.preflight.signing import build_draft
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.terminal import warn
+from p2pdiloco_daemon.train.drafting.defaults import resolve_draft
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.preflight.inputs import Inputs
@@ -66,22 +65,6 @@ def run(arguments: argparse.Namespace) -> int:
         quoted = shlex.quote(str(arguments.file))
         print(*report.lines(), f"next: p2pdiloco bootstrap {quoted}", sep="\n")
     return 0
-
-
-def resolve_draft(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
-    """Returns the draft with its defaults filled in, and prints the warnings about its settings.
-
-    `started` is the signed spec if the run has already started. Advice on tuning would then come
-    too late, and is left out for a draft that names its `defaults`.
-    """
-    resolved = with_defaults(draft, started)
-    warnings = [] if started and draft.defaults else draft_warnings(draft)
-    changes = None if started else release_warning(draft)
-    if changes:
-        warnings.append(changes)
-    for warning in warnings:
-        warn(warning)
-    return resolved
 
 
 def _print_examples(draft: RunSpec, base: Path, count: int) -> None:

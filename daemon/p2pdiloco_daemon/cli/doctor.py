@@ -11,29 +11,15 @@ to a file.
 import argparse
 import json
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
-from typing import get_args
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.fit import Precision, Preferences
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
-from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse
-from p2pdiloco_daemon.cli.options.ports import host_and_port, require_free
-from p2pdiloco_daemon.cli.options.tunnel import add_tunnel_option
-from p2pdiloco_daemon.cli.runs.local_runs import (
-    Need,
-    NoRunError,
-    Purpose,
-    add_run_choice,
-    local_peers,
-    take_directory,
-)
+from p2pdiloco_daemon.cli.options.network import add_tunnel_option
+from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.runs.node_client import read_status
-from p2pdiloco_daemon.cli.runs.node_place import place_for_member
 from p2pdiloco_daemon.doctor.checks import JoinChoices, examine
 from p2pdiloco_daemon.doctor.connection_report import connection_report
 from p2pdiloco_daemon.doctor.deadline import DISK_S, within
@@ -44,8 +30,19 @@ from p2pdiloco_daemon.doctor.target import Target, read_target
 from p2pdiloco_daemon.doctor.torch_check import TorchRequest
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.node.option_checks import fit_preferences
+from p2pdiloco_daemon.node.options import JoinOptions
+from p2pdiloco_daemon.node.place import place_for_member
+from p2pdiloco_daemon.options.ports import host_and_port, require_free
 from p2pdiloco_daemon.storage.directories import data_directory, directory_path
 from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.local_runs import (
+    Need,
+    NoRunError,
+    Purpose,
+    local_peers,
+    take_directory,
+)
 from p2pdiloco_daemon.storage.lock_probe import page_port
 from p2pdiloco_daemon.system.signals import interruptible
 
@@ -89,7 +86,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="HOST:PORT",
         help="address at which the bootstrap peer tries to dial this machine (default: the node's)",
     )
-    add_tunnel_option(parser, default=None)
+    add_tunnel_option(parser)
     reports.add_argument(
         "--connection-report",
         action="store_true",
@@ -185,49 +182,20 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
             target = _with_controls(target, target.directory)
     except UserError as error:
         target = replace(target, problem=target.problem or str(error))
-    kept = _values_by_flag(words or ())
-    listen = ("0.0.0.0", 0)
-    with suppress(KeyError, argparse.ArgumentTypeError):
-        listen = host_and_port(kept["listen"])
-    host, port = arguments.listen or listen
+    earlier, _ = JoinOptions.from_saved(words or ())
+    options = JoinOptions.parsed(vars(arguments)).merged(earlier)
     if target.run and not target.is_running:
-        require_free(host, port, "--listen")
-    if arguments.device:  # It replaces a remembered --device or --devices.
-        kept.pop("devices", None)
-        kept.pop("shard", None)
-        kept["device"] = arguments.device
-    tunnel = arguments.tunnel or kept.get("tunnel")
+        require_free(*options.listen, "--listen")
+    asks_for_worker = options.rollouts or options.rollout_backend != TORCH
     return target, JoinChoices(
-        torch=TorchRequest(device=kept.get("device", "auto"), devices=kept.get("devices")),
-        listen=(host, port),
-        preferences=_preferences(kept),
-        is_sharded="shard" in kept,
-        attaches="attach" in kept,
-        # The worker is the engine that generates text, or "" if no option asks for one.
-        worker=kept.get("rollout-backend", TORCH if "rollouts" in kept else ""),
-        tunnel=next((use for use in get_args(TunnelUse) if use == tunnel), "auto"),
-        upnp="no-upnp" not in kept,
-    )
-
-
-def _values_by_flag(words: Sequence[str]) -> dict[str, str]:
-    """Turns arguments such as `--device=cpu` and `--shard` into {"device": "cpu", "shard": ""}."""
-    values = {}
-    for word in words:
-        flag, _, value = word.removeprefix("--").partition("=")
-        values[flag] = value
-    return values
-
-
-def _preferences(kept: dict[str, str]) -> Preferences:
-    """Returns the choices on memory and speed in `kept`, the remembered options by flag name."""
-    micro_batch = kept.get("micro-batch", "")
-    checkpointing = kept.get("gradient-checkpointing", "")
-    return Preferences(
-        precision=next((p for p in get_args(Precision) if p == kept.get("precision")), None),
-        micro_batch_size=int(micro_batch) if micro_batch.isdecimal() else None,
-        gradient_checkpointing={"on": True, "off": False}.get(checkpointing),
-        may_quantize=find_spec("bitsandbytes") is not None and "shard" not in kept,
+        torch=TorchRequest(device=options.device, devices=options.devices),
+        listen=options.listen,
+        preferences=fit_preferences(options),
+        is_sharded=options.shard,
+        attaches=options.attach,
+        worker=options.rollout_backend if asks_for_worker else "",
+        tunnel=options.tunnel,
+        upnp=not options.no_upnp,
     )
 
 

@@ -22,35 +22,33 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.bootstrap_peer.best_model import best_path
 from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
-from p2pdiloco_daemon.cli.runs.freshness import newest_peer, saved_progress, why_not_final
-from p2pdiloco_daemon.cli.runs.local_runs import (
+from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
+from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
+from p2pdiloco_daemon.export.freshness import newest_peer, saved_progress, why_not_final
+from p2pdiloco_daemon.export.ollama import create_model, require_ollama
+from p2pdiloco_daemon.status.figures import UNITS
+from p2pdiloco_daemon.storage.directories import directory_path
+from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
+from p2pdiloco_daemon.storage.local_runs import (
     LocalPeer,
     LocalRun,
     Need,
     NoRunError,
     Purpose,
-    add_run_choice,
     choose_run,
     run_of,
 )
-from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
-from p2pdiloco_daemon.export.ollama import create_model, require_ollama
-from p2pdiloco_daemon.status.figures import UNITS
-from p2pdiloco_daemon.storage.directories import directory_path
-from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.terminal import Detail, is_brief, say
+from p2pdiloco_daemon.system.terminal import TERSE_FLAG, Detail, is_brief, say
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.export.checkpoint import Exported
 
 GGUF_TYPES = ("f16", "q8_0")
 DTYPES = ("float32", "bf16")
-TERSE_FLAG = "--terse"
-"""A hidden flag with which `train` tells its `export` child to keep the output brief."""
 
 WEIGHT_MIN = 0.5
 """Below this weight of the running average, the user is told that a better model may exist.

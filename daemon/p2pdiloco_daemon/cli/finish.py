@@ -16,8 +16,8 @@ from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.protocol.orders import Finish
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile
-from p2pdiloco_daemon.cli.options.numbers import token_count
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.options.numbers import token_count
 
 COOL_DOWN_SHARE = Fraction(1, 5)
 """The default length of a cool-down, as a share of the tokens merged so far."""
@@ -45,7 +45,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    owned = OwnedRun.open(arguments)
+    owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
     owned.require_orders()
     if arguments.cool_down:
         _cool_down(owned, arguments.cool_down)

@@ -55,7 +55,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    owned = OwnedRun.open(arguments)
+    owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
     if arguments.name and not owned.spec.security.members_only:
         raise UserError(
             f"the run {owned.spec.name} is open to anybody who knows an address, so its invites "

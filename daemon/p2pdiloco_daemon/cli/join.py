@@ -1,30 +1,26 @@
 """`p2pdiloco join [INVITE]`: runs a node until the run ends or the user presses Ctrl-C.
 
-This module defines the options, some of which `train` shares. `node_process.py` runs the node.
-
-A node remembers most options from its last start. `action=Typed` adds an option's name to
-`arguments.typed`, so that a value which is given replaces the remembered one even if it equals the
-default.
+This module defines the flags, some of which `train` shares. Their defaults are those of
+`JoinOptions`, and `node/process.py` runs the node.
 """
 
 import argparse
-from contextlib import suppress
-from functools import partial
+from collections.abc import Sequence
 
 from p2pdiloco_daemon.cli.options.code_digest import digest_prefix
-from p2pdiloco_daemon.cli.options.kept_options import Typed, add_forget_option, recall_options
+from p2pdiloco_daemon.cli.options.forget import add_forget_option
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
-from p2pdiloco_daemon.cli.options.numbers import count_of
-from p2pdiloco_daemon.cli.options.ports import (
+from p2pdiloco_daemon.cli.options.network import (
     add_announce_option,
+    add_tunnel_option,
     add_upnp_option,
-    host_and_port,
-    port_number,
 )
-from p2pdiloco_daemon.cli.options.tunnel import add_tunnel_option
-from p2pdiloco_daemon.cli.runs.local_runs import add_run_choice
+from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
-from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS, SERVE_HOURS_MAX
+from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS
+from p2pdiloco_daemon.node.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
+from p2pdiloco_daemon.options.numbers import count_of
+from p2pdiloco_daemon.options.ports import host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option
@@ -39,6 +35,25 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "and no open port, and writes only into its directory. Its status page says what it is "
         "doing.",
     )
+    _add_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    # Imported late, because the commands that only share these options do not need it.
+    from p2pdiloco_daemon.node.process import run_join
+
+    return run_join(JoinOptions.parsed(vars(arguments)))
+
+
+def parse_options(words: Sequence[str]) -> JoinOptions:
+    """Parses options of `join` that the user has given to another command. Exits at a mistake."""
+    parser = argparse.ArgumentParser(prog="p2pdiloco join")
+    _add_options(parser)
+    return JoinOptions.parsed(vars(parser.parse_args(words)))
+
+
+def _add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "invite",
         nargs="?",
@@ -53,14 +68,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "your data directory, which a later `join` without INVITE finds again)",
     )
     add_run_choice(which, "the one joined last")
-    add_forget_option(parser)
+    add_forget_option(parser, JoinOptions)
     parser.add_argument(
         "--port",
-        action=Typed,
         type=port_number,
-        default=STATUS_PORT,
-        help="port of the status page, on this machine only (default: %(default)s, or else a free "
-        "one)",
+        help=f"port of the status page, on this machine only (default: {STATUS_PORT}, or else a "
+        "free one)",
     )
     parser.add_argument(
         "--unless-ended",
@@ -75,7 +88,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--serve-hours",
-        type=_hours,
+        type=hours_to_serve,
         metavar="HOURS",
         help="if the run finishes while its owner is away: serve the final model for at most this "
         f"long, in the background and without a learner; 0 does not (default: {SERVE_HOURS:g})",
@@ -106,30 +119,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     add_fit_options(parser)
     add_supervisor_option(parser)
     parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # See `node.handover`.
-    parser.set_defaults(run=run, typed=frozenset())
-
-
-def _hours(text: str) -> float:
-    with suppress(ValueError):
-        if 0 <= float(text) <= SERVE_HOURS_MAX:
-            return float(text)
-    raise argparse.ArgumentTypeError(f"expected 0 to {SERVE_HOURS_MAX} hours, got {text!r}")
-
-
-def own_parser() -> argparse.ArgumentParser:
-    """Returns a parser for the arguments that follow `p2pdiloco join`."""
-    commands = argparse.ArgumentParser(prog="p2pdiloco").add_subparsers()
-    add_parser(commands)
-    return commands.choices["join"]
 
 
 def _add_network_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("among the other nodes")
     group.add_argument(
         "--listen",
-        action=Typed,
         type=host_and_port,
-        default=("0.0.0.0", 0),
         metavar="HOST:PORT",
         help="address for the other nodes (default: every interface, IPv4 and IPv6, any free port)",
     )
@@ -180,11 +176,9 @@ def add_serving_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--rollout-backend",
-        action=Typed,
         choices=BACKENDS,
-        default=TORCH,
         help="inference engine: p2pdiloco's own, or vllm, which is installed separately and "
-        "takes only LoRA runs (default: %(default)s)",
+        f"takes only LoRA runs (default: {TORCH})",
     )
     group.add_argument(
         "--pacing-target",
@@ -200,8 +194,6 @@ def add_device_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("devices")
     group.add_argument(
         "--device",
-        action=Typed,
-        default="auto",
         help="where to train: auto, cpu, cuda, cuda:1, xpu, mps (default: auto, the GPU with the "
         "most free memory, if there is one)",
     )
@@ -209,8 +201,6 @@ def add_device_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         *("--de", "--dev", "--devi", "--devic"),
         dest="device",
-        action=Typed,
-        default=argparse.SUPPRESS,
         help=argparse.SUPPRESS,
     )
     group.add_argument(
@@ -250,9 +240,7 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("memory and speed (default: the fastest way that fits)")
     group.add_argument(
         "--precision",
-        action=Typed,
-        choices=("auto", "float32", "bf16", "fp16", "4bit"),
-        default="auto",
+        choices=PRECISIONS,
         help="of training, of rollouts and of a frozen base; 4bit (QLoRA) needs an adapter, and "
         "is chosen where 16 bits do not fit",
     )
@@ -264,9 +252,7 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--gradient-checkpointing",
-        action=Typed,
-        choices=("auto", "on", "off"),
-        default="auto",
+        choices=CHECKPOINTING,
         help="recompute activations instead of keeping them: less memory, slower steps",
     )
     group.add_argument(
@@ -275,10 +261,3 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
         help="compile the model's layers with torch.compile: the first step takes up to minutes, "
         "and later ones may be faster; needs a C++ compiler",
     )
-
-
-def run(arguments: argparse.Namespace) -> int:
-    # Imported late, because the commands that only share these options do not need it.
-    from p2pdiloco_daemon.cli.node_process import run_join
-
-    return run_join(arguments, partial(recall_options, own_parser()))

@@ -9,6 +9,7 @@ from p2pdiloco_daemon.cli.runs.node_client import (
     RETRY_S,
     add_target_options,
     exit_code,
+    find_target,
     is_listening,
     send_request,
 )
@@ -25,7 +26,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target, control = send_request(arguments, "leave", {})
+    target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
+    target, control = send_request(target, "leave", {})
     if target.port is not None:
         _wait_until_closed(target.port)
     print(f"Left: {target} keeps its files, and `p2pdiloco join` brings it back.")

@@ -7,8 +7,13 @@ from dataclasses import asdict
 from rich.filesize import decimal
 
 from p2pdiloco.limits.amounts import bytes_text
-from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags, given_limits
-from p2pdiloco_daemon.cli.runs.node_client import add_target_options, exit_code, send_request
+from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
+from p2pdiloco_daemon.cli.runs.node_client import (
+    add_target_options,
+    exit_code,
+    find_target,
+    send_request,
+)
 from p2pdiloco_daemon.limits.sensors import is_on_battery
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
@@ -26,7 +31,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target, control = send_request(arguments, "limits", given_limits(arguments))
+    target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
+    target, control = send_request(target, "limits", arguments.limits)
     print(f"Limits of {target}{'' if target.port else ', which is not running'}:")
     print("\n".join(_rows(control)))
     if control.pause:

@@ -108,7 +108,10 @@ def _run(argv: Sequence[str] | None) -> int:
         _require_working_directory()
         arguments = _parse(sys.argv[1:] if argv is None else argv)
         enable_events(getattr(arguments, "events", False))
-        choose_output(arguments)
+        choose_output(
+            is_verbose=getattr(arguments, "verbose", True),
+            is_supervised=getattr(arguments, "supervisor_fd", None) is not None,
+        )
         code = int(arguments.run(arguments))
         sys.stdout.flush()
         return code

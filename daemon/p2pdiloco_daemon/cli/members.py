@@ -16,9 +16,9 @@ from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco_daemon.bootstrap_peer.member_label import label_of
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.bootstrap_peer.owner_files import ID_CHARS, InviteEntry, is_closed
-from p2pdiloco_daemon.cli.runs.local_runs import Purpose
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
 from p2pdiloco_daemon.status.figures import UNITS, JsonObject, plural
+from p2pdiloco_daemon.storage.local_runs import Purpose
 
 UNCREDITED_SHARE = 0.01
 """Tokens that are credited to no member are reported above this share of the run's tokens.
@@ -41,7 +41,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    listing = listing_of(OwnedRun.open(arguments, Purpose.READ))
+    listing = listing_of(OwnedRun.open(arguments.dir, arguments.wanted_run, purpose=Purpose.READ))
     if arguments.json:
         print(json.dumps(listing, indent=1))
     else:

@@ -1,6 +1,6 @@
 """`p2pdiloco new FILE`: writes the draft of a run spec, and the owner's key beside it.
 
-`drafting/run_draft.py` makes the draft from the options. `bootstrap` or `train` signs it later.
+`train/drafting/` makes the draft from the options. `bootstrap` or `train` signs it later.
 """
 
 import argparse
@@ -8,10 +8,10 @@ import shlex
 from pathlib import Path
 
 from p2pdiloco_daemon.bootstrap_peer.run_file import owner_key_path
-from p2pdiloco_daemon.cli.drafting.run_draft import draft_run
-from p2pdiloco_daemon.cli.drafting.spec_file import write_draft
 from p2pdiloco_daemon.cli.options.draft_flags import add_abbreviations, add_draft_options
-from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
+from p2pdiloco_daemon.train.drafting.options import DraftOptions
+from p2pdiloco_daemon.train.drafting.run_draft import draft_run
+from p2pdiloco_daemon.train.drafting.spec_file import write_draft
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -34,7 +34,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     path: Path = arguments.file
-    options = DraftOptions.parsed(arguments)
+    options = DraftOptions.parsed(vars(arguments))
     draft, notes = draft_run(options, path)
     write_draft(path, draft, options.settings, all_keys=arguments.all)
     for note in notes:

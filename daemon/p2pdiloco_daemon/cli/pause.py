@@ -4,7 +4,12 @@ import argparse
 import time
 
 from p2pdiloco.limits.times import read_pause_end
-from p2pdiloco_daemon.cli.runs.node_client import add_target_options, exit_code, send_request
+from p2pdiloco_daemon.cli.runs.node_client import (
+    add_target_options,
+    exit_code,
+    find_target,
+    send_request,
+)
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -28,7 +33,8 @@ def run(arguments: argparse.Namespace) -> int:
     until = " ".join(arguments.until) if arguments.until else None
     if until is not None:
         read_pause_end(until, time.time(), None)  # Report a mistake before looking for a node.
-    target, control = send_request(arguments, "pause", {"until": until})
+    target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
+    target, control = send_request(target, "pause", {"until": until})
     print(control.pause.sentence if control.pause else "The node is leaving, or the pause is over.")
     if target.port is None:
         print(f"This holds from the next start of {target}, which is not running.")

@@ -8,14 +8,12 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
-from p2pdiloco_daemon.cli.options.ports import (
+from p2pdiloco_daemon.cli.options.network import (
     add_announce_option,
+    add_tunnel_option,
     add_upnp_option,
-    announced_addresses,
-    port_number,
-    require_free,
 )
-from p2pdiloco_daemon.cli.options.tunnel import add_tunnel_option
+from p2pdiloco_daemon.options.ports import announced_addresses, port_number, require_free
 from p2pdiloco_daemon.relay.directory import (
     RelaySettings,
     join_run,
@@ -56,7 +54,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     add_announce_option(parser)
     add_upnp_option(parser)
-    add_tunnel_option(parser, default=None)
+    add_tunnel_option(parser)
     parser.add_argument(
         "--forget", choices=["no-upnp"], metavar="no-upnp", help="ask the router for a port again"
     )

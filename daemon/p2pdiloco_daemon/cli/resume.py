@@ -2,7 +2,12 @@
 
 import argparse
 
-from p2pdiloco_daemon.cli.runs.node_client import add_target_options, exit_code, send_request
+from p2pdiloco_daemon.cli.runs.node_client import (
+    add_target_options,
+    exit_code,
+    find_target,
+    send_request,
+)
 from p2pdiloco_daemon.limits.obstacles import OBSTACLES
 
 
@@ -18,7 +23,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target, control = send_request(arguments, "resume", {})
+    target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
+    target, control = send_request(target, "resume", {})
     pause = control.pause
     if pause and pause.cause in OBSTACLES:
         print(f"The node cannot resume yet. {pause.sentence}")

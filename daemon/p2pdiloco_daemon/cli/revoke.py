@@ -42,7 +42,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    owned = OwnedRun.open(arguments)
+    owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
     if not owned.spec.security.members_only:
         raise UserError(
             f"the run {owned.spec.name} is open to anybody who knows an address, so nobody can be "

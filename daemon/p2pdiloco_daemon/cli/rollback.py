@@ -10,10 +10,10 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.orders import Amendment, Rollback
 from p2pdiloco_daemon.bootstrap_peer.best_model import Scale
 from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
-from p2pdiloco_daemon.cli.runs.local_runs import Purpose
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
+from p2pdiloco_daemon.storage.local_runs import Purpose
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import Scratch
@@ -45,7 +45,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     only_lists = not arguments.best and arguments.to is None
-    owned = OwnedRun.open(arguments, Purpose.READ if only_lists else Purpose.CHANGE)
+    purpose = Purpose.READ if only_lists else Purpose.CHANGE
+    owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key, purpose)
     if not owned.spec.security.by_invite:
         raise UserError(
             f"the run {owned.spec.name} cannot go back, because its spec lacks "

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.files import PICTURE_RECORD_FILE
-from p2pdiloco_daemon.cli.options.numbers import count_of
+from p2pdiloco_daemon.options.numbers import count_of
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 if TYPE_CHECKING:

@@ -18,8 +18,9 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.bootstrap_peer.directory import FOLDER
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.cli.runs.local_runs import Need, add_run_choice, take_directory
+from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.limits.files import why_ended
+from p2pdiloco_daemon.options.peer import flag_of
 from p2pdiloco_daemon.service.job import (
     BOOTSTRAP_PEER,
     NODE,
@@ -35,7 +36,8 @@ from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.service.service_file import install, installed_job, remove
 from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.directories import data_directory, relay_directory
-from p2pdiloco_daemon.storage.join_options import KEPT, option_words, remembered_options
+from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.local_runs import Need, take_directory
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 from p2pdiloco_daemon.storage.ownership import RELAY_FILE
@@ -235,8 +237,7 @@ def _join_options(words: Sequence[str]) -> tuple[str, ...]:
 
     They are checked with the parser of `join`, which exits if it finds a mistake.
     """
-    given = join.own_parser().parse_args(words)
-    defaults = join.own_parser().parse_args([])
+    given = join.parse_options(words)
     if given.invite:
         raise UserError(
             "the service takes no invite, which is a secret; run `p2pdiloco join INVITE` once, "
@@ -244,14 +245,15 @@ def _join_options(words: Sequence[str]) -> tuple[str, ...]:
         )
     if given.dir or given.wanted_run:
         raise UserError(f"put {'--dir' if given.dir else '--run'} before the `--`")
-    for name, value in vars(given).items():
-        # A service takes only the options in `KEPT`. "typed" is the parser's note, not an option.
-        if name not in (*KEPT, "typed") and value != getattr(defaults, name):
+    allowed = {flag_of(name) for name in given.remembered_fields()}
+    for word in given.to_argv():
+        flag, _, _ = word.partition("=")
+        if flag not in allowed:
             raise UserError(
-                f"--{name.replace('_', '-')} is not for the service, because the node remembers "
-                "it; give it to `p2pdiloco join` once, or a limit to `p2pdiloco limit`"
+                f"{flag} is not for the service, because the node remembers it; give it to "
+                "`p2pdiloco join` once, or a limit to `p2pdiloco limit`"
             )
-    return option_words(given)
+    return tuple(given.to_saved())
 
 
 def _why_stopped(job: Job) -> str:

@@ -17,7 +17,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    owned = OwnedRun.open(arguments)
+    owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
     name = owned.spec.name
     if not owned.spec.sync.wait_for:
         print(f"the run {name} waits for nobody: each member trains as soon as it is ready")

@@ -20,16 +20,16 @@ from rich.filesize import decimal
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
-from p2pdiloco_daemon.cli.runs.local_runs import LocalRun, Need, Purpose, run_of
 from p2pdiloco_daemon.cli.runs.node_client import (
     Target,
     add_target_options,
     default_target,
-    find_target,
+    in_directory,
     read_status,
 )
 from p2pdiloco_daemon.status import figures
 from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
+from p2pdiloco_daemon.storage.local_runs import LocalRun, Need, Purpose, run_of
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 
@@ -81,14 +81,14 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
     directory: Path | None = arguments.dir
     if directory is None:
         if arguments.port is not None:
-            return find_target(arguments), None
+            return Target(port=arguments.port), None
         return default_target(arguments.wanted_run, Need.ANY, Purpose.READ)
     refuse_relay(directory)
     local = run_of(directory)
     # A directory with a spec, but without the file that `join` writes, is a bootstrap peer's.
     if (directory / SPEC_FILE).exists() and not (directory / JOIN_FILE).exists():
         return None, LocalRun(local.peers[:1])
-    node = find_target(arguments)
+    node = in_directory(directory)
     peers = [local.peers[0]]
     if node.port:
         peers += [peer for peer in local.peers[1:] if not peer.is_node]

@@ -19,6 +19,9 @@ REPORTED_CAUSE = "reported_cause"
 """A key for a warning's `extra`. Its value names the status `Cause` that the warning reports in
 full, so that `ProblemLog` does not report it again."""
 
+TERSE_FLAG = "--terse"
+"""A hidden flag with which `train` tells its `export` child to keep the output brief."""
+
 _is_brief = False
 
 
@@ -36,14 +39,13 @@ def add_verbose_option(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def choose_output(arguments: argparse.Namespace) -> None:
-    """Decides from a command's arguments whether its output is brief.
+def choose_output(*, is_verbose: bool, is_supervised: bool = False) -> None:
+    """Decides whether the command's output is brief.
 
     A supervised command prints everything, because its supervisor keeps or reads the output.
     """
     global _is_brief
-    is_supervised = getattr(arguments, "supervisor_fd", None) is not None
-    _is_brief = not getattr(arguments, "verbose", True) and not is_supervised
+    _is_brief = not is_verbose and not is_supervised
 
 
 def is_brief() -> bool:

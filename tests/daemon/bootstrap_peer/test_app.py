@@ -42,8 +42,8 @@ from p2pdiloco_daemon.bootstrap_peer import order_delivery
 from p2pdiloco_daemon.bootstrap_peer.app import run_bootstrap_peer
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
-from p2pdiloco_daemon.cli.options.ports import announced_address
 from p2pdiloco_daemon.limits import resources
+from p2pdiloco_daemon.options.ports import announced_address
 from p2pdiloco_daemon.peers import network
 from p2pdiloco_daemon.peers.client import Exchange, Refused
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE

@@ -18,10 +18,10 @@ from p2pdiloco.simulation.goodput_mixed import Mixed
 from p2pdiloco_daemon.cli import demo, goodput_plot, simulate
 from p2pdiloco_daemon.cli import main as main_module
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.options.ports import host_and_port, require_free
 from p2pdiloco_daemon.demo.display import Display
 from p2pdiloco_daemon.demo.supervisor import DemoOptions
 from p2pdiloco_daemon.limits import backends
+from p2pdiloco_daemon.options.ports import host_and_port, require_free
 from p2pdiloco_daemon.status.view import (
     JsonObject,
     Learner,

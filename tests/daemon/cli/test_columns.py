@@ -13,6 +13,7 @@ from typing import Any
 
 import pyarrow
 import pytest
+from command_lines import train_options
 from openpyxl import Workbook
 from pyarrow import parquet
 
@@ -21,9 +22,9 @@ from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli.drafting import column_questions
-from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.cli.train_spec import spec_file_for
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.train.drafting import column_questions
+from p2pdiloco_daemon.train.spec import spec_file_for
 
 Table = dict[str, list[Any]]
 
@@ -73,7 +74,7 @@ def taught(table: Table | None, options: str = "", name: str = "t.csv") -> list[
     if table:
         Path(name).write_text(as_csv(table))
     words = ["train", "--data", name, *shlex.split(options)]
-    draft = read_spec_file(spec_file_for(build_parser(["train"]).parse_args(words)))
+    draft = read_spec_file(spec_file_for(train_options(words)))
     return [
         each.text if isinstance(each, Document) else [m["content"] for m in each.messages]
         for each in read_records(draft.data, Path(), DataReport())
@@ -509,7 +510,7 @@ def preferred(table: Table, options: str = "") -> list[str]:
     Path("t.csv").write_text(as_csv(table))
     Path("base").mkdir(exist_ok=True)
     words = ["train", "--model=base", "--task=dpo", "--data=t.csv", *shlex.split(options)]
-    draft = read_spec_file(spec_file_for(build_parser(["train"]).parse_args(words)))
+    draft = read_spec_file(spec_file_for(train_options(words)))
     first = next(read_records(draft.data, Path(), DataReport()))
     assert isinstance(first, Conversation) and isinstance(first.rejected, Conversation)
     return [str(each["content"]) for each in (*first.messages, first.rejected.messages[-1])]

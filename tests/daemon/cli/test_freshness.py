@@ -12,10 +12,10 @@ from p2pdiloco_daemon.bootstrap_peer.directory import SCORES_FILE, write_model
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry
 from p2pdiloco_daemon.bootstrap_peer.scores import Scores
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.runs.freshness import newest_peer, why_not_final
-from p2pdiloco_daemon.cli.runs.local_runs import run_of
 from p2pdiloco_daemon.export import checkpoint
+from p2pdiloco_daemon.export.freshness import newest_peer, why_not_final
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.replay import saved_heads
 
 pytestmark = pytest.mark.usefixtures("data")

@@ -11,9 +11,10 @@ from p2pdiloco.spec import RunSpec, SecuritySpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
-from p2pdiloco_daemon.cli import join, node_claim
+from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.files import save_record
 from p2pdiloco_daemon.limits.sensors import this_machine
+from p2pdiloco_daemon.node import claim as node_claim
 
 OWNER = Identity.generate()
 ADDRESSES = [f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.peer_id}"]
@@ -62,7 +63,7 @@ def test_a_users_choice_outlasts_the_invites_name(
 
     def name_after_join(*words: str) -> str | None:
         options = [f"--dir={directory}", "--port=0", "--listen=127.0.0.1:0", *words]
-        claim = node_claim.claim_node(join.own_parser().parse_args(options), Mock(), this_machine())
+        claim = node_claim.claim_node(join.parse_options(options), this_machine())
         claim.inherited.close()
         save_record(directory, claim.state.record)
         return claim.state.record.name

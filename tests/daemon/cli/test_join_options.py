@@ -7,7 +7,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.cli.options import node_options
+from p2pdiloco_daemon.node import option_checks
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_a_mistake_is_told_at_once(
     flags: list[str], words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(node_options, "find_spec", lambda name: None)
+    monkeypatch.setattr(option_checks, "find_spec", lambda name: None)
     with pytest.raises(UserError, match=words):
         join.run(build_parser().parse_args(["join", "--dir", "node", *flags]))
 
@@ -36,4 +36,4 @@ def test_a_mistake_is_told_at_once(
 def test_abbreviations_of_device_still_mean_it(flag: str) -> None:
     arguments = build_parser().parse_args(["join", flag, "cuda:1"])
     assert (arguments.device, arguments.devices) == ("cuda:1", None)
-    assert build_parser().parse_args(["join"]).device == "auto"
+    assert join.parse_options([]).device == "auto"

@@ -6,11 +6,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from command_lines import set_default_port
 from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli import join, node_claim, node_process
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.node import claim as node_claim
+from p2pdiloco_daemon.node import process as node_process
+from p2pdiloco_daemon.node.options import JoinOptions
 from p2pdiloco_daemon.node.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, page_port
@@ -87,7 +90,9 @@ def test_an_option_that_was_refused_is_not_kept(
     assert remembered_options(node) == ("--port=0", "--stay")
 
 
-@pytest.mark.parametrize("word", ["--of-a-later-release", "--port=many"])
+@pytest.mark.parametrize(
+    "word", ["--of-a-later-release", "--port=many", "--port", "--stay=no", "--tunnel=maybe"]
+)
 def test_saved_options_that_are_not_understood_have_a_way_out(
     word: str, start: Join, node: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -101,8 +106,7 @@ def test_a_taken_port_fails_only_if_it_was_asked_for(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        for module in (join, node_claim):
-            monkeypatch.setattr(module, "STATUS_PORT", port)
+        set_default_port(monkeypatch, JoinOptions, port)
         start("--forget port")
         assert page_port(node) not in (None, port) and f"port {port} is taken" in caplog.text
         start(f"--unless-ended --port {port}")

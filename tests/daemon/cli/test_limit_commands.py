@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco.limits.settings import NAMES
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.cli.node_process import handover_options
+from p2pdiloco_daemon.cli.join import parse_options
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.runs import node_client
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage import directories
@@ -79,7 +78,7 @@ def test_a_node_that_cannot_be_reached_is_told(
 
 
 def test_a_paused_node_imports_no_torch() -> None:
-    code = "import sys, p2pdiloco_daemon.cli.node_process; sys.exit('torch' in sys.modules)"
+    code = "import sys, p2pdiloco_daemon.node.process; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
@@ -92,9 +91,8 @@ def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
         "--announce [2001:db8::7]:80 --serve-hours 0 --serve-until 9 --unless-ended --no-upnp "
         "--verbose --tunnel off"
     )
-    parser = build_parser()
-    before, defaults = parser.parse_args(words.split()), vars(parser.parse_args(["join"]))
-    assert parser.parse_args(["join", *handover_options(before)]) == before
-    remembered = {"invite", "name", *NAMES}
-    untried = {key for key, value in vars(before).items() if value == defaults[key]}
-    assert untried == {*remembered, "handover_fd", "run", "wanted_run", "forget", "new_key"}
+    before = parse_options(words.split()[1:])
+    assert parse_options(before.for_successor().to_argv()) == before
+    remembered = {"invite", "name", "limits"}
+    untried = vars(before).keys() - before.given
+    assert untried == {*remembered, "handover_fd", "given", "wanted_run", "forget", "new_key"}

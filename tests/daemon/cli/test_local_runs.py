@@ -15,12 +15,12 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import status
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, local_peers, take_directory
 from p2pdiloco_daemon.limits.files import load_record, note_page
 from p2pdiloco_daemon.service.job import RELAY
 from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.local_runs import Need, Purpose, local_peers, take_directory
 from p2pdiloco_daemon.storage.lock_probe import OPTIONS_FILE, UNDELIVERED_FILE
 from tests.daemon.status.test_view import status as page_status
 

@@ -12,8 +12,8 @@ from p2pdiloco_bootstrap.libp2p import host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.membership.relay_urls import OWN_RELAYS, RELAYS_VARIABLE
 from p2pdiloco_daemon.attach.owner import new_run
-from p2pdiloco_daemon.cli import bootstrap
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.train import peer
 
 DEFAULT = "http://relay.invalid/"
 OWNER_FILE = Path("peer/first-peer/owner.json")
@@ -39,8 +39,8 @@ def test_only_a_new_run_uses_the_default_relays_unasked(
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
     monkeypatch.setenv(RELAYS_VARIABLE, DEFAULT)
     monkeypatch.setattr(host, "p2pd_arguments", refuse)
-    monkeypatch.setattr(bootstrap, "logging", SimpleNamespace(getLogger=Logger, WARNING=0))
-    monkeypatch.setattr(bootstrap, "configure_logging", lambda: None)
+    monkeypatch.setattr(peer, "logging", SimpleNamespace(getLogger=Logger, WARNING=0))
+    monkeypatch.setattr(peer, "configure_logging", lambda: None)
     new_run(torch.nn.Linear(4, 4), Path("run.toml"))
 
     assert relays_with() == relays_with() == (DEFAULT,)

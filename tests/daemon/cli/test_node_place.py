@@ -5,6 +5,7 @@ import time
 from contextlib import ExitStack, closing
 from itertools import permutations
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from saved_runs import SavedRun
@@ -12,11 +13,13 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import DirectoryInUseError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
-from p2pdiloco_daemon.cli import join, node_claim
-from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, take_directory
-from p2pdiloco_daemon.cli.runs.node_place import reserve_for_owner
+from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.sensors import this_machine
+from p2pdiloco_daemon.node import claim as node_claim
+from p2pdiloco_daemon.node.options import JoinOptions
+from p2pdiloco_daemon.node.place import reserve_for_owner
 from p2pdiloco_daemon.storage.directories import node_directory
+from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 
 RUN = SavedRun.named("chats")
@@ -37,13 +40,18 @@ def start(running: ExitStack, name: str, *options: str, overtaken_by: str = "") 
     """Takes a `join` as far as its lock. Another may start between its choice and that."""
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{RUN.owner.peer_id}"
     invite = make_invite(RUN.owner, RUN_ID, [address], time.time() + 3600, KEYS[name])
-    typed = join.own_parser().parse_args([invite, "--port=0", "--listen=127.0.0.1:0", *options])
+    typed = join.parse_options([invite, "--port=0", "--listen=127.0.0.1:0", *options])
     rivals = overtaken_by.split()
-    claim = node_claim.claim_node(
-        typed, lambda _: rivals and start(running, rivals.pop()), this_machine()
-    )
+
+    def overtaken(options: JoinOptions) -> JoinOptions:
+        if rivals:
+            start(running, rivals.pop())
+        return options
+
+    with patch.object(JoinOptions, "recalled", overtaken):
+        claim = node_claim.claim_node(typed, this_machine())
     running.enter_context(closing(claim.inherited))
-    return claim.arguments.dir
+    return claim.options.directory
 
 
 def start_all(running: ExitStack, names: tuple[str, ...]) -> dict[str, Path]:

@@ -11,9 +11,10 @@ import pytest
 from saved_runs import SavedRun
 
 from p2pdiloco.limits.settings import Machine
-from p2pdiloco_daemon.cli import join, node_process
+from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.node import process as node_process
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("data")
 def paused_status(directory: Path) -> JsonObject:
     """Pauses the directory's node, and returns what the page of its standby answers."""
     control = Controller(directory, load_kept(directory), Machine(1 << 34, 8))
-    arguments = join.own_parser().parse_args([f"--dir={directory}"])
+    arguments = join.parse_options([f"--dir={directory}"])
 
     async def ask(page: socket.socket) -> JsonObject:
         url = f"http://127.0.0.1:{page.getsockname()[1]}/"

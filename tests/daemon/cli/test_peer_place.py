@@ -3,9 +3,11 @@
 import re
 import socket
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
+from command_lines import set_default_port
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.spec.toml import read_spec_file
@@ -13,10 +15,12 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.attach.owner import new_run
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, write_members
+from p2pdiloco_daemon.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.cli import bootstrap
 from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.cli.runs.tries import directory_for, owner_of
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.train import peer
+from p2pdiloco_daemon.train.tries import directory_for, owner_of
 
 LOCAL = "127.0.0.1"
 
@@ -26,7 +30,7 @@ def two_runs_of_one_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
-    monkeypatch.setattr(bootstrap, "PORT", probe_port(LOCAL, 0))
+    set_default_port(monkeypatch, BootstrapOptions, probe_port(LOCAL, 0))
     for path in (Path("a/run.toml"), Path("b/run.toml")):
         new_run(torch.nn.Linear(4, 4), path)
         path.write_text(re.sub('name = ".*"', 'name = "run"', path.read_text()))
@@ -36,8 +40,9 @@ def start(folder: str, line: str = f"--listen {LOCAL}") -> BootstrapPeerOptions:
     """Does all that `bootstrap` does before it serves."""
     words = ["bootstrap", f"{folder}/run.toml", *line.split()]
     arguments = build_parser(["bootstrap"]).parse_args(words)
-    with bootstrap.opened_run(arguments, *bootstrap.find_run(arguments)) as options:
-        return options
+    with patch.object(peer, "serve") as serve:
+        bootstrap.run(arguments)
+    return serve.call_args.args[0]
 
 
 def test_runs_of_one_name_have_a_directory_each_and_find_it_again() -> None:
@@ -58,21 +63,26 @@ def test_a_restart_has_the_options_of_the_last_start_unless_it_takes_them_back(
         False,
     )
     assert "as at the last start: --listen=127.0.0.1" in capsys.readouterr().err
-    changed = start("a", f"--forget no-evaluate --announce b.example:2 --port {bootstrap.PORT}")
+    changed = start(
+        "a", f"--forget no-evaluate --announce b.example:2 --port {BootstrapOptions.port}"
+    )
     assert changed.evaluates and changed.announced == ("/dns/b.example/tcp/2",)
-    assert changed.listen == (LOCAL, bootstrap.PORT)
+    assert changed.listen == (LOCAL, BootstrapOptions.port)
     assert start("a", f"--forget all --listen {LOCAL}").announced == ()
 
 
 def test_a_new_run_takes_another_port_if_the_usual_one_is_taken_and_keeps_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with socket.create_server((LOCAL, bootstrap.PORT)):
+    with socket.create_server((LOCAL, BootstrapOptions.port)):
         _, port = start("a").listen
-        for insisting in (f"--port {bootstrap.PORT}", "--announce a.example:1"):
+        for insisting in (f"--port {BootstrapOptions.port}", "--announce a.example:1"):
             with pytest.raises(UserError, match="cannot be used"):
                 start("b", f"--listen {LOCAL} {insisting}")
-    assert f"port {bootstrap.PORT} is taken, so this run takes {port}" in capsys.readouterr().err
+    assert (
+        f"port {BootstrapOptions.port} is taken, so this run takes {port}"
+        in capsys.readouterr().err
+    )
     assert start("a").listen == (LOCAL, port)
 
 
@@ -80,14 +90,14 @@ def test_a_port_that_members_know_is_not_given_up() -> None:
     anna = MemberEntry(peer="anna", invite="key", invite_name="anna")
     write_members(start("a").directory, MembersFile(members=(anna,)))
     with (
-        socket.create_server((LOCAL, bootstrap.PORT)),
+        socket.create_server((LOCAL, BootstrapOptions.port)),
         pytest.raises(UserError, match="new invite"),
     ):
         start("a")
 
 
 def test_a_second_start_of_a_running_bootstrap_peer_is_told_so() -> None:
-    running, listening = lock_directory(start("a").directory), (LOCAL, bootstrap.PORT)
+    running, listening = lock_directory(start("a").directory), (LOCAL, BootstrapOptions.port)
     with running, socket.create_server(listening), pytest.raises(DirectoryInUseError):
         start("a")
 

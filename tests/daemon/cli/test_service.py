@@ -1,7 +1,6 @@
 """`p2pdiloco service`. Tests must not touch the machine's service manager, so scripts that record
 their arguments stand in for `systemctl` and `launchctl`."""
 
-import argparse
 import platform
 import sys
 from collections.abc import Callable
@@ -26,12 +25,7 @@ from p2pdiloco_daemon.storage.directories import (
     remember_last_node,
 )
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.join_options import (
-    KEPT,
-    bootstrap_words,
-    option_words,
-    remember_options,
-)
+from p2pdiloco_daemon.storage.join_options import remember_options
 
 Command = Callable[..., tuple[int, str]]
 
@@ -254,33 +248,3 @@ def test_a_missing_manager_is_named_as_the_cause(
     monkeypatch.setattr(platform, "release", lambda: kernel)
     code, said = command("install")
     assert code == 2 and advice in said and not Systemd().path.exists()
-
-
-def joining(*words: str) -> argparse.Namespace:
-    return build_parser().parse_args(["join", *words])
-
-
-def test_kept_options_mean_the_same_when_parsed_again() -> None:
-    line = "--listen [::]:4001 --via a --via b --devices 2 --shard --micro-batch 1 --port 0"
-    given = joining("p2pdiloco:secret", *line.split(), "--base", "/a b", "--pacing-target", "0")
-    again = joining(*option_words(given))
-    assert [getattr(again, name) for name in KEPT] == [getattr(given, name) for name in KEPT]
-    assert again.invite is None
-    assert f"--base={Path.cwd() / 'auto'}" in option_words(joining("--base", "auto"))
-
-
-def test_the_options_of_a_bootstrap_peer_mean_the_same_when_parsed_again() -> None:
-    line = "run.toml --listen :: --port 0 --status-port 0 --no-follow"
-    places = ("192.0.2.7:1", "[2001:db8::7]:2", "run.example.org:3")
-    parse = build_parser(["bootstrap"]).parse_args
-    given = parse(["bootstrap", *line.split(), *(f"--announce={place}" for place in places)])
-    again = parse(["bootstrap", *bootstrap_words(given)])
-    assert vars(again) == vars(given) | {"file": Path.cwd() / "run.toml"}
-
-
-def test_each_option_of_join_is_kept_or_known_to_need_no_keeping() -> None:
-    limits = {"upload", "memory", "threads", "hours", "traffic", "writes", "on_battery"}
-    remembered = {"invite", "name", "data", "allow_code", *limits}
-    of_one_start = {"run", "dir", "supervisor_fd", "events", "handover_fd", "unless_ended"}
-    of_one_start |= {"wanted_run", "forget", "typed", "serve_until", "verbose", "new_key"}
-    assert set(vars(joining())) - remembered - of_one_start == set(KEPT)

@@ -17,9 +17,11 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
-from p2pdiloco_daemon.cli import join, node_claim, node_process
+from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.files import CONTROL_FILE
 from p2pdiloco_daemon.limits.sensors import this_machine
+from p2pdiloco_daemon.node import claim as node_claim
+from p2pdiloco_daemon.node import process as node_process
 from p2pdiloco_daemon.node.delivery_lease import grant_lease, has_lease, revoke_lease
 from p2pdiloco_daemon.node.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options
@@ -53,7 +55,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     monkeypatch.setattr(node_process, "_standby", lambda *_: Mock(wait=lambda: Next.EXIT))
     directory = tmp_path / "node"
     words = [invite_to("ab" * 16), f"--dir={directory}", "--port=0", "--listen=127.0.0.1:0"]
-    claim = node_claim.claim_node(join.own_parser().parse_args(words), Mock(), this_machine())
+    claim = node_claim.claim_node(join.parse_options(words), this_machine())
     assert claim
     with ExitStack() as held:
         held.enter_context(closing(claim.inherited))
@@ -73,7 +75,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 def run_join(server: Server, *words: str) -> int:
     options = [f"--dir={server.directory}", "--port=0", "--listen=127.0.0.1:0", *words]
-    return node_process.run_join(join.own_parser().parse_args(options), Mock())
+    return node_process.run_join(join.parse_options(options))
 
 
 @pytest.mark.parametrize(

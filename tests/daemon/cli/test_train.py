@@ -6,16 +6,19 @@ from operator import attrgetter
 from pathlib import Path
 
 import pytest
+from command_lines import train_options
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE
-from p2pdiloco_daemon.cli import bootstrap, train
+from p2pdiloco_daemon.cli import train
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.cli.train_spec import spec_file_for
 from p2pdiloco_daemon.preflight.launch import Hardware
 from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.train import job as train_job
+from p2pdiloco_daemon.train.spec import spec_file_for
 
 JOB = "--model base --data chats.jsonl"
 
@@ -34,7 +37,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def spec_file(line: str, *more: str) -> str:
-    return str(spec_file_for(build_parser(["train"]).parse_args(["train", *line.split(), *more])))
+    return str(spec_file_for(train_options(["train", *line.split(), *more])))
 
 
 def test_a_pretrained_model_gets_an_adapter_and_an_end() -> None:
@@ -213,7 +216,8 @@ def test_the_check_is_asked_for_the_hardware_of_the_node(
         raise KeyboardInterrupt
 
     asked: list[Hardware] = []
-    monkeypatch.setattr(bootstrap, "opened_run", opened_run)
+    monkeypatch.setattr(train_job, "opened_run", opened_run)
+    monkeypatch.setattr(train_job, "settled", lambda options: options)
     train.run(build_parser(["train"]).parse_args(f"train {JOB} {options}".split()))
     [hardware] = asked
     assert (hardware.device, hardware.precision) == (expected.device, expected.precision)
@@ -228,8 +232,9 @@ def test_a_resumed_run_evaluates_on_the_device_that_its_node_remembers(
     options: str, expected: str, tmp_path: Path
 ) -> None:
     remember_options(tmp_path, ["--precision=bf16", "--device=cpu"])
-    arguments = build_parser(["train"]).parse_args(f"train {options}".split())
-    assert train._device_of_node(arguments, tmp_path) == expected
+    asked = train_options(f"train {options}".split())
+    node = train_job._join_options(asked, Path(), RunSpec(name="a"), tmp_path)
+    assert train_job._as_resumed(node).device == expected
 
 
 def test_the_released_abbreviation_of_an_export_s_dtype_still_works() -> None:

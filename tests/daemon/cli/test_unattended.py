@@ -7,6 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from command_lines import train_options
 from PIL import Image
 from transformers import Idefics3Model
 
@@ -17,9 +18,8 @@ from p2pdiloco.data.records import DataReport, Document
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli.drafting.columns import settled_columns
-from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.cli.train_spec import spec_file_for
+from p2pdiloco_daemon.train.drafting.columns import settled_columns
+from p2pdiloco_daemon.train.spec import spec_file_for
 from tests.integration.tiny_vlm import write_vlm
 
 
@@ -98,7 +98,7 @@ def test_a_text_file_that_only_begins_like_a_table_is_plain_text() -> None:
 
 def drafted(options: str) -> RunSpec:
     words = ["train", "--model=base", *options.split()]
-    return read_spec_file(spec_file_for(build_parser(["train"]).parse_args(words)))
+    return read_spec_file(spec_file_for(train_options(words)))
 
 
 def write_scans(model_type: str = "idefics3") -> None:

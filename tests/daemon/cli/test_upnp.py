@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from command_lines import train_options
 
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p import host
@@ -17,13 +18,14 @@ from p2pdiloco_bootstrap.membership.addresses import listen_address
 from p2pdiloco_daemon.attach.owner import new_run
 from p2pdiloco_daemon.bootstrap_peer import order_delivery
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFile
-from p2pdiloco_daemon.cli import bootstrap, join, node_process, relay, service, train
-from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.cli.options.node_options import node_options
+from p2pdiloco_daemon.cli import join, relay, service
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.node.context import _host_options
+from p2pdiloco_daemon.node.option_checks import node_options
 from p2pdiloco_daemon.peers.audience import wait_for_audience
 from p2pdiloco_daemon.relay.directory import remembered_settings
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE
+from p2pdiloco_daemon.train import job, peer
 
 ON, OFF = "-natPortMap=1", "-natPortMap=0"
 
@@ -42,8 +44,8 @@ def started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
     monkeypatch.setattr(host, "p2pd_arguments", refuse)
     monkeypatch.setattr(relay, "leave_out_torch", lambda: None)
-    monkeypatch.setattr(bootstrap, "logging", SimpleNamespace(getLogger=Logger, WARNING=0))
-    for command in (bootstrap, relay):
+    monkeypatch.setattr(peer, "logging", SimpleNamespace(getLogger=Logger, WARNING=0))
+    for command in (peer, relay):
         monkeypatch.setattr(command, "configure_logging", lambda: None)
     return seen
 
@@ -68,7 +70,7 @@ def test_it_stays_off_until_that_is_taken_back(command: str, started: list[list[
 
 
 def of_node(*words: str) -> list[str]:
-    arguments = join.own_parser().parse_args([*words, "--device=cpu"])
+    arguments = join.parse_options([*words, "--device=cpu", "--dir=node"])
     node: Any = SimpleNamespace(
         identity_path=Path("key"), bootstraps=(), relays=(), listen_port=lambda _: 1
     )
@@ -81,14 +83,14 @@ def of_node(*words: str) -> list[str]:
     [("--n anna", ON), ("--no-upnp", OFF), ("--listen 127.0.0.2:0", OFF), ("--listen ::1:0", OFF)],
 )
 def test_a_node_keeps_the_choice_through_a_pause(line: str, flag: str) -> None:
-    after_pause = node_process.handover_options(join.own_parser().parse_args(line.split()))
+    after_pause = join.parse_options(line.split()).for_successor().to_argv()
     assert flag in of_node(*line.split()) and flag in of_node(*after_pause)
 
 
 def test_train_and_the_service_pass_it_to_their_node() -> None:
     def of_train(*words: str) -> list[str]:
-        arguments = build_parser(["train"]).parse_args(["train", *words])
-        return train._node_words(arguments, RunSpec(name="a"))
+        options = train_options(["train", *words])
+        return job._join_options(options, Path(), RunSpec(name="a"), Path("node")).to_argv()
 
     assert ON in of_node(*of_train()) and OFF in of_node(*of_train("--no-upnp"))
     assert "--forget=no-upnp" in of_train("--forget", "no-upnp")

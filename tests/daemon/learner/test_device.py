@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.cli.options.node_options import chosen_devices, node_options
+from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.learner import device
 from p2pdiloco_daemon.learner.device import available_devices, choose_device, choose_devices
+from p2pdiloco_daemon.node.option_checks import chosen_devices, node_options
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.graphics_cards import card_makers
 
@@ -164,7 +164,7 @@ def test_a_node_that_takes_the_cpu_beside_a_gpu_says_why(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def for_the_page(*flags: str) -> tuple[str, ...]:
-        arguments = build_parser().parse_args(["join", *flags])
+        arguments = parse_options(["--dir=node", *flags])
         return node_options(arguments, None, chosen_devices(arguments)).idle_gpus
 
     for name in ("cuda", "hip", "xpu"):

@@ -22,12 +22,13 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.limits import decision
 from p2pdiloco.limits.settings import Limits, Machine
 from p2pdiloco_bootstrap.libp2p.host_options import check_port_is_free
-from p2pdiloco_daemon.cli import node_process, resume
+from p2pdiloco_daemon.cli import resume
 from p2pdiloco_daemon.learner import listener
 from p2pdiloco_daemon.limits import controller, obstacles, resources, sensors
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import NEW_RECORD, ControlState
 from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
+from p2pdiloco_daemon.node import process as node_process
 from p2pdiloco_daemon.node.standby import Standby
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
@@ -230,5 +231,5 @@ def test_resume_does_not_call_a_full_disk_a_limit(
     disk.is_full = True
     answer = Control(pause=pause_for_room(tmp_path))
     monkeypatch.setattr(resume, "send_request", lambda *_: (None, answer))
-    resume.run(argparse.Namespace())
+    resume.run(argparse.Namespace(port=0, dir=None, wanted_run=None))
     assert capsys.readouterr().out.startswith("The node cannot resume yet. Paused: the disk of")

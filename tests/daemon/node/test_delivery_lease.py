@@ -9,7 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2pdiloco_daemon.cli import join, node_process
+from p2pdiloco_daemon.cli import join
+from p2pdiloco_daemon.node import process as node_process
 from p2pdiloco_daemon.node.delivery_lease import grant_lease, has_lease, lease_ended, revoke_lease
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, is_undelivered
 
@@ -43,7 +44,7 @@ def test_only_a_join_without_a_supervisor_leaves_a_process(
 ) -> None:
     for name in ("detach", "hand_over"):
         monkeypatch.setattr(node_process, name, Mock(side_effect=SystemExit(name)))
-    arguments = join.own_parser().parse_args([f"--dir={node}", *words.split()])
+    arguments = join.parse_options([f"--dir={node}", *words.split()])
     with pytest.raises(SystemExit) as ended:
         raise SystemExit(node_process._start_delivery(arguments, Mock(), Mock()))
     assert ended.value.code == successor and has_lease(node) == bool(successor)
@@ -52,4 +53,4 @@ def test_only_a_join_without_a_supervisor_leaves_a_process(
 @pytest.mark.parametrize("hours", ["-1", "nan", "inf", "1e9", "soon"])
 def test_the_hours_are_checked(hours: str) -> None:
     with pytest.raises(SystemExit):
-        join.own_parser().parse_args([f"--serve-hours={hours}"])
+        join.parse_options([f"--serve-hours={hours}"])

@@ -13,7 +13,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.key_use import PROOF_LASTS_S, KeyUse, Session
 from p2pdiloco_daemon.cli import main as cli
-from p2pdiloco_daemon.cli.join import own_parser
+from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.node.admission import open_gate
 from p2pdiloco_daemon.node.new_key import discard_key, new_key_advice
 from p2pdiloco_daemon.shell.twins import outlast_twins
@@ -34,7 +34,7 @@ def test_the_advised_command_admits_a_new_key(tmp_path: Path) -> None:
     text = invite()
     before = admitted_peer(directory, text)
     command = new_key_advice(directory).partition("p2pdiloco join ")[2]
-    arguments = own_parser().parse_args(shlex.split(command.replace("INVITE", text)))
+    arguments = parse_options(shlex.split(command.replace("INVITE", text)))
     assert arguments.new_key
     discard_key(arguments.dir, arguments.invite, OWNER.empty_log())
     assert admitted_peer(directory, text) != before

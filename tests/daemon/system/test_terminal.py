@@ -6,15 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco_daemon.cli import main
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.system.log_file import LOG_FILE
-from p2pdiloco_daemon.system.terminal import choose_output, is_brief
+from p2pdiloco_daemon.system.terminal import is_brief
 
 COMMAND = """
-import argparse, logging, pathlib, sys
+import logging, pathlib, sys
 from p2pdiloco_daemon.system import log, log_file, terminal
 
-terminal.choose_output(argparse.Namespace(verbose=sys.argv[2] == "verbose"))
+terminal.choose_output(is_verbose=sys.argv[2] == "verbose")
 log.configure_logging()
 log_file.open_log_file(pathlib.Path(sys.argv[1]))
 log_file.DRAIN_S = 60.0
@@ -30,11 +31,11 @@ terminal.say("long", brief="short")
 terminal.warn("printed")
 """
 REPEATS = """
-import argparse, errno, logging, os, pathlib, sys
+import errno, logging, os, pathlib, sys
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.system import log, terminal
 
-terminal.choose_output(argparse.Namespace(verbose=False))
+terminal.choose_output(is_verbose=False)
 log.configure_logging()
 for index, code in enumerate([errno.ENOSPC, errno.ENOSPC, errno.EIO]):
     with logging_store_errors(), disk_access(pathlib.Path(sys.argv[1], f"{index}.merge")):
@@ -84,9 +85,14 @@ def test_what_is_printed_and_what_is_kept(tmp_path: Path, mode: str, printed: li
         ("check run.toml", False),
     ],
 )
-def test_only_train_and_join_as_people_type_them_are_brief(line: str, expected: bool) -> None:
+def test_only_train_and_join_as_people_type_them_are_brief(
+    line: str, expected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     words = line.split()
-    choose_output(build_parser(words[:1]).parse_args(words))
+    arguments = build_parser(words[:1]).parse_args(words)
+    arguments.run = lambda _: 0
+    monkeypatch.setattr(main, "_parse", lambda _: arguments)
+    main._run(words)
     assert is_brief() == expected
 
 

@@ -8,16 +8,17 @@ from typing import Any
 
 import datasets
 import pytest
+from command_lines import train_options
 from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.cli.train_spec import spec_file_for
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.preflight.build import build_run
 from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.train.spec import spec_file_for
 
 SHORT = {"question": "Tea?", "answer": "Gladly."}
 LONG = "z" * 1500
@@ -102,7 +103,7 @@ def test_a_new_classifier_learns_the_names_of_its_classes_and_counts_them() -> N
     rows.cast_column("label", names).to_parquet("t.parquet")
     options = ["run.toml", "--model", "base", "--data", "t.parquet", "--adapter", "lora"]
     assert main(["new", *options]) == 0
-    assert spec_file_for(build_parser().parse_args(["train", *options])) == Path("run.toml")
+    assert spec_file_for(train_options(["train", *options])) == Path("run.toml")
     inputs = Inputs(with_defaults(read_spec_file(Path("run.toml"))), Path())
     built = build_run(inputs, Path("first"), is_kept=False)
     assert built.data.classes == {"late": 5, "lost": 2, "Lost": 1}
@@ -148,7 +149,7 @@ def test_new_works_with_data_that_cannot_be_read(capsys: pytest.CaptureFixture[s
 def test_few_chats_get_more_epochs_and_train_finds_that_run_again(count: int, epochs: int) -> None:
     write([SHORT] * count)
     assert new().end.epochs == epochs
-    arguments = build_parser().parse_args(["train", *NEW[1:]])
+    arguments = train_options(["train", *NEW[1:]])
     assert spec_file_for(arguments) == Path("run.toml")
 
 
@@ -216,7 +217,7 @@ def test_labels_are_learnt_as_text_by_a_model_without_a_template() -> None:
     write([{"text": "My card?", "category": "lost"}])
     inputs = Inputs(new(), Path())
     assert "My card?\n\nlost" in inputs.tokenizer.decode(next(inputs.data.examples()[1]).tokens)
-    assert spec_file_for(build_parser().parse_args(["train", *NEW[1:]])) == Path("run.toml")
+    assert spec_file_for(train_options(["train", *NEW[1:]])) == Path("run.toml")
 
 
 def test_the_report_shows_both_answers_of_a_pair(capsys: pytest.CaptureFixture[str]) -> None:

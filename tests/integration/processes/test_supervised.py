@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, is_running, wait_until
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli.drafting.spec_file import write_draft
 from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.train.drafting.spec_file import write_draft
 
 pytestmark = [
     pytest.mark.exhaustive,

@@ -1,9 +1,11 @@
 """The flags that limit a node's use of its machine, which `limit`, `join` and `train` share."""
 
 import argparse
+from typing import Any
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.settings import NAMES, Limits, Machine
+from p2pdiloco.limits.settings import Limits, Machine
+from p2pdiloco_daemon.options.peer import flag_of
 
 _FLAGS = {
     "upload": ("RATE", "all that the node sends, such as 5mbit or 600kB/s"),
@@ -23,7 +25,7 @@ _ANY_MACHINE = Machine(memory_bytes=1 << 30, num_cores=1)
 
 
 class _Checked(argparse.Action):
-    """An argparse action that validates a limit, and stores it as the text that was typed.
+    """An argparse action that validates a limit, and adds its text to the mapping `limits`.
 
     The text is converted later, because a percentage depends on the node's machine.
     """
@@ -40,22 +42,17 @@ class _Checked(argparse.Action):
             Limits().changed({self.dest: text}, _ANY_MACHINE)
         except UserError as error:
             raise argparse.ArgumentError(self, str(error).partition(": ")[2]) from None
-        setattr(namespace, self.dest, text)
+        namespace.limits = {**namespace.limits, self.dest: text}
 
 
 def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) -> None:
     """Adds a flag for each limit. With `takes_words`, `--upload 5 Mbit/s` needs no quotes."""
     group = parser.add_argument_group("limits (each is remembered; none lifts it)")
+    parser.set_defaults(limits={})
+    checked: dict[str, Any] = {"action": _Checked, "default": argparse.SUPPRESS}
     nargs = "+" if takes_words else None
     for name, (metavar, words) in _FLAGS.items():
-        flag = f"--{name.replace('_', '-')}"
-        group.add_argument(flag, action=_Checked, nargs=nargs, metavar=metavar, help=words)
+        group.add_argument(flag_of(name), **checked, nargs=nargs, metavar=metavar, help=words)
     # Released abbreviations of --threads and --help, ambiguous with --traffic and --hours.
-    group.add_argument("--t", dest="threads", action=_Checked, help=argparse.SUPPRESS)
+    group.add_argument("--t", dest="threads", **checked, help=argparse.SUPPRESS)
     group.add_argument("--h", action="help", help=argparse.SUPPRESS)
-
-
-def given_limits(arguments: argparse.Namespace) -> dict[str, str]:
-    """Returns the text of each limit that was given on the command line, by the limit's name."""
-    texts = {name: getattr(arguments, name) for name in NAMES}
-    return {name: text for name, text in texts.items() if text is not None}

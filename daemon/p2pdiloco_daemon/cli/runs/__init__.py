@@ -1,1 +1,1 @@
-"""Finds the runs on this machine, and talks to their peers. Start with `local_runs.py`."""
+"""Talks to this machine's peers: `node_client.py` to a node, `owner.py` to a run."""

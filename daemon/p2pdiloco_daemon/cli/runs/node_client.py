@@ -23,19 +23,19 @@ from typing import Any, TypeVar
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
-from p2pdiloco_daemon.cli.options.ports import port_number
-from p2pdiloco_daemon.cli.runs.local_runs import (
+from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
+from p2pdiloco_daemon.options.ports import port_number
+from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
+from p2pdiloco_daemon.status.figures import JsonObject
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
+from p2pdiloco_daemon.storage.local_runs import (
     LocalRun,
     Need,
     NoRunError,
     Purpose,
-    add_run_choice,
     choose_run,
     run_of,
 )
-from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
-from p2pdiloco_daemon.status.figures import JsonObject
-from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use, page_port
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 
@@ -85,14 +85,14 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
     add_run_choice(group)
 
 
-def find_target(arguments: argparse.Namespace) -> Target:
+def find_target(port: int | None, directory: Path | None, wanted_run: str | None) -> Target:
     """Returns the node that `--port` or `--dir` names, or else the one of `default_target`."""
-    if arguments.port is not None:
-        return Target(port=arguments.port)
-    if arguments.dir is not None:
-        refuse_relay(arguments.dir)
-        return in_directory(arguments.dir)
-    target, _ = default_target(arguments.wanted_run, Need.NODE, Purpose.CHANGE)
+    if port is not None:
+        return Target(port=port)
+    if directory is not None:
+        refuse_relay(directory)
+        return in_directory(directory)
+    target, _ = default_target(wanted_run, Need.NODE, Purpose.CHANGE)
     assert target  # With `Need.NODE`, only a run that has a node here is chosen.
     return target
 
@@ -148,14 +148,13 @@ def read_status(port: int) -> JsonObject:
 
 
 def send_request(
-    arguments: argparse.Namespace, action: str, fields: Mapping[str, object]
+    target: Target, action: str, fields: Mapping[str, object]
 ) -> tuple[Target, Control]:
     """Posts a request to the node, or stores it for the next start if the node is stopped.
 
     Returns the node, and its limits and pause after the request. Raises UserError if the request is
     refused, and StoreError if it cannot be stored.
     """
-    target = find_target(arguments)
     deadline = time.monotonic() + NOTE_S
     while target.port is None:
         # Imported late, because asking a running node needs neither pydantic nor the storage.

@@ -15,11 +15,12 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.bootstrap_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
-from p2pdiloco_daemon.cli.runs.local_runs import Need, Purpose, add_run_choice, take_directory
+from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 CONFIRM_S = 15.0
@@ -52,17 +53,21 @@ class OwnedRun:
     """The value of `--key`, or None to use the key that `bootstrap` has remembered."""
 
     @classmethod
-    def open(cls, arguments: argparse.Namespace, purpose: Purpose = Purpose.CHANGE) -> "OwnedRun":
+    def open(
+        cls,
+        named: Path | None,
+        wanted_run: str | None,
+        key_path: Path | None = None,
+        purpose: Purpose = Purpose.CHANGE,
+    ) -> "OwnedRun":
         """Opens the run that `--dir` or `--run` chooses. Raises UserError if there is none."""
-        directory = arguments.dir or take_directory(
-            arguments.wanted_run, Need.BOOTSTRAP_PEER, purpose
-        )
+        directory = named or take_directory(wanted_run, Need.BOOTSTRAP_PEER, purpose)
         is_node = (directory / JOIN_FILE).exists()
         signed = read_signed_spec(directory) if directory.is_dir() and not is_node else None
         if signed is None:
             found = "is a member's directory" if is_node else "holds no run"
             raise UserError(f"{directory} {found}; --dir takes that of `p2pdiloco bootstrap`")
-        return cls(OwnerFiles(directory, signed), getattr(arguments, "key", None))
+        return cls(OwnerFiles(directory, signed), key_path)
 
     @cached_property
     def spec(self) -> RunSpec:

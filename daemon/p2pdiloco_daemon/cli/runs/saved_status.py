@@ -5,9 +5,10 @@ import json
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
-from p2pdiloco_daemon.cli.runs.freshness import SavedProgress, newest_peer, saved_progress
-from p2pdiloco_daemon.cli.runs.local_runs import LocalRun, Need
+from p2pdiloco_daemon.export.freshness import newest_peer, saved_progress
+from p2pdiloco_daemon.node.saved_progress import SavedProgress
 from p2pdiloco_daemon.status.figures import JsonObject, plural
+from p2pdiloco_daemon.storage.local_runs import LocalRun, Need
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
 

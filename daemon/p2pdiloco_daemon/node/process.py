@@ -1,6 +1,6 @@
 """The life of the `p2pdiloco join` process, from checking its options to its exit.
 
-    checks -> standby ----> node ----> exit, or delivery and then exit
+    claim --> STANDBY --> TRAINING --> EXIT, or DELIVERY and then EXIT
                  ^           |  pause, or a new limit on threads or memory
                  +--- exec --+
 
@@ -18,13 +18,12 @@ The directory passes from one process to the next in two ways:
   the directory's lock and the page's socket (`hand_over` or `detach`), and the successor picks them
   up with `receive_handover`.
 - In a *takeover*, the user runs `join` while a delivery is going on, and the new `join` stops the
-  delivery. `node_claim.py` does that, along with the checks.
+  delivery. `claim.py` does that, along with the checks.
 
 A *supervisor* is a program that has started this process with `--supervisor-fd`. The *service*,
 which systemd or launchd starts at login, is one of them.
 """
 
-import argparse
 import asyncio
 import gc
 import logging
@@ -33,6 +32,8 @@ import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
+from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -40,37 +41,45 @@ from typing import NoReturn
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.node_claim import claim_node, is_service, keep_log
-from p2pdiloco_daemon.cli.options.node_options import chosen_devices, node_options
-from p2pdiloco_daemon.cli.runs.local_runs import LocalPeer, LocalRun
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, Record, note_page
 from p2pdiloco_daemon.limits.sensors import this_machine
+from p2pdiloco_daemon.node.claim import claim_node, keep_log
 from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS, deadline_words, grant_lease
 from p2pdiloco_daemon.node.handover import InheritedFds, detach, hand_over, receive_handover
+from p2pdiloco_daemon.node.option_checks import chosen_devices, node_options
+from p2pdiloco_daemon.node.options import JoinOptions
 from p2pdiloco_daemon.node.standby import Next, Standby
 from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.storage.join_options import option_words, remember_options
+from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.system.log import configure_logging
-from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG
 from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 logger = logging.getLogger(__name__)
 
 
-def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace], None]) -> int:
+class Stage(Enum):
+    """What a `join` does. Only a new process image can follow TRAINING or DELIVERY."""
+
+    STANDBY = auto()
+    TRAINING = auto()
+    DELIVERY = auto()
+    EXIT = auto()
+
+
+def run_join(options: JoinOptions) -> int:
     """Runs `join`, and returns its exit code.
 
-    `recall` adds the options of the last start to the arguments. If this `join` fails after it has
-    stopped a process that served the final model, a warning says how to serve that model again.
+    If this `join` fails after it has stopped a process that served the final model, a warning says
+    how to serve that model again.
     """
     taken_over: list[Path] = []
     try:
-        return _join(arguments, recall, taken_over.append)
+        return _join(options, taken_over.append)
     except P2PDilocoError:
         for directory in filter(is_undelivered, taken_over):
             logger.warning(
@@ -81,50 +90,57 @@ def run_join(arguments: argparse.Namespace, recall: Callable[[argparse.Namespace
         raise
 
 
-def _join(
-    arguments: argparse.Namespace,
-    recall: Callable[[argparse.Namespace], None],
-    on_takeover: Callable[[Path], None],
-) -> int:
+def _join(options: JoinOptions, on_takeover: Callable[[Path], None]) -> int:
     """Claims the node's directory or inherits it by a handover, then runs the standby and node."""
     machine = this_machine()
     options_before: Sequence[str] | None = None
-    if arguments.handover_fd is not None:
+    if options.handover_fd is not None:
         configure_logging()
-        inherited, state = receive_handover(arguments.handover_fd)
-        keep_log(arguments)
-        was_started_to_deliver = bool(arguments.serve_until)
-        if was_started_to_deliver and not is_undelivered(arguments.dir):
+        inherited, state = receive_handover(options.handover_fd)
+        keep_log(options)
+        was_started_to_deliver = bool(options.serve_until)
+        if was_started_to_deliver and not is_undelivered(options.directory):
             # The run has resumed, so there is no final model to deliver. Only the service goes back
             # to training, since a user would not expect that of a background process.
-            if is_service(arguments):
-                arguments.serve_until = None
+            if options.is_service:
+                options = replace(options, serve_until=None)
             else:
                 logger.warning("nothing trains in the background; `p2pdiloco join` trains again")
                 return 0
     else:
-        claim = claim_node(arguments, recall, machine, on_takeover)
+        claim = claim_node(options, machine, on_takeover)
         if claim is None:
             return 0
-        arguments, options_before, inherited, state = claim
-    with closing(inherited), _restoring_if_refused(arguments.dir, options_before):
-        is_restart = arguments.handover_fd is not None
+        options, options_before, inherited, state = claim
+    with closing(inherited), _restoring_if_refused(options.directory, options_before):
+        is_restart = options.handover_fd is not None
         # By default a node computes on most cores. With an attached script it needs one thread.
-        uses_spare_cores = not arguments.attach
+        uses_spare_cores = not options.attach
         control = Controller(
-            arguments.dir, state, machine, spare=uses_spare_cores, is_restart=is_restart
+            options.directory, state, machine, spare=uses_spare_cores, is_restart=is_restart
         )
         # A node saves the paths of `--data` when it starts, but a paused one may exit before that.
-        if arguments.data and control.status.pause:
+        if options.data and control.status.pause:
             with logging_store_errors():
-                remember_paths(RunFiles.in_directory(arguments.dir), arguments.data)
-        replace_process = partial(hand_over, inherited, state, handover_options(arguments))
-        step = _standby(arguments, inherited, control).wait()
-        if step is Next.EXEC:
+                remember_paths(RunFiles.in_directory(options.directory), options.data)
+        replace_process = partial(hand_over, inherited, state, options.for_successor().to_argv())
+        stage = _after_standby(_standby(options, inherited, control).wait(), options)
+        if stage is Stage.STANDBY:
             replace_process()  # This never returns.
-        elif step is Next.RUN:
-            _run_node(arguments, inherited, control, replace_process)
-    return 0  # The node has ended, or the standby has chosen `Next.EXIT`.
+        elif stage is not Stage.EXIT:
+            _run_node(stage, options, inherited, control, replace_process)
+    return 0
+
+
+def _after_standby(step: Next, options: JoinOptions) -> Stage:
+    if step is Next.RUN:
+        return Stage.DELIVERY if _needs_delivery(options) else Stage.TRAINING
+    return Stage.STANDBY if step is Next.EXEC else Stage.EXIT
+
+
+def _needs_delivery(options: JoinOptions) -> bool:
+    """Returns whether the owner lacks the final model, and no whole node stays to serve it."""
+    return is_undelivered(options.directory) and not (options.stay or options.attach)
 
 
 @contextmanager
@@ -141,42 +157,17 @@ def _restoring_if_refused(directory: Path, options: Sequence[str] | None) -> Ite
         raise
 
 
-def handover_options(arguments: argparse.Namespace) -> list[str]:
-    """Returns the arguments of `join` for the successor in a handover.
-
-    They leave out the invite, which has been used, and the limits and name, which the directory
-    keeps.
-    """
-    named = {
-        "dir": arguments.dir,
-        "allow-code": arguments.allow_code,
-        "supervisor-fd": arguments.supervisor_fd,
-        "serve-until": arguments.serve_until,
-    }
-    words = [f"--{flag}={value}" for flag, value in named.items() if value is not None]
-    words += [f"--data={path}" for path in arguments.data or ()]
-    if arguments.events:
-        words.append(EVENTS_FLAG)
-    if arguments.verbose:
-        words.append("--verbose")
-    if arguments.unless_ended:
-        words.append("--unless-ended")
-    return [*words, *option_words(arguments)]
-
-
-def _standby(
-    arguments: argparse.Namespace, inherited: InheritedFds, control: Controller
-) -> Standby:
-    node_dir = open_directory(arguments.dir, None)
+def _standby(options: JoinOptions, inherited: InheritedFds, control: Controller) -> Standby:
+    node_dir = open_directory(options.directory, None)
     return Standby(
         inherited=inherited,
         control=control,
         node_dir=node_dir,
         peer_id=Identity.load_or_create(node_dir.identity_path).peer_id,
-        attaches=arguments.attach,
-        supervisor_fd=arguments.supervisor_fd,
-        serve_until=arguments.serve_until,
-        is_unconfirmed=_is_unconfirmed(arguments.dir, control.state.record),
+        attaches=options.attach,
+        supervisor_fd=options.supervisor_fd,
+        serve_until=options.serve_until,
+        is_unconfirmed=_is_unconfirmed(options.directory, control.state.record),
     )
 
 
@@ -185,11 +176,10 @@ def _is_unconfirmed(directory: Path, record: Record) -> bool:
     if record.ended != "finished" and not is_undelivered(directory):
         return False
     # Imported late, because most paused nodes have not finished and should use little memory.
-    from p2pdiloco_daemon.cli.runs.freshness import saved_progress
+    from p2pdiloco_daemon.node.saved_progress import node_progress
 
-    peer = LocalPeer.read(directory)
     try:
-        saved = saved_progress(peer, LocalRun((peer,)))
+        saved = node_progress(directory)
     except UserError as error:  # This error must not end a paused node.
         logger.warning("it is not known whether this node's model is the final one: %s", error)
         return True
@@ -197,47 +187,42 @@ def _is_unconfirmed(directory: Path, record: Record) -> bool:
 
 
 def _run_node(
-    arguments: argparse.Namespace,
+    stage: Stage,
+    options: JoinOptions,
     inherited: InheritedFds,
     control: Controller,
     replace_process: Callable[[], NoReturn],
 ) -> None:
-    """Runs the node, or only serves its final model if the owner still lacks that.
-
-    - With `--stay` or `--attach`, the whole node runs and stays after the run's end.
-    - Otherwise, if the final model is undelivered already, this process is the delivery.
-    - Otherwise the node trains, and starts a delivery if it finishes with an undelivered model.
+    """Runs the stage TRAINING or DELIVERY, and hands over if another stage follows it.
 
     `replace_process` replaces this process, which is how the node returns to the standby.
     """
     from p2pdiloco_daemon.node.app import run_node
     from p2pdiloco_daemon.node.delivery import run_delivery
 
-    stays_after_end = arguments.stay or arguments.attach
-    delivers = is_undelivered(arguments.dir) and not stays_after_end
-    run = partial(run_delivery, until=arguments.serve_until) if delivers else run_node
+    delivers = stage is Stage.DELIVERY
+    run = partial(run_delivery, until=options.serve_until) if delivers else run_node
     gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.
     # `replace_process` is called inside this block, because closing the runner first would wait for
     # downloads in threads.
     with closing(asyncio.Runner()) as runner, _standby_after_obstacle(control, replace_process):
-        with nullcontext() if arguments.attach or delivers else running_forkserver() as forkserver:
+        with nullcontext() if options.attach or delivers else running_forkserver() as forkserver:
             # A delivery does not probe the GPU, which would take memory.
-            devices = ("cpu",) if delivers else chosen_devices(arguments)
-            options = node_options(arguments, forkserver, devices)
-            comes_back = runner.run(run(options, inherited, control))
+            devices = ("cpu",) if delivers else chosen_devices(options)
+            node = node_options(options, forkserver, devices)
+            comes_back = runner.run(run(node, inherited, control))
         if comes_back:  # The node is to pause or restart, or the run has resumed during a delivery.
             replace_process()
-        if delivers and is_undelivered(arguments.dir):
+        if delivers and is_undelivered(options.directory):
             logger.info(
                 "this node has stopped serving the final model, which its owner may still lack; to "
                 "serve it again: p2pdiloco join --dir %s",
-                shlex.quote(str(arguments.dir.absolute())),
+                shlex.quote(str(options.directory.absolute())),
                 extra=ESSENTIAL,
             )
-        may_start_delivery = not (delivers or stays_after_end)
         has_finished = control.state.record.ended == "finished"
-        if may_start_delivery and has_finished and is_undelivered(arguments.dir):
-            _start_delivery(arguments, inherited, control.state)
+        if stage is Stage.TRAINING and has_finished and _needs_delivery(options):
+            _start_delivery(options, inherited, control.state)
 
 
 @contextmanager
@@ -257,26 +242,25 @@ def _standby_after_obstacle(
         raise
 
 
-def _start_delivery(
-    arguments: argparse.Namespace, inherited: InheritedFds, state: ControlState
-) -> None:
+def _start_delivery(options: JoinOptions, inherited: InheritedFds, state: ControlState) -> None:
     """Hands over to a process that serves the final model for up to `--serve-hours`.
 
     Normally a detached process serves the model, so that this one can exit. A service's children
     end with the service, so there this process replaces itself instead. Under any other supervisor,
     or as process 1 of a container, the node just exits.
     """
-    hours = SERVE_HOURS if arguments.serve_hours is None else arguments.serve_hours
-    may_detach = arguments.supervisor_fd is None and os.getpid() != 1
-    if not hours or not (may_detach or is_service(arguments)):
+    hours = SERVE_HOURS if options.serve_hours is None else options.serve_hours
+    may_detach = options.supervisor_fd is None and os.getpid() != 1
+    if not hours or not (may_detach or options.is_service):
         return
-    directory = arguments.dir.absolute()
-    arguments.serve_until = time.time() + 3600 * hours
+    directory = options.directory.absolute()
+    until = time.time() + 3600 * hours
+    words = replace(options.for_successor(), serve_until=until).to_argv()
     try:
         grant_lease(directory)
-        if is_service(arguments):
-            hand_over(inherited, state, handover_options(arguments))  # This exec never returns.
-        pid = detach(inherited, state, handover_options(arguments))
+        if options.is_service:
+            hand_over(inherited, state, words)  # This exec never returns.
+        pid = detach(inherited, state, words)
     except OSError as error:
         logger.warning("the final model cannot be served in the background: %s", error)
         return
@@ -285,7 +269,7 @@ def _start_delivery(
         print(
             f"process {pid} serves this model in the background, without learner or GPU, "
             "until the run's owner has the final model, or "
-            f"for {hours:g} h ({deadline_words(arguments.serve_until)}); "
+            f"for {hours:g} h ({deadline_words(until)}); "
             f"to stop it: p2pdiloco leave --dir {shlex.quote(str(directory))}",
             flush=True,
         )

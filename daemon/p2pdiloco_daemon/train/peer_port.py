@@ -8,7 +8,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OWNER_INVITE
-from p2pdiloco_daemon.cli.options.ports import PORT_MAX, require_free
+from p2pdiloco_daemon.options.ports import PORT_MAX, require_free
 
 PORTS_TRIED = 20
 """How many consecutive ports are tried, and so how many bootstrap peers can share a machine.

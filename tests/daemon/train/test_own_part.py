@@ -6,8 +6,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from p2pdiloco_daemon.bootstrap_peer import own_part
-from p2pdiloco_daemon.bootstrap_peer.own_part import OwnPart
+from p2pdiloco_daemon.node.options import JoinOptions
+from p2pdiloco_daemon.train import own_part
+from p2pdiloco_daemon.train.own_part import OwnPart
 
 
 @pytest.mark.parametrize("has_observer", [True, False], ids=["observer", "none"])
@@ -15,8 +16,8 @@ from p2pdiloco_daemon.bootstrap_peer.own_part import OwnPart
 def test_the_final_model_is_promised_while_it_is_served_and_only_then(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_observer: bool, fails: bool
 ) -> None:
-    async def node(_peer: object, _directory: Path, words: list[str], *_: object) -> str | None:
-        if "--stay" not in words:
+    async def node(_peer: object, options: JoinOptions, *_: object) -> str | None:
+        if not options.stay:
             return None
         if not fails:
             await asyncio.Event().wait()
@@ -28,7 +29,12 @@ def test_the_final_model_is_promised_while_it_is_served_and_only_then(
         observer = Mock(concluded=Mock(wait=lambda: asyncio.sleep(0)))
         observer.shell.node.state.membership.alive.return_value = []
         part = OwnPart(
-            tmp_path, (), None, AsyncMock(), stays=True, must_train_here=True, node_stays=True
+            JoinOptions(dir=tmp_path),
+            None,
+            AsyncMock(),
+            stays=True,
+            must_train_here=True,
+            node_stays=True,
         )
         running = asyncio.create_task(
             part.run(peer, observer if has_observer else None, AsyncMock())

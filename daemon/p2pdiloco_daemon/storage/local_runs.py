@@ -10,7 +10,6 @@ This module reads the directories without importing a node's libraries, and veri
 code that opens a directory does the verifying.
 """
 
-import argparse
 import json
 import sys
 from collections.abc import Sequence
@@ -157,15 +156,6 @@ class LocalRun:
         others = [str(peer) for peer in self.peers if peer.is_node and peer != taken]
         if taken and taken.is_node and others:
             print(f"node {taken}; --dir chooses another: {', '.join(others)}", file=sys.stderr)
-
-
-def add_run_choice(
-    parser: argparse._ActionsContainer,
-    default: str = "the only one that is running, else the one started last",
-) -> None:
-    """Adds `--run`. `default` tells in the help which run is chosen without it."""
-    words = f"the run's name, or the beginning of its id (default: {default})"
-    parser.add_argument("--run", dest="wanted_run", metavar="NAME", help=words)
 
 
 def take_directory(wanted: str | None, need: Need, purpose: Purpose = Purpose.CHANGE) -> Path:

@@ -4,10 +4,9 @@ import asyncio
 import logging
 import os
 import termios
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, replace
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.membership import Member
@@ -15,13 +14,14 @@ from p2pdiloco.protocol.orders import Finish, OrderBody, Start
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
 from p2pdiloco_daemon.bootstrap_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.bootstrap_peer.observer import Observer
-from p2pdiloco_daemon.bootstrap_peer.own_node import run_own_node
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OWNER_INVITE
 from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.node.options import JoinOptions
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.waiting import first_of
+from p2pdiloco_daemon.train.own_node import run_own_node
 
 FAREWELL_S = 20.0
 """The longest wait for members to leave, since relayed ones need the bootstrap peer until then."""
@@ -36,10 +36,8 @@ logger = logging.getLogger(__name__)
 class OwnPart:
     """The `Companion` that `train` runs beside the bootstrap peer."""
 
-    directory: Path
-    """The directory of the owner's own node."""
-    words: Sequence[str]
-    """The command-line options for that node."""
+    node: JoinOptions
+    """The options of the owner's own node."""
     forkserver: Forkserver | None
     export: Callable[[bool], Awaitable[None]]
     """Exports the model. Its argument says whether the export may evaluate the model.
@@ -104,7 +102,7 @@ class OwnPart:
                 f"this machine can neither follow the run nor train in it: {problem}. "
                 "`p2pdiloco bootstrap` serves the run to others"
             )
-        record = await asyncio.to_thread(load_record, self.directory)
+        record = await asyncio.to_thread(load_record, self.node.directory)
         if record.ended != "finished":
             return
         await self.export(True)
@@ -125,8 +123,8 @@ class OwnPart:
         on_news: Callable[[NodeNews], object] | None = None,
     ) -> str | None:
         # A node remembers --stay from earlier starts, unless it is told to forget it.
-        words = [*self.words, "--stay" if stays else "--forget=stay"]
-        return await run_own_node(peer, self.directory, words, self.forkserver, on_news)
+        options = replace(self.node, stay=stays, forget=(*self.node.forget, "stay"))
+        return await run_own_node(peer, options, self.forkserver, on_news)
 
     async def _members_gone(self, observer: Observer) -> None:
         """Waits until all members have left, except the owner's node if that is to stay."""

@@ -37,28 +37,7 @@ def host_and_port(text: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), port_number(port)
 
 
-def add_announce_option(parser: argparse._ActionsContainer) -> None:
-    parser.add_argument(
-        "--announce",
-        type=_announcement,
-        action="append",
-        default=[],
-        metavar="HOST:PORT",
-        help="where others reach this machine, if it is rented or behind a forwarded port: an IP "
-        "address or a DNS name, and the outer port; may be repeated (default: the addresses of its "
-        "interfaces, and those that the router or a peer tells)",
-    )
-
-
-def add_upnp_option(parser: argparse._ActionsContainer) -> None:
-    parser.add_argument(
-        "--no-upnp",
-        action="store_true",
-        help="do not ask the router to open a port, by UPnP or NAT-PMP; is remembered",
-    )
-
-
-def _announcement(text: str) -> str:
+def announcement(text: str) -> str:
     """Validates an address of `--announce`, and keeps its text so that a service can repeat it."""
     text = text.strip()
     announced_address(text)

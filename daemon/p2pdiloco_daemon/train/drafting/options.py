@@ -1,6 +1,5 @@
 """`DraftOptions`, the parsed form of what the options of `new` or `train` say about a run."""
 
-import argparse
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
@@ -8,7 +7,7 @@ from typing import Any, Literal, Self
 
 from p2pdiloco.spec import Preset
 from p2pdiloco.spec.traits import task_traits
-from p2pdiloco_daemon.cli.options.settings import COLUMN_KEYS, settings_in
+from p2pdiloco_daemon.train.drafting.settings import COLUMN_KEYS, settings_in
 
 END_KEYS = ("end.tokens", "end.epochs")
 """The spec keys that `--end-tokens` and `--epochs` stand for."""
@@ -16,7 +15,7 @@ END_KEYS = ("end.tokens", "end.epochs")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DraftOptions:
-    """The values of the flags in `draft_flags.py`. Paths are as the owner typed them."""
+    """The values of the flags that describe a run. Paths are as the owner typed them."""
 
     model: str | None = None
     preset: Preset | None = None
@@ -36,23 +35,23 @@ class DraftOptions:
     """The keys of the spec that `--set` and the flags of `settings.py` set, as `table.key`."""
 
     @classmethod
-    def parsed(cls, arguments: argparse.Namespace) -> Self:
-        """Reads the parsed arguments. Raises UserError for flags that contradict each other."""
+    def parsed(cls, values: Mapping[str, Any]) -> Self:
+        """Reads the values of a parser. Raises UserError for flags that contradict each other."""
         return cls(
-            model=arguments.model,
-            preset=arguments.preset,
-            adapter=arguments.adapter,
-            task=arguments.task,
-            data=tuple(arguments.data),
-            eval_data=tuple(arguments.eval_data),
-            max_tokens=arguments.max_tokens,
-            own_data=arguments.own_data,
-            code=arguments.code,
-            prompts=arguments.prompts,
-            end_tokens=arguments.end_tokens,
-            epochs=arguments.epochs,
-            needs_text_model=any(getattr(arguments, name, None) for name in ("gguf", "rollouts")),
-            settings=MappingProxyType(settings_in(arguments)),
+            model=values["model"],
+            preset=values["preset"],
+            adapter=values["adapter"],
+            task=values["task"],
+            data=tuple(values["data"]),
+            eval_data=tuple(values["eval_data"]),
+            max_tokens=values["max_tokens"],
+            own_data=values["own_data"],
+            code=values["code"],
+            prompts=values["prompts"],
+            end_tokens=values["end_tokens"],
+            epochs=values["epochs"],
+            needs_text_model=any(values.get(name) for name in ("gguf", "rollouts")),
+            settings=MappingProxyType(settings_in(values)),
         )
 
     @property

@@ -27,24 +27,24 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE, read_model, write_model
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.bootstrap_peer.owner_files import ID_CHARS, OWNER_INVITE
-from p2pdiloco_daemon.cli.export import TERSE_FLAG
-from p2pdiloco_daemon.cli.runs.freshness import SavedProgress, newest_peer, saved_progress
-from p2pdiloco_daemon.cli.runs.local_runs import ID_DIGITS, run_of
-from p2pdiloco_daemon.cli.train_spec import numbered
+from p2pdiloco_daemon.export.freshness import newest_peer, saved_progress
 from p2pdiloco_daemon.export.launch import PUSH
+from p2pdiloco_daemon.node.saved_progress import SavedProgress
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.files import (
     logging_store_errors,
     remove_killed_exports,
     require_free_directory,
 )
+from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.system.output import queuing_children
 from p2pdiloco_daemon.system.processes.call import call_in_child
 from p2pdiloco_daemon.system.processes.forked_command import start_command
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver, GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.processes.watchdog import POLL_S, Watchdog
-from p2pdiloco_daemon.system.terminal import is_brief, say
+from p2pdiloco_daemon.system.terminal import TERSE_FLAG, is_brief, say
 from p2pdiloco_daemon.system.waiting import first_of
+from p2pdiloco_daemon.train.spec import numbered
 
 
 class _Note(BaseModel, frozen=True):

@@ -21,8 +21,6 @@ from p2pdiloco.data.fallback_columns import fallback_columns, read_error, with_k
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
-from p2pdiloco_daemon.cli.drafting import column_questions
-from p2pdiloco_daemon.cli.drafting.fitting import SURVEY_S
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -32,6 +30,8 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import Detail
+from p2pdiloco_daemon.train.drafting import column_questions
+from p2pdiloco_daemon.train.drafting.fitting import SURVEY_S
 
 
 class _Request(BaseModel):
@@ -52,7 +52,7 @@ class _Found(BaseModel):
     """Whether, in that case, the data can also be read without any keys."""
 
 
-_CHOICE = ChildFunction("p2pdiloco_daemon.cli.drafting.columns", _Request, NoneType, _Found)
+_CHOICE = ChildFunction("p2pdiloco_daemon.train.drafting.columns", _Request, NoneType, _Found)
 
 
 def settled_columns(

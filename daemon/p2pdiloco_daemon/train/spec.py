@@ -9,7 +9,6 @@ turned into a *draft*, an unsigned spec, which is compared with the existing fil
 an *open* key is one whose value may differ without making it another run.
 """
 
-import argparse
 import os
 import re
 import shlex
@@ -29,14 +28,15 @@ from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE
 from p2pdiloco_daemon.bootstrap_peer.run_file import owner_key_path, read_owner
-from p2pdiloco_daemon.cli.drafting.run_draft import draft_run
-from p2pdiloco_daemon.cli.drafting.spec_file import keys_set_by_options, name_from, write_draft
-from p2pdiloco_daemon.cli.options.draft_options import END_KEYS, DraftOptions
-from p2pdiloco_daemon.cli.options.settings import excluded_columns, shapes_with, with_settings
-from p2pdiloco_daemon.cli.runs.tries import directory_for
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import say
+from p2pdiloco_daemon.train.drafting.options import END_KEYS, DraftOptions
+from p2pdiloco_daemon.train.drafting.run_draft import draft_run
+from p2pdiloco_daemon.train.drafting.settings import excluded_columns, shapes_with, with_settings
+from p2pdiloco_daemon.train.drafting.spec_file import keys_set_by_options, name_from, write_draft
+from p2pdiloco_daemon.train.options import TrainOptions
+from p2pdiloco_daemon.train.tries import directory_for
 
 STEM_CHARS_MAX = 40
 """The longest file name, without number and suffix, that is derived from the name of the data."""
@@ -51,31 +51,26 @@ The owner may edit any other key in the file, unless an option sets that key.
 """
 
 
-def spec_file_for(
-    arguments: argparse.Namespace, get_forkserver: GetForkserver = no_forkserver
-) -> Path:
-    """Returns the spec file of the run that the arguments describe, and writes it if it is new.
+def spec_file_for(options: TrainOptions, get_forkserver: GetForkserver = no_forkserver) -> Path:
+    """Returns the spec file of the run that the options describe, and writes it if it is new.
 
     The file is the first of NAME.toml, NAME-2.toml and so on that describes this run or does not
     exist yet. NAME comes from the FILE argument, or else from the name of the data. Raises
     UserError.
     """
-    named: Path | None = arguments.file
-    options = DraftOptions.parsed(arguments)
-    if options.describes_a_run:
-        return _described_file(named, options, arguments.dir, get_forkserver)
-    if named is None:
+    if options.draft.describes_a_run:
+        return _described_file(options.file, options.draft, options.peer.dir, get_forkserver)
+    if options.file is None:
         raise UserError(
             "say what to train: p2pdiloco train --model NAME --data FILE, or name a run's "
             "file, as in p2pdiloco train run.toml"
         )
-    return _tuned_file(named, options)
+    return _tuned_file(options.file, options.draft)
 
 
-def leaves_length_open(arguments: argparse.Namespace) -> bool:
-    """Returns whether the length in `arguments.file` is the choice of `train`, not the owner's."""
-    options = DraftOptions.parsed(arguments)
-    given = {*options.settings, *keys_set_by_options(arguments.file)}
+def leaves_length_open(file: Path, options: DraftOptions) -> bool:
+    """Returns whether the length in `file` is the choice of `train`, not the owner's."""
+    given = {*options.settings, *keys_set_by_options(file)}
     return options.describes_a_run and "data.sequence_length" not in given
 
 

@@ -1,18 +1,38 @@
-"""The options that choose a run's relays, and that turn a machine's tunnel on or off."""
+"""The flags that say how a peer is reached: its addresses, UPnP, relays and its tunnel."""
 
 import argparse
 from typing import get_args
 
-from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE, TunnelUse
-from p2pdiloco_daemon.bootstrap_peer.relay_choice import meeting_place
-from p2pdiloco_daemon.cli.options.kept_options import Typed
+from p2pdiloco_daemon.bootstrap_peer.options import meet_at_value
+from p2pdiloco_daemon.options.ports import announcement
+
+
+def add_announce_option(parser: argparse._ActionsContainer) -> None:
+    parser.add_argument(
+        "--announce",
+        type=announcement,
+        action="append",
+        default=[],
+        metavar="HOST:PORT",
+        help="where others reach this machine, if it is rented or behind a forwarded port: an IP "
+        "address or a DNS name, and the outer port; may be repeated (default: the addresses of its "
+        "interfaces, and those that the router or a peer tells)",
+    )
+
+
+def add_upnp_option(parser: argparse._ActionsContainer) -> None:
+    parser.add_argument(
+        "--no-upnp",
+        action="store_true",
+        help="do not ask the router to open a port, by UPnP or NAT-PMP; is remembered",
+    )
 
 
 def add_meeting_option(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--meet-at",
-        type=_meeting_place,
+        type=meet_at_value,
         action="append",
         default=[],
         metavar="PLACE",
@@ -24,22 +44,10 @@ def add_meeting_option(parser: argparse._ActionsContainer) -> None:
     )
 
 
-def add_tunnel_option(parser: argparse._ActionsContainer, default: str | None = "auto") -> None:
+def add_tunnel_option(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--tunnel",
-        action=Typed,
         choices=get_args(TunnelUse),
-        default=default,
         help="whether to connect through the relays that the invite names; a tunnel always asks "
         "the router for a port (default: auto, which is off on loopback and with --no-upnp)",
     )
-
-
-def _meeting_place(text: str) -> str:
-    try:
-        return meeting_place(text)
-    except UserError:
-        raise argparse.ArgumentTypeError(
-            "expected public, own, none, or the URL of an iroh relay such as "
-            f"https://relay.example.org, got {text[:80]!r}"
-        ) from None

@@ -14,6 +14,7 @@ from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OWNER_INVITE
+from p2pdiloco_daemon.node.options import JoinOptions
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.rules.run import LITTLE_GAIN
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
@@ -40,20 +41,24 @@ logger = logging.getLogger(__name__)
 
 async def run_own_node(
     peer: BootstrapPeer,
-    directory: Path,
-    words: Sequence[str],
+    options: JoinOptions,
     forkserver: Forkserver | None,
     on_news: Callable[[NodeNews], object] | None = None,
 ) -> str | None:
-    """Runs `join` with the options `words` until it exits, and stops it when cancelled.
+    """Runs `join` until it exits, and stops it when cancelled.
 
     A node that is killed by a signal is restarted. Returns why the node has failed, or None if it
     has ended normally. `on_news` is None unless the bootstrap peer follows the run.
     """
-    if not await _is_vacated(directory):
-        return f"another process runs the node in {directory}"
+    if not await _is_vacated(options.directory):
+        return f"another process runs the node in {options.directory}"
     for _ in range(1 + RESTARTS_MAX):
-        arguments = ["join", await asyncio.to_thread(_invite, peer), *words, EVENTS_FLAG]
+        arguments = [
+            "join",
+            await asyncio.to_thread(_invite, peer),
+            *options.to_argv(),
+            EVENTS_FLAG,
+        ]
         output = CommandOutput(_keep_line, partial(_take_event, on_news))
         try:
             code = await _run_supervised(arguments, forkserver, output)

@@ -9,7 +9,6 @@ from types import NoneType
 from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.drafting.fitting import SURVEY_S
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
@@ -19,6 +18,7 @@ from p2pdiloco_daemon.system.processes.call import (
     serve,
 )
 from p2pdiloco_daemon.system.signals import interruptible
+from p2pdiloco_daemon.train.drafting.fitting import SURVEY_S
 
 
 class _Request(BaseModel):
@@ -29,7 +29,7 @@ class _Tried(BaseModel):
     refusal: str | None = None
 
 
-_TRY = ChildFunction("p2pdiloco_daemon.cli.drafting.picture_model", _Request, NoneType, _Tried)
+_TRY = ChildFunction("p2pdiloco_daemon.train.drafting.picture_model", _Request, NoneType, _Tried)
 
 
 def why_untrainable(model: str) -> str | None:

@@ -1,12 +1,9 @@
-"""The options of `new` and `train` that each set one key of the run spec, including `--set`.
+"""Checks and applies the options of `new` and `train` that each set one key of the run spec.
 
 A *setting* is such a key, written as `table.key`, with its value.
 """
 
-import argparse
-import tomllib
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from itertools import combinations
 from typing import Any
 
@@ -25,7 +22,7 @@ _ROW_SHAPES: tuple[tuple[str, ...], ...] = (
 COLUMN_KEYS = tuple(dict.fromkeys(key for shape in _ROW_SHAPES for key in shape))
 """All keys that name a column of the data."""
 
-_OPTIONS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
+SETTING_FLAGS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
     "data.prompt_column": ("prompt-column", str, "NAME", "a table's input, in one or more columns"),
     "data.completion_column": ("completion-column", str, "NAME", "its answers or labels"),
     "data.chosen_column": ("chosen-column", str, "NAME", "the better answers of preference pairs"),
@@ -54,45 +51,17 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
 """For each spec key: its flags, separated by spaces, their type, metavar and help text."""
 
 
-def add_column_options(parser: argparse._ActionsContainer) -> None:
-    """Adds the flags that name the columns of a table, and `--no-header`."""
-    for key in COLUMN_KEYS:
-        _add_option(parser, key)
-    parser.add_argument(
-        "--no-header",
-        dest="data.header",
-        action="store_const",
-        const=False,
-        help="the table's first line is data, and its columns are named 1, 2 ... (data.header)",
-    )
-
-
-def add_setting_options(parser: argparse._ActionsContainer) -> None:
-    """Adds the flags of all keys but the columns, and `--set`."""
-    for key in _OPTIONS:
-        if key not in COLUMN_KEYS:
-            _add_option(parser, key)
-    parser.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        type=_assignment,
-        metavar="KEY=VALUE",
-        help="set any other key of the run's file, such as inner.warmup_steps=10; may be repeated",
-    )
-
-
-def settings_in(arguments: argparse.Namespace) -> dict[str, Any]:
+def settings_in(parsed: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the values that the options set, by `table.key`.
 
     Raises UserError for options that contradict each other, and for an empty column name.
     """
-    values = {key: getattr(arguments, key) for key in (*_OPTIONS, "data.header")}
+    values = {key: parsed[key] for key in (*SETTING_FLAGS, "data.header")}
     flags = {key: value for key, value in values.items() if value is not None}
     prompts = flags.get("data.prompt_column", ())
     if len(prompts) == 1:
         flags["data.prompt_column"] = prompts[0]
-    assigned = flatten(dict(arguments.set))
+    assigned = flatten(dict(parsed["set"]))
     assigned |= {key: _as_names(assigned[key]) for key in COLUMN_KEYS if key in assigned}
     for key, value in flags.items():
         if key in assigned and assigned[key] != value:
@@ -143,23 +112,6 @@ def with_settings(draft: RunSpec, settings: Mapping[str, Any]) -> RunSpec:
     return with_keys(draft, settings, "the options") if settings else draft
 
 
-def _add_option(parser: argparse._ActionsContainer, key: str) -> None:
-    """Adds the flags of one spec key, of which the help shows the first two.
-
-    Each flag can also be spelt with underscores, as in TRL.
-    """
-    names, kind, metavar, text = _OPTIONS[key]
-    shown = [f"--{name}" for name in names.split()[:2]]
-    spellings = [*names.split(), *names.replace("-", "_").split()]
-    every = {f"--{name}" for name in spellings}
-    how: dict[str, Any] = {"dest": key, "type": kind, "metavar": metavar}
-    if key == "data.prompt_column":
-        how |= {"nargs": "+", "action": "extend"}
-    parser.add_argument(*shown, help=f"{text} ({key})", **how)
-    for flag in sorted(every.difference(shown)):
-        parser.add_argument(flag, help=argparse.SUPPRESS, **how)
-
-
 def _as_names(value: object) -> str | list[str]:
     """Converts a value of `--set` to column names, since a column's position parses as a number."""
     return list(map(str, value)) if isinstance(value, list) else str(value)
@@ -169,26 +121,7 @@ def _flag(key: str) -> str:
     """Returns the flag that sets a spec key, for use in messages."""
     if key == "data.header":
         return "--no-header"
-    if key not in _OPTIONS:
+    if key not in SETTING_FLAGS:
         return f"--set {key}"
-    names = _OPTIONS[key][0].split()
+    names = SETTING_FLAGS[key][0].split()
     return f"--{names[0]}"
-
-
-def _assignment(word: str) -> tuple[str, object]:
-    """Parses the KEY=VALUE of `--set`."""
-    key, sign, text = map(str.strip, word.partition("="))
-    if not (key and sign and text):
-        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, such as seed=1, got {word!r}")
-    value = text if key in ("name", "defaults") else _value(text)
-    return key.replace("-", "_"), value
-
-
-def _value(text: str) -> object:
-    """Parses a TOML value, also if the shell has removed the quotes around its strings."""
-    toml = text.lower() if text in ("True", "False") else text
-    with suppress(ValueError, RecursionError):
-        return tomllib.loads(f"v = {toml}")["v"]
-    if text.startswith("[") and text.endswith("]"):
-        return [item.strip() for item in text[1:-1].split(",")]
-    return text

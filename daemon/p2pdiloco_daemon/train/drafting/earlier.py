@@ -19,17 +19,17 @@ from p2pdiloco.models import earlier
 from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco.spec.traits import task_traits
-from p2pdiloco_daemon.cli.drafting.drafts import (
+from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.memory import free_host_bytes
+from p2pdiloco_daemon.train.drafting.drafts import (
     checkpoint_of,
     data_of,
     hub_name_in,
     suggests_vision,
 )
-from p2pdiloco_daemon.cli.drafting.pictures import has_pictures
-from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
-from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
-from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.memory import free_host_bytes
+from p2pdiloco_daemon.train.drafting.options import DraftOptions
+from p2pdiloco_daemon.train.drafting.pictures import has_pictures
 
 _UNFINISHED = ".p2pdiloco-merging-"
 """The prefix of the temporary folder in which an adapter is merged into its base model."""

@@ -1,68 +1,22 @@
-"""Reads how far a peer's saved model is trained, and whether it is the run's final model.
+"""Compares the models that a run's peers have saved, and finds the final one.
 
 `export`, `train` and `status` use this to choose among a run's peers on this machine.
 """
 
-import json
 import shlex
-from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from math import floor
-from pathlib import Path
-from typing import Any
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.finality import is_saved_model_final
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
-from p2pdiloco_daemon.cli.runs.local_runs import DAMAGE, LocalPeer, LocalRun, Need
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.node.saved_progress import SavedProgress, has_node_finished, read_progress
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
+from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.node_directory import how_to_confirm, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
-from p2pdiloco_daemon.storage.replay import SavedHead, saved_heads
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SavedProgress:
-    """The progress of the model that a peer has saved on disk."""
-
-    peer: LocalPeer
-    has_model: bool = False
-    """Whether the peer has saved every fragment."""
-    num_merges: int = 0
-    epoch: int = 0
-    """The number of the owner's last rollback that the model follows."""
-    tokens: int = 0
-    unit: str = "token"
-    end_tokens: int | None = None
-    is_at_end: bool = False
-    """Whether the run's end is reached, or was ordered."""
-    has_finished: bool = False
-    """Whether the peer has ended its part, with or without a confirmation."""
-    is_final: bool = False
-    """Whether the peer has finished, and another node has confirmed its model."""
-
-    @property
-    def percent(self) -> float | None:
-        """The progress towards the end, rounded down to a tenth, or None if the run has no end."""
-        end = self.end_tokens
-        return min(100.0, floor(1000 * self.tokens / end) / 10) if end else None
-
-    @property
-    def words(self) -> str:
-        """The progress as a phrase for the user."""
-        if self.end_tokens:
-            return f"{self.percent:g} %, {self.tokens:,} of {self.end_tokens:,} {self.unit}s merged"
-        merged = f"{self.tokens:,} {self.unit}s merged"
-        if self.num_merges and not self.tokens:  # Gossip in release 0.1.0 counted no tokens.
-            merged = plural(self.num_merges, "merge")
-        return merged if self.is_at_end else f"{merged}, no end set"
 
 
 def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
@@ -74,27 +28,7 @@ def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
     signed = open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
     if signed is None:
         return SavedProgress(peer=peer)
-    heads = list(saved_heads(directory))
-    spec = signed.spec
-    log = _orders(signed, run)
-    tokens = min((head.weight.tokens_total for head in heads), default=0)
-    if spec.sync.gossips:
-        tokens = _tallied(directory) // spec.sync.num_fragments
-    end = log.amendment.end_instead_of(spec.end_tokens)
-    is_at_end = log.has_finish or (end is not None and tokens >= end)
-    has_finished = is_at_end and _has_finished(peer)
-    return SavedProgress(
-        peer=peer,
-        has_model=len(heads) == spec.sync.num_fragments,
-        num_merges=sum(head.version for head in heads),
-        epoch=min((head.weight.epoch for head in heads), default=0),
-        tokens=tokens,
-        unit=spec.traits.unit,
-        end_tokens=end,
-        is_at_end=is_at_end,
-        has_finished=has_finished,
-        is_final=has_finished and (not peer.is_node or _is_final(directory, heads)),
-    )
+    return read_progress(peer, signed.spec, _orders(signed, run), _has_finished(peer))
 
 
 def newest_peer(run: LocalRun) -> LocalPeer:
@@ -173,20 +107,10 @@ def _rank(saved: SavedProgress) -> tuple[bool, int, bool, bool, int]:
     return saved.has_model, saved.epoch, saved.is_final, is_sealed, saved.num_merges
 
 
-def _is_final(directory: Path, heads: Sequence[SavedHead]) -> bool:
-    """Returns whether the node has recorded exactly this model as final, or False for damage."""
-    with suppress(*DAMAGE):
-        return is_saved_model_final(dict(_saved_core(directory)), [head.digest for head in heads])
-    return False
-
-
 def _has_finished(peer: LocalPeer) -> bool:
     """Returns whether the peer's files say that it has finished its part in the run."""
     if peer.is_node:
-        with suppress(UserError):  # A damaged file of limits must not prevent an export.
-            if load_record(peer.directory).ended == "finished":
-                return True
-        return is_undelivered(peer.directory)
+        return has_node_finished(peer.directory)
     known = read_members(peer.directory) or MembersFile()
     return known.is_finished if known.is_confirmed is None else known.is_confirmed
 
@@ -201,15 +125,3 @@ def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
                 return log
     logs = (load_orders(peer.directory, signed.run_id, signed.owner) for peer in run.peers)
     return max(logs, key=lambda log: len(log.orders))
-
-
-def _saved_core(directory: Path) -> Any:
-    """Reads the last result of `Node.save`. Raises one of the exceptions in `DAMAGE`."""
-    return json.loads((directory / NODE_FILE).read_bytes())["core"]
-
-
-def _tallied(directory: Path) -> int:
-    """Returns the tokens in a gossiping peer's tally, summed over the fragments."""
-    with suppress(*DAMAGE):
-        return sum(int(count) for _, count in _saved_core(directory)["tally"])
-    return 0

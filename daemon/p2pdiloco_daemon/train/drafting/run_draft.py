@@ -24,8 +24,10 @@ from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, EndSpec, RunSpec
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.task import checked_data_task
 from p2pdiloco.spec.traits import task_traits
-from p2pdiloco_daemon.cli.drafting.columns import settled_columns
-from p2pdiloco_daemon.cli.drafting.drafts import (
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
+from p2pdiloco_daemon.system.terminal import Detail
+from p2pdiloco_daemon.train.drafting.columns import settled_columns
+from p2pdiloco_daemon.train.drafting.drafts import (
     data_of,
     eval_paths_of,
     pretrained_draft,
@@ -33,18 +35,16 @@ from p2pdiloco_daemon.cli.drafting.drafts import (
     suggests_vision,
     vision_draft,
 )
-from p2pdiloco_daemon.cli.drafting.earlier import find_start
-from p2pdiloco_daemon.cli.drafting.fitting import fitted, has_config
-from p2pdiloco_daemon.cli.drafting.pictures import (
+from p2pdiloco_daemon.train.drafting.earlier import find_start
+from p2pdiloco_daemon.train.drafting.fitting import fitted, has_config
+from p2pdiloco_daemon.train.drafting.options import DraftOptions
+from p2pdiloco_daemon.train.drafting.pictures import (
     picture_columns,
     refuse_text_model,
     with_picture_task,
 )
-from p2pdiloco_daemon.cli.drafting.spec_file import name_from
-from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
-from p2pdiloco_daemon.cli.options.settings import COLUMN_KEYS, with_settings
-from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
-from p2pdiloco_daemon.system.terminal import Detail
+from p2pdiloco_daemon.train.drafting.settings import COLUMN_KEYS, with_settings
+from p2pdiloco_daemon.train.drafting.spec_file import name_from
 
 _DEFAULT_END = (
     "the run ends after {}, and its learning rate decays towards that end; --epochs or "

@@ -20,11 +20,6 @@ from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli.drafting.column_questions import listing
-from p2pdiloco_daemon.cli.drafting.drafts import config_of, data_of
-from p2pdiloco_daemon.cli.drafting.fitting import SURVEY_S
-from p2pdiloco_daemon.cli.drafting.picture_model import why_untrainable
-from p2pdiloco_daemon.cli.options.draft_options import DraftOptions
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -34,6 +29,11 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import Detail
+from p2pdiloco_daemon.train.drafting.column_questions import listing
+from p2pdiloco_daemon.train.drafting.drafts import config_of, data_of
+from p2pdiloco_daemon.train.drafting.fitting import SURVEY_S
+from p2pdiloco_daemon.train.drafting.options import DraftOptions
+from p2pdiloco_daemon.train.drafting.picture_model import why_untrainable
 
 _VISION_LANGUAGE_MODELS = ("ForConditionalGeneration", "ForImageTextToText")
 _TEXT_MODELS = ("ForCausalLM", "LMHeadModel")
@@ -54,7 +54,7 @@ class _Found(BaseModel):
     """Why the pictures cannot be read. They are tried only if the data is usable as text."""
 
 
-_FIND = ChildFunction("p2pdiloco_daemon.cli.drafting.pictures", _Request, NoneType, _Found)
+_FIND = ChildFunction("p2pdiloco_daemon.train.drafting.pictures", _Request, NoneType, _Found)
 
 
 def with_picture_task(options: DraftOptions, file: Path) -> tuple[DraftOptions, list[str]]:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2pdiloco_daemon.bootstrap_peer.own_node import _take_event
 from p2pdiloco_daemon.status.rules.run import LITTLE_GAIN
 from p2pdiloco_daemon.system.processes.command import Event
+from p2pdiloco_daemon.train.own_node import _take_event
 
 
 @pytest.mark.parametrize("follows", [True, False])

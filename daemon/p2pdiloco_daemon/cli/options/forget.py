@@ -1,0 +1,18 @@
+"""The flag that takes back an option of a peer's last start."""
+
+import argparse
+
+from p2pdiloco_daemon.options.peer import PeerOptions
+
+
+def add_forget_option(parser: argparse._ActionsContainer, options: type[PeerOptions]) -> None:
+    """Adds `--forget`, which accepts the name of any remembered one of `options`, or "all"."""
+    parser.add_argument(
+        "--forget",
+        action="append",
+        default=[],
+        choices=("all", *(name.replace("_", "-") for name in options.remembered_fields())),
+        metavar="OPTION",
+        help="take back an option of the last start, named without dashes (--forget announce), or "
+        "all of them (--forget all); may be repeated",
+    )
