@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from benchmarks.harness import no_public_relays  # noqa: F401
-from p2pdiloco_daemon.demo.processes import supervisor_pipe
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.processes.forked_command import written_order
 from p2pdiloco_daemon.system.processes.forkserver import (
@@ -186,3 +185,10 @@ def _server(launcher: Forked) -> tuple["subprocess.Popen[bytes]", socket.socket]
 def _end(server: "subprocess.Popen[bytes]") -> None:
     server.kill()
     server.wait()
+
+
+@functools.cache
+def supervisor_pipe() -> int:
+    """Returns the read end of a pipe that only this process keeps open, and never writes to."""
+    reading, _ = os.pipe()
+    return reading

@@ -34,7 +34,7 @@ class OwnDaemon:
     session, so Ctrl-C in the terminal does not reach it.
     """
 
-    def __init__(self, arguments: Sequence[str]) -> None:
+    def __init__(self, arguments: Sequence[str], invite: str | None = None) -> None:
         self._name = arguments[0]
         self._stays = threading.Event()
         self._warnings: deque[str] = deque()
@@ -42,7 +42,9 @@ class OwnDaemon:
         command = cli_command(*arguments)
         log = partial(logger.debug, "%s")
         try:
-            self._command = SupervisedCommand(command, log, self._on_event, has_own_session=True)
+            self._command = SupervisedCommand(
+                command, log, self._on_event, has_own_session=True, invite=invite
+            )
         except OSError as error:
             raise UserError(f"`p2pdiloco {self._name}` cannot be started: {error}") from error
         self._process = self._command.process

@@ -76,7 +76,8 @@ class NodeLink:
         else:
             self.directory = directory
             self._lock = _locked_or_refused(directory)
-        self._arguments = [*filter(None, [invite]), "--dir", str(self.directory), "--attach"]
+        self._invite = invite
+        self._arguments = ["--dir", str(self.directory), "--attach"]
         self._options = options
         self.daemon: OwnDaemon | None = None
         self._port = 0
@@ -208,7 +209,7 @@ class NodeLink:
         self._foreign_since = None
         self._port = STATUS_PORT if _is_free(STATUS_PORT) else 0
         port = ["--port", str(self._port)]
-        self.daemon = OwnDaemon(["join", *self._arguments, *port, *self._options])
+        self.daemon = OwnDaemon(["join", *self._arguments, *port, *self._options], self._invite)
 
 
 def _is_free(port: int) -> bool:

@@ -6,6 +6,7 @@ This module defines the flags, some of which `train` shares. Their defaults are 
 
 import argparse
 from collections.abc import Sequence
+from dataclasses import replace
 
 from p2pdiloco_daemon.cli.options.code_digest import digest_prefix
 from p2pdiloco_daemon.cli.options.forget import add_forget_option
@@ -22,6 +23,7 @@ from p2pdiloco_daemon.node.options import CHECKPOINTING, PRECISIONS, JoinOptions
 from p2pdiloco_daemon.options.numbers import count_of
 from p2pdiloco_daemon.options.ports import host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
+from p2pdiloco_daemon.system.processes.command import take_invite
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option
 
@@ -43,7 +45,10 @@ def run(arguments: argparse.Namespace) -> int:
     # Imported late, because the commands that only share these options do not need it.
     from p2pdiloco_daemon.node.process import run_join
 
-    return run_join(JoinOptions.parsed(vars(arguments)))
+    options = JoinOptions.parsed(vars(arguments))
+    if options.supervisor_fd is not None:
+        options = replace(options, invite=take_invite() or options.invite)
+    return run_join(options)
 
 
 def parse_options(words: Sequence[str]) -> JoinOptions:

@@ -1,16 +1,8 @@
-"""Starts the demo's bootstrap peer and nodes as commands, forked where possible.
-
-Each runs in its own session, so that Ctrl-C reaches only the supervisor. Each holds the read end of
-the supervisor's pipe, and shuts down cleanly when that closes, even after a `kill -9`.
-"""
+"""Starts the demo's bootstrap peer and nodes as commands, forked where possible."""
 
 import asyncio
 import contextlib
-import functools
-import os
 import signal
-import socket
-from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,9 +10,10 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET
-from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG, Event, parse_line
-from p2pdiloco_daemon.system.processes.forked_command import start_command
-from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
+from p2pdiloco_daemon.system.processes.child_command import ChildCommand
+from p2pdiloco_daemon.system.processes.command import CommandOutput, Event
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.waiting import first_of
 
 BOOTSTRAP_TIMEOUT_S = 600.0
 """The longest wait for the bootstrap peer's invite.
@@ -28,9 +21,6 @@ BOOTSTRAP_TIMEOUT_S = 600.0
 Importing torch, making the initial weights and starting a host take 10 s. From a cold disk, on a
 machine with six busy processes per core, they take over two minutes.
 """
-
-STOP_TIMEOUT_S = 10.0
-"""The time that a node has to leave before it is killed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +30,7 @@ class NodeProcess:
     directory: Path
     port: int
     """The port of its status page."""
-    process: Process | ForkedProcess
+    process: ChildCommand
 
     @property
     def name(self) -> str:
@@ -78,24 +68,23 @@ async def bootstrap_peer(
     """Runs the bootstrap peer, and yields its invite. The demo evaluates the model itself."""
     where = ["--dir", str(directory), "--listen", home.listen, "--port", "0"]
     arguments = ["bootstrap", str(spec_file), *where, "--status-port", "0", "--no-evaluate"]
-    ours, theirs = socket.socketpair()
-    with theirs:
-        output = await reading(ours)
-        process = await _start([*arguments, EVENTS_FLAG], log, home, stdout=theirs)
+    is_serving = asyncio.Event()
+
+    def on_event(event: Event) -> None:
+        if event.kind == "invite":
+            is_serving.set()
+
+    output = CommandOutput(lambda _line: None, on_event)
+    peer = await _start(arguments, log, home, output=output)
     try:
-        async with asyncio.timeout(BOOTSTRAP_TIMEOUT_S):
-            invite = await _read_invite(output, process)
-        async with asyncio.TaskGroup() as tasks:
-            draining = tasks.create_task(_drain(output), name="drain bootstrap output")
-            yield invite
-            draining.cancel()
-    except TimeoutError as error:
-        raise UserError(
-            f"the bootstrap peer gave no invite within {BOOTSTRAP_TIMEOUT_S:.0f} s, as when the "
-            f"machine is busy with other programs; its output is in {log}"
-        ) from error
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(BOOTSTRAP_TIMEOUT_S):
+                await first_of(is_serving.wait(), peer.wait())
+        if output.invite is None:
+            raise UserError(_why_no_invite(peer, output, log))
+        yield output.invite
     finally:
-        await stop([process])
+        await peer.stop()
 
 
 async def start_node(
@@ -104,72 +93,49 @@ async def start_node(
     """Starts one `p2pdiloco join`."""
     where = ["--dir", str(directory), "--port", str(port), "--listen", f"{home.listen}:0"]
     # Each node gets one thread, because they all share this machine.
-    arguments = ["join", invite, *where, "--threads", "1", *options]
-    process = await _start(arguments, directory.with_suffix(".log"), home)
+    arguments = ["join", *where, "--threads", "1", *options]
+    process = await _start(arguments, directory.with_suffix(".log"), home, invite=invite)
     return NodeProcess(directory, port, process)
 
 
 async def end(nodes: Sequence[NodeProcess]) -> None:
     """Stops the running nodes, and removes the sockets that killed ones left behind."""
-    await stop([node.process for node in nodes])
+    async with asyncio.TaskGroup() as tasks:
+        for node in nodes:
+            tasks.create_task(node.process.stop(), name=f"stop {node.name}")
     for node in nodes:
         remove_leftovers(node.directory / IDENTITY_FILE)
         remove_leftovers(node.directory / SCORES_SOCKET)
 
 
-async def stop(processes: Sequence[Process | ForkedProcess]) -> None:
-    """Terminates the processes, and kills those that still run after STOP_TIMEOUT_S."""
-    running = [process for process in processes if process.returncode is None]
-    for process in running:
-        with contextlib.suppress(ProcessLookupError):
-            process.terminate()
-    try:
-        async with asyncio.timeout(STOP_TIMEOUT_S):
-            for process in running:
-                await process.wait()
-    except TimeoutError:
-        for process in running:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-        for process in running:
-            await process.wait()
-
-
-@functools.cache
-def supervisor_pipe() -> int:
-    """Returns the read end of a pipe that only this process keeps open, and never writes to."""
-    reading, _ = os.pipe()
-    return reading
-
-
 async def _start(
-    arguments: Sequence[str], log: Path, home: Home, stdout: socket.socket | None = None
-) -> Process | ForkedProcess:
+    arguments: Sequence[str],
+    log: Path,
+    home: Home,
+    *,
+    invite: str | None = None,
+    output: CommandOutput | None = None,
+) -> ChildCommand:
     """Starts `p2pdiloco ARGUMENTS`. Its stderr goes to the log, and by default its stdout too."""
     log.parent.mkdir(parents=True, exist_ok=True)
-    with log.open("ab") as stderr:
-        return await start_command(
+    with log.open("ab") as file:
+        return await ChildCommand.start(
             arguments,
             home.forkserver,
-            stdout_fd=(stdout or stderr).fileno(),
-            stderr_fd=stderr.fileno(),
-            supervisor_fd=supervisor_pipe(),
+            invite=invite,
+            output=output,
+            log_fd=file.fileno(),
             network=home.network,
             prefix=home.prefix,
         )
 
 
-async def _read_invite(output: asyncio.StreamReader, process: Process | ForkedProcess) -> str:
-    async for line in output:
-        match parse_line(line)[1]:
-            case Event("invite", invite):
-                return invite
-            case Event("error", error):
-                raise UserError(f"the bootstrap peer has ended: {error}")
-    raise UserError(f"the bootstrap peer ended with {await process.wait()}; see its log")
-
-
-async def _drain(stream: asyncio.StreamReader) -> None:
-    """Discards output, because a full pipe would block its writer."""
-    while await stream.read(65536):
-        pass
+def _why_no_invite(peer: ChildCommand, output: CommandOutput, log: Path) -> str:
+    if output.error:
+        return f"the bootstrap peer has ended: {output.error}"
+    if peer.returncode is not None:
+        return f"the bootstrap peer ended with {peer.returncode}; see its log"
+    return (
+        f"the bootstrap peer gave no invite within {BOOTSTRAP_TIMEOUT_S:.0f} s, as when the "
+        f"machine is busy with other programs; its output is in {log}"
+    )

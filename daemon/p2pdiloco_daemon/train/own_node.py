@@ -3,9 +3,7 @@
 import asyncio
 import json
 import logging
-import socket
-from asyncio.subprocess import Process
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -19,22 +17,16 @@ from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.rules.run import LITTLE_GAIN
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.log_file import write_to_log_file
+from p2pdiloco_daemon.system.processes.child_command import LEAVE_S, ChildCommand
 from p2pdiloco_daemon.system.processes.command import (
-    EVENTS_FLAG,
-    LINE_BYTES_MAX,
     CommandOutput,
     Event,
 )
-from p2pdiloco_daemon.system.processes.forked_command import start_command
-from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
-LEAVE_S = 10.0
-"""The time that a node needs to exit, even if its supervisor was killed."""
 RESTARTS_MAX = 3
 """The limit on restarts. A node that is killed more often probably runs out of memory."""
 POLL_S = 0.1
-DRAIN_S = 0.1
-"""The longest wait for the end of the node's output, which its children may hold open."""
 
 logger = logging.getLogger(__name__)
 
@@ -52,18 +44,18 @@ async def run_own_node(
     """
     if not await _is_vacated(options.directory):
         return f"another process runs the node in {options.directory}"
+    arguments = ["join", *options.to_argv()]
     for _ in range(1 + RESTARTS_MAX):
-        arguments = [
-            "join",
-            await asyncio.to_thread(_invite, peer),
-            *options.to_argv(),
-            EVENTS_FLAG,
-        ]
+        invite = await asyncio.to_thread(_invite, peer)
         output = CommandOutput(_keep_line, partial(_take_event, on_news))
         try:
-            code = await _run_supervised(arguments, forkserver, output)
+            node = await ChildCommand.start(arguments, forkserver, invite=invite, output=output)
         except OSError as error:
             return f"its node cannot be started: {error}"
+        try:
+            code = await node.wait()
+        finally:
+            await node.stop()  # The bootstrap peer still runs, and so hears the node leave.
         if on_news:
             on_news(NodeNews())
         if code == 0:
@@ -99,52 +91,6 @@ async def _is_vacated(directory: Path) -> bool:
                 await asyncio.sleep(POLL_S)
             return True
     return False
-
-
-async def _run_supervised(
-    arguments: Sequence[str], forkserver: Forkserver | None, output: CommandOutput
-) -> int:
-    """Runs the node, and returns its exit code.
-
-    One socket carries the node's output. It closes however this process ends, which tells the node
-    to leave.
-    """
-    ours, theirs = socket.socketpair()
-    with ours:
-        with theirs:
-            fd = theirs.fileno()
-            node = await start_command(
-                arguments, forkserver, stdout_fd=fd, stderr_fd=fd, supervisor_fd=fd
-            )
-        reading = asyncio.create_task(_read(ours, output), name="output of the own node")
-        try:
-            return await node.wait()
-        finally:
-            try:
-                await _stop(node)
-                await asyncio.wait((reading,), timeout=DRAIN_S)
-            finally:
-                reading.cancel()
-                await asyncio.wait((reading,))
-
-
-async def _read(source: socket.socket, output: CommandOutput) -> None:
-    source.setblocking(False)
-    while data := await asyncio.get_running_loop().sock_recv(source, LINE_BYTES_MAX):
-        output.feed(data)
-    output.feed_eof()
-
-
-async def _stop(node: Process | ForkedProcess) -> None:
-    """Stops the node while the bootstrap peer can still hear it leave. A second Ctrl-C kills it."""
-    try:
-        with suppress(ProcessLookupError, TimeoutError):
-            node.terminate()  # Unlike a closed socket, this reaches a node that is still importing.
-            async with asyncio.timeout(LEAVE_S):
-                await node.wait()
-    finally:
-        with suppress(ProcessLookupError):
-            node.kill()
 
 
 def _keep_line(line: str) -> None:

@@ -7,9 +7,10 @@ import re
 import signal
 import subprocess
 import urllib.request
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 from chat_loss import answer_loss
 from local_hub import TOKEN, local_hub
@@ -60,6 +61,8 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         stack.callback(anna.end)
         before = killed.until("merges", lambda status: status["completion"]["tokens_merged"])
         assert anna.get()["node_name"] == "Anna"
+        command_lines = command_lines_below(killed)
+        assert "--name=owner" in command_lines and PREFIX not in command_lines
         killed.kill()
 
         owner = started(stack, tmp_path, "again", [*words, "--rollouts"])
@@ -87,6 +90,14 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
     assert ours.read_bytes() == hers.read_bytes()
     base_loss = answer_loss(tmp_path / "base", unseen_chats())
     assert answer_loss(tmp_path / "sums-model", unseen_chats()) < base_loss - 0.1
+
+
+def command_lines_below(owner: PagedDaemon) -> str:
+    words = []
+    for child in owner.daemon().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            words += child.cmdline()
+    return " ".join(words)
 
 
 def serving_with_a_friend(stack: ExitStack, folder: Path, *more: str) -> PagedDaemon:

@@ -9,6 +9,7 @@ This module imports no third-party library, because `service.supervisor` uses it
 
 import json
 import logging
+import os
 import subprocess
 import sys
 import threading
@@ -19,6 +20,9 @@ from typing import Literal, NamedTuple
 from p2pdiloco_daemon.system.output import write_output
 
 EVENTS_FLAG = "--events"
+_INVITE_VARIABLE = "P2PDILOCO_SUPERVISOR_INVITE"
+"""Carries the invite to a supervised `join`. Any user of the machine can read a process's command
+line, but not its environment."""
 WHOLE_WARNING = "is_sent_whole"
 """A log record with this attribute is sent to a supervisor in full, and not just its first line."""
 _RECORD_SEPARATOR = b"\x1e"
@@ -50,6 +54,16 @@ def cli_command(*arguments: str) -> list[str]:
     """Returns the command line of `p2pdiloco ARGUMENTS` in this installation."""
     # With -P, a json.py in the working directory cannot shadow the standard library's.
     return [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", *arguments]
+
+
+def environment_with(invite: str | None) -> dict[str, str]:
+    """Returns the environment for a command that gets `invite` from `take_invite`."""
+    return {**os.environ, _INVITE_VARIABLE: invite} if invite else dict(os.environ)
+
+
+def take_invite() -> str | None:
+    """Returns the invite from the supervisor, and removes it so that no child inherits it."""
+    return os.environ.pop(_INVITE_VARIABLE, None)
 
 
 def enable_events(is_enabled: bool) -> None:
@@ -136,6 +150,7 @@ class SupervisedCommand(CommandOutput):
         on_event: Callable[[Event], None] = lambda event: None,
         *,
         has_own_session: bool = False,
+        invite: str | None = None,
     ) -> None:
         super().__init__(on_line, on_event)
         self.process = subprocess.Popen(
@@ -145,6 +160,7 @@ class SupervisedCommand(CommandOutput):
             stderr=subprocess.STDOUT,
             bufsize=0,
             start_new_session=has_own_session,
+            env=environment_with(invite),
         )
         self._reader = threading.Thread(target=self._read, name="p2pdiloco daemon", daemon=True)
         self._reader.start()

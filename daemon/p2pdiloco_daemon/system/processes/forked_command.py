@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
-from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.processes.command import cli_command, environment_with
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
 from p2pdiloco_daemon.system.processes.parent_death import unbind
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
@@ -34,6 +34,7 @@ async def start_command(
     stdout_fd: int = 1,
     stderr_fd: int = 2,
     supervisor_fd: int | None = None,
+    invite: str | None = None,
     network: Path | None = None,
     prefix: Sequence[str] = (),
 ) -> Process | ForkedProcess:
@@ -41,12 +42,13 @@ async def start_command(
 
     With `supervisor_fd`, the command shuts down cleanly when the other end of that pipe closes. A
     forked command enters the namespace `network`. An executed one is instead wrapped in `prefix`,
-    such as `nsenter`.
+    such as `nsenter`. `invite` is for a supervised `join`, and stays off its command line.
     """
     supervisor_fds = () if supervisor_fd is None else (supervisor_fd,)
+    environment = environment_with(invite)
     if forkserver:
         try:
-            with written_order(arguments, network, os.environ) as order:
+            with written_order(arguments, network, environment) as order:
                 fds = (order.fileno(), stdout_fd, *supervisor_fds)
                 return await forkserver.fork(_FORKED_MODULE, stderr_fd, fds)
         except OSError as error:
@@ -59,7 +61,7 @@ async def start_command(
         stdout=stdout_fd,
         stderr=stderr_fd,
         start_new_session=True,
-        env={**os.environ, "PYTHONUNBUFFERED": "1"},
+        env={**environment, "PYTHONUNBUFFERED": "1"},
     )
 
 

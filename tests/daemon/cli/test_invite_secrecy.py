@@ -1,0 +1,69 @@
+"""Every user of a machine can read a command line, so no child has an invite there."""
+
+import asyncio
+import os
+import subprocess
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.attach.link import NodeLink
+from p2pdiloco_daemon.cli import service
+from p2pdiloco_daemon.cli.join import parse_options
+from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.demo.processes import start_node
+from p2pdiloco_daemon.node import process
+from p2pdiloco_daemon.node.options import JoinOptions
+from p2pdiloco_daemon.service.job import NODE
+from p2pdiloco_daemon.train import own_node
+
+INVITE = "p2pdiloco:secret"
+
+
+def by_train(directory: Path) -> None:
+    peer = Mock(options=Mock(listen=("127.0.0.1", 0)))
+    peer.options.owner_files.default_invite.return_value = INVITE
+    asyncio.run(own_node.run_own_node(peer, JoinOptions(dir=directory), None))
+
+
+def by_the_demo(directory: Path) -> None:
+    asyncio.run(start_node(directory, 0, INVITE))
+
+
+def by_a_script(directory: Path) -> None:
+    with ExitStack() as stack:
+        link = NodeLink(INVITE, directory, ())
+        stack.callback(link.release)
+        link.poll()
+
+
+@pytest.mark.parametrize("start", [by_train, by_the_demo, by_a_script])
+def test_a_supervised_node_gets_its_invite_unseen_and_does_not_pass_it_on(
+    start: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    popen = Mock(side_effect=OSError("not started"))
+    monkeypatch.setattr(subprocess, "Popen", popen)
+    with suppress(OSError, UserError):
+        start(tmp_path / "node")
+    [command] = popen.call_args.args
+    assert INVITE not in " ".join(command)
+
+    run_join = Mock()
+    monkeypatch.setattr(process, "run_join", run_join)
+    monkeypatch.setattr(os, "environ", popen.call_args.kwargs["env"])
+    arguments = build_parser(["join"]).parse_args(command[command.index("join") :])
+    arguments.run(arguments)
+    assert run_join.call_args.args[0].invite == INVITE
+    assert INVITE not in os.environ.values()
+    monkeypatch.undo()
+
+
+def test_neither_a_successor_nor_a_service_gets_the_invite() -> None:
+    options = parse_options([INVITE, "--stay"])
+    assert INVITE not in " ".join([*options.to_argv(), *options.to_saved(), repr(options)])
+    with pytest.raises(UserError, match="takes no invite"):
+        service._options(NODE, Path(), [INVITE])
