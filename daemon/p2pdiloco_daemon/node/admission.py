@@ -131,12 +131,21 @@ def _read_certificate(path: Path, node_dir: NodeDirectory, peer: str) -> Certifi
 def _replaces(new: Certificate, saved: Certificate, orders: OrderLog) -> bool:
     """Returns whether the new certificate should replace the saved one.
 
-    It should not if the member was restarted with its old invite, or with one that has expired or
-    was revoked.
+    It should not if the member was restarted with its old invite. Another invite that has expired
+    or was revoked does not either, and a warning says so.
     """
     peer, grant, _ = new.credential
-    is_usable = grant.expires_at > time.time() and not orders.revocation_of(peer, grant.invite)
-    return is_usable and grant != saved.credential.grant
+    if grant == saved.credential.grant:
+        return False
+    is_expired = grant.expires_at <= time.time()
+    if is_expired or orders.revocation_of(peer, grant.invite):
+        logger.warning(
+            "this invite %s, so the node keeps its earlier one; to replace that, ask the run's "
+            "owner for a new one",
+            "has expired" if is_expired else "was revoked",
+        )
+        return False
+    return True
 
 
 def _peers_keep_old_invite(

@@ -57,6 +57,17 @@ def test_the_countersignature_is_kept_and_the_invites_key_is_not(tmp_path: Path)
     assert not any(read_invite(text).secret in path.read_bytes() for path in tmp_path.iterdir())
 
 
+def test_a_member_is_told_that_its_new_invite_has_expired(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    text = invite()
+    certificate = start(tmp_path, text).certificate
+    start(tmp_path, text)
+    assert not caplog.text
+    assert start(tmp_path, invite(lifetime_s=-1)).certificate == certificate
+    assert "this invite has expired, so the node keeps its earlier one" in caplog.text
+
+
 def test_a_new_invite_replaces_the_certificate_even_a_damaged_one(tmp_path: Path) -> None:
     first = start(tmp_path, invite()).certificate
     assert start(tmp_path, invite()).certificate.invite != first.invite
