@@ -16,7 +16,7 @@ from p2pdiloco_daemon.cli.options.network import (
     add_upnp_option,
 )
 from p2pdiloco_daemon.options.numbers import count_of
-from p2pdiloco_daemon.options.ports import port_number
+from p2pdiloco_daemon.options.ports import host_without_port, port_number
 from p2pdiloco_daemon.storage.directories import (
     directory_path,
 )
@@ -94,6 +94,7 @@ def _add_run_options(parser: argparse._ActionsContainer) -> None:
 def _add_network_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--listen",
+        type=host_without_port,
         metavar="HOST",
         help="IP address to be reached at (default: all of this machine's, IPv4 and IPv6)",
     )

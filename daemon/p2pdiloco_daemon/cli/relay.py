@@ -13,7 +13,12 @@ from p2pdiloco_daemon.cli.options.network import (
     add_tunnel_option,
     add_upnp_option,
 )
-from p2pdiloco_daemon.options.ports import announced_addresses, port_number, require_free
+from p2pdiloco_daemon.options.ports import (
+    announced_addresses,
+    host_without_port,
+    port_number,
+    require_free,
+)
 from p2pdiloco_daemon.relay.directory import (
     RelaySettings,
     join_run,
@@ -43,6 +48,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--listen",
+        type=host_without_port,
         metavar="HOST",
         help="IP address to be reached at (default: all of this machine's, IPv4 and IPv6)",
     )

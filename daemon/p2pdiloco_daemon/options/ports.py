@@ -37,6 +37,16 @@ def host_and_port(text: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), port_number(port)
 
 
+def host_without_port(text: str) -> str:
+    """Parses a `--listen` that has a `--port` beside it, and refuses the HOST:PORT of `join`."""
+    if re.fullmatch(r"([^:]+|\[.+\]):[0-9]+", text):
+        host, port = host_and_port(text)
+        raise argparse.ArgumentTypeError(
+            f"expected an address without a port, got {text!r}; write --listen {host} --port {port}"
+        )
+    return text
+
+
 def announcement(text: str) -> str:
     """Validates an address of `--announce`, and keeps its text so that a service can repeat it."""
     text = text.strip()

@@ -79,6 +79,18 @@ def test_train_gives_its_node_each_option_that_is_for_it() -> None:
     assert not train_options(["train", "--port=9"]).must_train_here
 
 
+@pytest.mark.parametrize("command", ["train", "bootstrap run.toml", "relay"])
+@pytest.mark.parametrize(("address", "host"), [("0.0.0.0:80", "0.0.0.0"), ("[::1:2]:80", "::1:2")])
+def test_an_address_in_the_form_of_join_leads_to_the_right_flags(
+    command: str, address: str, host: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        parsed_names(f"{command} --listen {address}")
+    advice = f"--listen {host} --port 80"
+    assert advice in capsys.readouterr().err
+    assert parsed_names(f"{command} {advice}")
+
+
 def test_a_successor_does_not_apply_the_options_of_one_start_again() -> None:
     line = "p2pdiloco:secret --run a --name a --threads 1 --forget all --new-key --handover-fd 3"
     assert parse_options(line.split()).for_successor().to_argv() == []
