@@ -383,7 +383,8 @@ class Host:
                 return
             current_sender.set(peer)
             with counted(open_streams, peer):
-                await attach(server(), _marked(info.proto, stream), self._options.throttle).ended
+                marked = _marked(info.proto, stream)
+                await attach(server(), marked, self._options.throttle, peer).ended
 
         try:
             for protocol in HTTP_PROTOCOLS:
@@ -581,7 +582,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         local = multiaddrs.listen_address(local_host(options), port) if port else None
         starting = (
             running_relay(arguments, identity.peer_id, sockets, local)
-            if options.reachability == "public"
+            if options.reachability == "public" and options.may_relay
             else running_p2pd(arguments)
         )
         daemon = await stack.enter_async_context(starting)
@@ -604,7 +605,9 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         maintain(daemon.kill_when_hung(control.connections), "p2pd watchdog")
         maintain(host._follow_interfaces(), "interfaces")
         if options.throttle:
-            maintain(options.throttle.follow(TcpMeter(daemon.pid), host.tunnel), "traffic meter")
+            meter = TcpMeter(daemon.pid)
+            metering = options.throttle.follow(meter, host.tunnel, control.remote_ports)
+            maintain(metering, "traffic meter")
         if handshakes:
             maintain(handshakes.run(), "handshakes")
             await host.answer(ADMISSION_PROTOCOL, handshakes.answer)

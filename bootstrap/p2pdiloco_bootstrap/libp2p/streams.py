@@ -100,14 +100,14 @@ class AttachedStream(asyncio.Protocol):
 
 
 def attach(
-    inner: asyncio.Protocol, stream: Stream, throttle: Throttle | None = None
+    inner: asyncio.Protocol, stream: Stream, throttle: Throttle | None = None, peer: str = ""
 ) -> AttachedStream:
     """Hands an open stream over to `inner`, with what asyncio had already read from it."""
     reader, writer = stream
     transport: Any = writer.transport
     packing = Packing() if isinstance(stream, PackedStream) else None
     if throttle or packing:
-        inner = ThrottledStream(inner, throttle or Throttle(), packing)
+        inner = ThrottledStream(inner, throttle or Throttle(), packing, peer)
     attached = AttachedStream(inner, writer)
     transport.set_protocol(attached)
     transport.resume_reading()  # The reader pauses the transport when its buffer is full.
@@ -156,7 +156,7 @@ class StreamConnector(aiohttp.BaseConnector):
         except OSError as error:
             raise aiohttp.ClientConnectionError(str(error)) from error
         handler = ResponseHandler(self._loop)
-        attached = attach(handler, stream, self._throttle)
+        attached = attach(handler, stream, self._throttle, peer)
 
         def report_silence(_ended: object) -> None:
             if not attached.heard:

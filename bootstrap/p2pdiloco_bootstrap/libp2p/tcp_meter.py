@@ -56,33 +56,47 @@ class _Counters:
     sent_bytes: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class _Connection:
+    cookie: int
+    inode: int
+    is_local: bool
+    """Whether both ends have the same address, and so are on this machine."""
+    remote_port: int
+    header_bytes: int
+    counters: _Counters
+
+
 class TcpMeter:
     """Meters a process's TCP traffic. It misses what a connection carries just before it closes."""
 
     def __init__(self, pid: int) -> None:
         self._descriptors = Path(f"/proc/{pid}/fd")
         self._ours: dict[int, _Counters] = {}
-        self._foreign: set[int] = set()
+        self._ignored: set[int] = set()
 
-    def read(self, tunnel_ports: Collection[int] = ()) -> Reading:
+    def read(self, ignored_ports: Collection[int] = ()) -> Reading:
         """Returns the traffic since the last call. It blocks, and raises OSError if unsupported.
 
-        Connections to the `tunnel_ports` of this machine are left out; the tunnel counts those.
+        A connection to one of the `ignored_ports` of this machine is left out from then on.
         """
-        found = list(_connections(tunnel_ports))
-        self._foreign &= {cookie for cookie, *_ in found}
-        inodes = {
-            cookie: inode for cookie, inode, *_ in found if inode and cookie not in self._foreign
+        found = list(_connections())
+        self._ignored &= {each.cookie for each in found}
+        self._ignored |= {
+            each.cookie for each in found if each.is_local and each.remote_port in ignored_ports
         }
-        self._classify(inodes)
+        found = [each for each in found if each.cookie not in self._ignored]
+        self._classify({each.cookie: each.inode for each in found if each.inode})
         before = self._ours
         self._ours = {}
         sent = 0
         received = 0
-        for cookie, _, header, new in found:
-            old = before.get(cookie)
+        for connection in found:
+            old = before.get(connection.cookie)
             if old:
-                self._ours[cookie] = new
+                new = connection.counters
+                header = connection.header_bytes
+                self._ours[connection.cookie] = new
                 sent += new.sent_bytes - old.sent_bytes
                 sent += header * ((new.segments_out - old.segments_out) % 2**32)
                 received += new.received_bytes - old.received_bytes
@@ -101,20 +115,21 @@ class TcpMeter:
             if f"socket:[{inodes[cookie]}]" in held:
                 self._ours[cookie] = _Counters()
             else:
-                self._foreign.add(cookie)
+                self._ignored.add(cookie)
 
 
-def _connections(tunnel_ports: Collection[int]) -> Iterator[tuple[int, int, int, _Counters]]:
-    """Yields the cookie, inode, header size and counters of each connection in this namespace."""
+def _connections() -> Iterator[_Connection]:
+    """Yields each connection in this network namespace."""
     with _open_netlink() as netlink:
         netlink.settimeout(ANSWER_TIMEOUT_S)
         for family, header_bytes in HEADER_BYTES.items():
             for message in _dump(netlink, family):
                 remote_port, local, remote = _ENDS.unpack_from(message)
-                if local == remote and remote_port in tunnel_ports:
-                    continue
                 cookie, inode = _SOCKET.unpack_from(message)
-                yield cookie, inode, header_bytes, _counters_in(message[_SOCKET.size :])
+                counters = _counters_in(message[_SOCKET.size :])
+                yield _Connection(
+                    cookie, inode, local == remote, remote_port, header_bytes, counters
+                )
 
 
 def _open_netlink() -> socket.socket:

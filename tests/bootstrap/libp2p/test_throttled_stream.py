@@ -43,7 +43,7 @@ async def capped_pair() -> AsyncIterator[tuple[Throttle, Recorder, Stream]]:
     throttle, ours = Throttle(), Recorder()
     throttle.set_cap(UPLOAD_CAP_MIN)
     near, far = [await asyncio.open_connection(sock=each) for each in socket.socketpair()]
-    attach(ours, near, throttle)
+    attach(ours, near, throttle, "bert")
     async with asyncio.timeout(PATIENCE_S):
         yield throttle, ours, far
         far[1].close()
@@ -89,5 +89,18 @@ def test_a_stream_that_is_aborted_gives_up_its_turn() -> None:
             assert throttle.bucket._waiting[Lane.ROUND]
             ours.transport.abort()
             assert throttle.bucket.deadline is None
+
+    asyncio.run(main())
+
+
+def test_the_sibling_is_neither_capped_nor_counted() -> None:
+    async def main() -> None:
+        async with capped_pair() as (throttle, ours, (reader, writer)):
+            throttle.sibling = "bert"
+            ours.transport.write(BODY)
+            assert await reader.readexactly(len(BODY)) == BODY
+            writer.write(BODY)
+        assert ours.received == BODY
+        assert throttle.sent_bytes == throttle.received_bytes == 0
 
     asyncio.run(main())
