@@ -67,6 +67,12 @@ BEST_MAX_S = 0.5
 It means that the link was full.
 """
 PEERS_MAX = 256
+UNANSWERED_S = 30.0
+"""The rate is forgotten once no message has been answered for this long.
+
+The members are then gone, so their timeouts say nothing about the link, and no answer would ever
+raise the rate for a newcomer that is still downloading.
+"""
 
 LIGHT_SHARE = 0.5
 """While bodies use less than this share of the link, a short delay is blamed on a burst or CPU."""
@@ -135,6 +141,8 @@ class Uplink:
     """The rate that the user's upload cap leaves for bodies. `upload_cap.py` enforces it."""
     _prompt_at: float = -inf
     """When a message was last answered without delay."""
+    _answered_at: float = inf
+    """When a message was last answered, or else when the first one timed out."""
     _drained_at: float = -inf
     """When the link will have carried all that was written."""
     _is_probing: bool = False
@@ -250,6 +258,8 @@ class Uplink:
         that short. Otherwise the token bucket decides.
         """
         self.sent_bytes += num_bytes
+        if now > self._answered_at + UNANSWERED_S:
+            self.rate = None
         self._sent.append((now, num_bytes))
         self._forget(now)
         ahead_s = max(0.0, self._drained_at - now)
@@ -269,7 +279,9 @@ class Uplink:
 
     # ---------------------------------------------------------------- messages
 
-    def round_trip(self, peer: str, took_s: float, now: float, path_s: float = 0.0) -> None:
+    def round_trip(
+        self, peer: str, took_s: float, now: float, path_s: float = 0.0, is_answered: bool = True
+    ) -> None:
         """Records that a message to `peer` was answered, or given up, after `took_s`.
 
         `path_s` is the shortest ping to that peer. At most once a second, this also adapts the
@@ -277,6 +289,7 @@ class Uplink:
         """
         if self.distances.bypasses_uplink(peer):
             return  # Its prompt answers would hide the uplink's queue.
+        self._answered_at = now if is_answered else min(self._answered_at, now)
         best = self._best.pop(peer, None)
         if best is None or took_s <= best.took_s or now > best.at + BEST_KEPT_S:
             best = _Best(min(took_s, max(BEST_MAX_S, path_s)), now)

@@ -177,15 +177,13 @@ class Exchange:
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=timeout_s)
         now = asyncio.get_running_loop().time
         started = now()
-        uplink = self._traffic.uplink
-        path_s = self.path_s(peer)
         try:
             await self._post(peer, "/v1/message", message, timeout)
         except Unreachable:
             if now() >= started + timeout_s:
-                uplink.round_trip(peer, timeout_s, now(), path_s)
+                self._note_round_trip(peer, timeout_s, is_answered=False)
             raise
-        uplink.round_trip(peer, now() - started, now(), path_s)
+        self._note_round_trip(peer, now() - started, is_answered=True)
         self._traffic.up["message"] += len(message)
 
     async def hand(self, peer: str, path: str, body: bytes) -> None:
@@ -359,6 +357,11 @@ class Exchange:
             raise
         except Refused as error:  # The donor lacks the body, so asking it again is of no use.
             raise PeerError(str(error)) from error
+
+    def _note_round_trip(self, peer: str, took_s: float, is_answered: bool) -> None:
+        if not self.throttle.is_free(peer):  # The sibling is late only if this machine is busy.
+            now = asyncio.get_running_loop().time()
+            self._traffic.uplink.round_trip(peer, took_s, now, self.path_s(peer), is_answered)
 
     async def _get_with_retries(
         self, peer: str, path: str, max_bytes: int

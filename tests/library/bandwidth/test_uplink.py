@@ -12,6 +12,7 @@ from p2pdiloco.bandwidth.uplink import (
     PROBE_WAIT_MAX_S,
     RATE_MIN,
     TURN_S,
+    UNANSWERED_S,
     WRITE_S,
     Uplink,
 )
@@ -265,3 +266,15 @@ def test_bodies_keep_within_the_share_of_a_relay_for_as_long_as_it_holds() -> No
     assert uplink.wait_s(1, 0.0) > 1.0
     uplink.keep_within(inf)
     assert uplink.capacity == 1250e3
+
+
+@pytest.mark.parametrize("messages_time_out", [False, True])
+def test_members_that_are_gone_do_not_slow_a_newcomers_download(messages_time_out: bool) -> None:
+    uplink = Uplink()
+    full(uplink, 130_000)
+    assert uplink.wait_s(CHUNK, 6.0) > 5
+    for second in range(7, 100):
+        if messages_time_out:
+            uplink.round_trip("bert", 8.0, second, is_answered=False)
+        is_held_back = uplink.wait_s(CHUNK, second) > 0
+        assert is_held_back == (second < 6 + UNANSWERED_S)
