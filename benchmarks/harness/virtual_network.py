@@ -19,6 +19,7 @@ from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
 from p2pdiloco_bootstrap.http.peer_api import Contribution, GossipSource, MixVector, RecordsPage
 from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.serving import Body, FilePart
+from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_daemon.peers.client import (
     CHUNKS_IN_FLIGHT_MAX,
     MESSAGE_TIMEOUT_S,
@@ -156,6 +157,7 @@ class VirtualExchange(Exchange):
     def __init__(self, me: str, network: VirtualNetwork) -> None:
         self.me = me
         self.arriving = {}
+        self.throttle = Throttle()
         self._network = network
         self._slots = asyncio.Semaphore(CHUNKS_IN_FLIGHT_MAX)
         self._deflaters: defaultdict[str, zlib._Compress] = defaultdict(zlib.compressobj)

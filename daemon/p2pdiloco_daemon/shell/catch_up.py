@@ -249,8 +249,22 @@ class CatchUpHandlers:
             body.end()
         return body.data
 
+    async def _from_sibling(self, record: Record) -> Buffer | None:
+        """Returns a merge that the other peer on the owner's machine holds or is receiving."""
+        exchange = self._shell.exchange
+        sibling = exchange.throttle.sibling
+        if sibling is None or not self._shell.node.state.is_alive(PeerId(sibling)):
+            return None
+        path = merge_stream_path(record.fragment, record.version, record.payload_digest)
+        body = GrowingBody(record.payload_bytes)
+        with suppress(*Expected):
+            await exchange.stream(sibling, path, body)
+            await asyncio.to_thread(check_payload, body.data, record.payload_digest)
+            return body.data
+        return None
+
     async def _apply(self, action: actions.CatchUp, record: Record) -> None:
-        """Gets one merge from a stream, from storage or from donors, and applies it.
+        """Gets one merge from a stream, storage, the sibling or donors, and applies it.
 
         Raises DivergedError if the result is not the state that the record names.
         """
@@ -265,6 +279,8 @@ class CatchUpHandlers:
             donors = (*donors[1:], donors[0])  # If the stream has failed, its sender comes last.
         else:
             payload = await self._storage.merge_payload(p, version, digest)
+        if payload is None:
+            payload = await self._from_sibling(record)
         if payload is None:
             payload = await fetch_checked(
                 self._shell,

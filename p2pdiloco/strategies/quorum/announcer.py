@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.wire import Committed, Descendant, Heartbeat
+from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import stream_tree
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.state import QuorumState
@@ -101,8 +101,10 @@ class Announcer(ABC):
         node = self.node
         others = {member.peer for member in node.membership.alive(node.now)} - {spreader}
         if node.config.features.spreader_streams and stream_tree.uses_trees(node):
-            leaves = tuple(Descendant(peer, 0) for peer in sorted(others))
-            node.send(spreader, Committed(record, route="stream", descendants=leaves))
+            tree = stream_tree.plan_spreading(node, record, spreader)
+            stream_tree.tell_children(node, record, tree)
+            # Only the spreader's own branch shows whether it does its work.
+            others = {each.peer for each in tree[1 : 1 + tree[0].num_descendants]}
         else:
             node.send(spreader, Committed(record, route="pass_on"))
         wait_s = SPREAD_S + node.membership.lag_s
