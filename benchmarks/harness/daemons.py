@@ -33,7 +33,7 @@ from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
-from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET, SIBLING_SOCKET
 
 T = TypeVar("T")
 
@@ -163,7 +163,7 @@ class Daemon:
         # `train` uses default directories, which a running daemon may have taken over.
         defaults = (Path(folder) for folder, _, files in os.walk(self._home) if "lock" in files)
         for directory in (self.directory, *filterfalse(is_in_use, defaults)):
-            for key in (SOCKET_OWNER, SCORES_SOCKET, IDENTITY_FILE, PEER_KEY):
+            for key in (SOCKET_OWNER, SCORES_SOCKET, SIBLING_SOCKET, IDENTITY_FILE, PEER_KEY):
                 remove_leftovers(directory / key)
 
 

@@ -86,7 +86,7 @@ def decide(limits: Limits, state: PauseState, situation: Situation) -> Pause | N
     return (
         _manual_pause(limits, state, situation)
         or _memory_pause(limits, state)
-        or _traffic_pause(limits, situation)
+        or traffic_pause(limits, situation)
         or _hours_pause(limits, state, situation)
         or _battery_pause(limits, state, situation)
     )
@@ -151,7 +151,8 @@ def _memory_pause(limits: Limits, state: PauseState) -> Pause | None:
     )
 
 
-def _traffic_pause(limits: Limits, situation: Situation) -> Pause | None:
+def traffic_pause(limits: Limits, situation: Situation) -> Pause | None:
+    """Returns the pause for a used-up traffic limit, the only one that stops a bootstrap peer."""
     allowed = limits.traffic
     today = situation.today
     if allowed is None or used_bytes(situation.usage, today, allowed.period) < allowed.num_bytes:

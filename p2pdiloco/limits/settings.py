@@ -15,6 +15,8 @@ from p2pdiloco.limits.times import Hours, read_hours
 from p2pdiloco.limits.traffic import Allowance, read_allowance
 
 NAMES = ("upload", "memory", "threads", "hours", "traffic", "writes", "on_battery")
+BOOTSTRAP_PEER_NAMES = ("upload", "traffic", "writes")
+"""The limits that also apply to a bootstrap peer."""
 
 UPLOAD_BITS_PER_S_MIN = round(8 * UPLOAD_CAP_MIN)
 SIZE_BYTES_MIN = 1_000_000
@@ -54,6 +56,10 @@ class Limits:
     write_bytes_per_day: int | None = None
     """The limit on disk writes. Here None means the default budget."""
     runs_on_battery: bool = True
+
+    @property
+    def upload_bytes_per_s(self) -> float | None:
+        return self.upload_bits_per_s and self.upload_bits_per_s / 8
 
     def texts(self) -> dict[str, str | None]:
         """Returns each limit as a text that `changed` reads back."""

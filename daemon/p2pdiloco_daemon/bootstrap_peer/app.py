@@ -25,10 +25,12 @@ from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.relay_urls import is_url
 from p2pdiloco_daemon.bootstrap_peer import messages
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
 from p2pdiloco_daemon.bootstrap_peer.evaluation_warnings import evaluation_warnings
 from p2pdiloco_daemon.bootstrap_peer.invite_addresses import InviteAddresses
+from p2pdiloco_daemon.bootstrap_peer.limiter import Limiter
 from p2pdiloco_daemon.bootstrap_peer.linger import linger
 from p2pdiloco_daemon.bootstrap_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.bootstrap_peer.member_stages import MemberStages
@@ -39,16 +41,19 @@ from p2pdiloco_daemon.bootstrap_peer.order_delivery import bootstrap_peer_gate, 
 from p2pdiloco_daemon.bootstrap_peer.order_watcher import OrderWatcher
 from p2pdiloco_daemon.limits.awake import keeping_awake
 from p2pdiloco_daemon.limits.resources import require_resources_to_follow
+from p2pdiloco_daemon.node.sibling import SiblingLink
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.peers.network import running_network
+from p2pdiloco_daemon.peers.network import Network, running_network
 from p2pdiloco_daemon.rl.openai.routes import forward
 from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.storage.directories import limits_directory
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import Detail, is_brief
+from p2pdiloco_daemon.system.waiting import in_background
 
 Companion = Callable[[BootstrapPeer, Observer | None, MembersWriter], Coroutine[None, None, None]]
 """Work that starts once the bootstrap peer is serving. The peer stops when the work returns."""
@@ -189,7 +194,9 @@ async def _bootstrap_peer(
         gate=gate,
         round_trips=status.traffic.round_trips,
     )
-    async with running_network(lambda: host_options, on_end=ended.set) as network:
+    limiter = Limiter(limits_directory(directory, signed.run_id))
+    status.pause = lambda: limiter.pause
+    async with _limited_network(options, host_options, status, limiter, ended) as network:
         status.network = network
         yield BootstrapPeer(
             options=options,
@@ -200,10 +207,41 @@ async def _bootstrap_peer(
             traffic=status.traffic,
             status=status,
             registry=registry,
+            limiter=limiter,
             stages=MemberStages(registry),
             orders=orders if signed.spec.takes_orders else None,
             gate=gate,
         )
+
+
+@asynccontextmanager
+async def _limited_network(
+    options: BootstrapPeerOptions,
+    host_options: HostOptions,
+    status: StatusBuilder,
+    limiter: Limiter,
+    ended: asyncio.Event,
+) -> AsyncIterator[Network]:
+    """Runs the network within the owner's limits, which apply from the first byte on."""
+    await limiter.wait_for_allowance()
+    has_other_relays = options.relays or any(map(is_url, options.meeting.names))
+    async with AsyncExitStack() as stack:
+        if options.node_directory:
+            throttle = status.traffic.throttle
+            link = SiblingLink(options.node_directory, status.peer_id, throttle, limiter.is_shared)
+            await stack.enter_async_context(in_background(link.keep_connected(), "sibling"))
+        network = await stack.enter_async_context(
+            running_network(
+                lambda: host_options,
+                on_end=ended.set,
+                traffic=status.traffic,
+                upload_cap=limiter.limits.upload_bytes_per_s,
+                is_traffic_limited=limiter.limits.traffic is not None,
+                must_relay=not has_other_relays,
+            )
+        )
+        await stack.enter_async_context(limiter.limiting(network))
+        yield network
 
 
 async def _open_page(

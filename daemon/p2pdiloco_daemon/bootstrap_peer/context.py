@@ -8,6 +8,7 @@ from p2pdiloco.protocol.orders import OrderBody
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
+from p2pdiloco_daemon.bootstrap_peer.limiter import Limiter
 from p2pdiloco_daemon.bootstrap_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.bootstrap_peer.member_stages import MemberStages
 from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, OwnerFiles
@@ -84,4 +85,5 @@ class BootstrapPeer(PeerContext):
 
     options: BootstrapPeerOptions
     registry: MemberRegistry
+    limiter: Limiter
     stages: MemberStages

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
+from functools import partial
 
 from aiohttp import web
 
@@ -58,6 +59,7 @@ from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.write_budget import own_budget
 from p2pdiloco_daemon.workload.bootstrap import BootstrapWorkload
 
 CURVES_PERIOD_S = 10.0
@@ -365,9 +367,12 @@ async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache))
+        writes = _write_budget(peer)
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
         await storage.disk.run(_store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
+        _limit_writes(peer, node)
+        peer.limiter.on_change = partial(_limit_writes, peer, node)
         observer = await storage.disk.run(Observer, peer, node, curves, obstacle)
         observer.no_room = no_room
         node.reporter.owner_view = observer
@@ -385,6 +390,18 @@ async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
         finally:
             await node.shell.leave(GOODBYE_S)
             node.shell.save()
+
+
+def _write_budget(peer: BootstrapPeer) -> int:
+    is_shared = peer.limiter.is_shared and not peer.options.omits_node
+    return own_budget(peer.limiter.limits.write_bytes_per_day, is_shared)
+
+
+def _limit_writes(peer: BootstrapPeer, node: OpenNode) -> None:
+    budget = _write_budget(peer)
+    node.limit_writes(budget)
+    if peer.options.starts_node:
+        node.reporter.child_budget_bytes_per_day = budget
 
 
 def _choose_workload(

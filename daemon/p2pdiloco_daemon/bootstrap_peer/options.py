@@ -7,7 +7,8 @@ members find each other to open their *tunnels*, which are QUIC connections thro
 """
 
 import argparse
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Annotated, ClassVar
 
 from p2pdiloco.errors import UserError
@@ -50,5 +51,7 @@ class BootstrapOptions(PeerOptions):
     patience: Annotated[int | None, Remembered(count_of("evaluations"))] = None
     meet_at: Annotated[tuple[str, ...], Remembered(meet_at_value)] = ()
 
+    limits: Mapping[str, str] = field(default_factory=dict)
+    """The text of each limit that is given, by the limit's name."""
     wait_for: int | None = None
     outlast: bool = False

@@ -10,6 +10,7 @@ from pathlib import Path
 from p2pdiloco.spec import WAIT_FOR_MAX
 from p2pdiloco_daemon.bootstrap_peer.options import PAGE_PORT, PORT, BootstrapOptions
 from p2pdiloco_daemon.cli.options.forget import add_forget_option
+from p2pdiloco_daemon.cli.options.limit_flags import add_bootstrap_limit_flags
 from p2pdiloco_daemon.cli.options.network import (
     add_announce_option,
     add_meeting_option,
@@ -42,6 +43,10 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         action="store_true",
         help="for a small machine or link: keep no merged model, and have no status page",
     )
+    add_bootstrap_limit_flags(parser)
+    # A released abbreviation of --wait-for, which --writes would make ambiguous.
+    members = count_of("members", WAIT_FOR_MAX)
+    parser.add_argument("--w", dest="wait_for", type=members, help=argparse.SUPPRESS)
     add_supervisor_option(parser)
     # A training script that starts its own run passes this. The peer then outlasts that script,
     # for as long as the run has members. The flag is ignored without `--supervisor-fd`.

@@ -1,21 +1,24 @@
 """`p2pdiloco limit`: sets and shows how much of the machine and its link the node may use."""
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 
 from rich.filesize import decimal
 
 from p2pdiloco.limits.amounts import bytes_text
+from p2pdiloco.limits.settings import BOOTSTRAP_PEER_NAMES, NAMES
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
+from p2pdiloco_daemon.cli.runs.limit_target import find_limited
 from p2pdiloco_daemon.cli.runs.node_client import (
     add_target_options,
     exit_code,
-    find_target,
     send_request,
 )
 from p2pdiloco_daemon.limits.sensors import is_on_battery
 from p2pdiloco_daemon.status.control import Control
+from p2pdiloco_daemon.storage.directories import is_owners, limits_directory
+from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
 
@@ -23,7 +26,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "limit",
         description="Changes the limits that are named, and shows all. They are in force within "
-        "seconds and outlast a restart. A change of threads, memory or writes restarts the node.",
+        "seconds and outlast a restart. A change of threads, memory or writes restarts the node. "
+        "With `train`, upload, traffic and writes cover its node and its bootstrap peer together. "
+        "--dir may also name a bootstrap peer.",
     )
     add_target_options(parser)
     add_limit_flags(parser, takes_words=True)
@@ -31,16 +36,26 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
-    target, control = send_request(target, "limits", arguments.limits)
-    print(f"Limits of {target}{'' if target.port else ', which is not running'}:")
-    print("\n".join(_rows(control)))
+    target = find_limited(arguments.port, arguments.dir, arguments.wanted_run)
+    if isinstance(target, LocalPeer):
+        # Imported late, because asking a running node needs neither pydantic nor the storage.
+        from p2pdiloco_daemon.limits.bootstrap_limits import store_limits
+
+        control = store_limits(limits_directory(target.directory, target.run_id), arguments.limits)
+        print(f"Limits of the bootstrap peer in {target}:")
+        print("\n".join(_rows(control, BOOTSTRAP_PEER_NAMES)))
+    else:
+        node, control = send_request(target, "limits", arguments.limits)
+        print(f"Limits of {node}{'' if node.port else ', which is not running'}:")
+        print("\n".join(_rows(control, NAMES)))
+        if node.directory and is_owners(node.directory):
+            print("Upload, traffic and writes include those of the bootstrap peer.")
     if control.pause:
         print(control.pause.sentence)
     return exit_code(control)
 
 
-def _rows(control: Control) -> Iterator[str]:
+def _rows(control: Control, names: Iterable[str]) -> Iterator[str]:
     """Yields a line for each limit, with its default if it is not set."""
     limits = control.limits
     period = limits.traffic.rpartition("/")[2] if limits.traffic else "day"
@@ -53,6 +68,7 @@ def _rows(control: Control) -> Iterator[str]:
     notes = {"traffic": f" ({decimal(control.traffic_bytes)} used {when})"}
     if limits.on_battery and is_on_battery() is None:
         notes["on_battery"] = " (this machine reports no battery)"
-    for name, text in asdict(limits).items():
-        text = text or defaults.get(name, "none")
+    texts = asdict(limits)
+    for name in names:
+        text = texts[name] or defaults.get(name, "none")
         yield f"  {name.replace('_', ' '):<12}{text}{notes.get(name, '')}"

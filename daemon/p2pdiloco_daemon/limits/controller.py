@@ -17,7 +17,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
@@ -27,13 +27,21 @@ from p2pdiloco.limits.decision import Power, Situation, decide, lapsed
 from p2pdiloco.limits.settings import Limits, Machine, spare_threads
 from p2pdiloco.limits.traffic import with_traffic
 from p2pdiloco_daemon.limits import sensors
-from p2pdiloco_daemon.limits.files import ControlState, Record, save_record, save_usage
+from p2pdiloco_daemon.limits.files import (
+    BOOTSTRAP_TRAFFIC_FILE,
+    ControlState,
+    Record,
+    load_usage,
+    save_record,
+    save_usage,
+)
 from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
 from p2pdiloco_daemon.limits.requests import after_request, control_of
 from p2pdiloco_daemon.status.control import Control, Pause
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.view import Status
+from p2pdiloco_daemon.storage.directories import is_owners
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 POLL_S = 1.0
@@ -91,6 +99,8 @@ class Controller:
         """The number of processes that compute, and so share the spare cores."""
         self.on_resume: Callable[[], None] = lambda: None
         """Called when the user asks to resume a node that is not paused."""
+        self.is_shared = is_owners(directory)
+        """Whether upload, traffic and writes are limited together with the bootstrap peer's."""
         self._directory = directory
         self._machine = machine
         self._spare_threads = spare_threads(machine.num_cores) if spare else 1
@@ -132,7 +142,7 @@ class Controller:
 
     @property
     def upload_bytes_per_s(self) -> float | None:
-        return self.limits.upload_bits_per_s and self.limits.upload_bits_per_s / 8
+        return self.limits.upload_bytes_per_s
 
     def shown(self, status: Status, is_unconfirmed: bool = False) -> Status:
         """Returns the status with the limits added. A pause or a restart replaces its diagnosis.
@@ -248,6 +258,8 @@ class Controller:
     async def _settle(self) -> None:
         """Saves changes, updates the status, and stops the node if needed. Hold `_changed` to call
         it."""
+        if self.is_shared:
+            await self._read_bootstrap_usage()
         self._count_traffic()
         record = self.state.record
         situation = self._situation()
@@ -295,7 +307,7 @@ class Controller:
 
     def _situation(self) -> Situation:
         is_on_battery = bool(self.state.is_on_battery)
-        return Situation(now=time.time(), is_on_battery=is_on_battery, usage=self.state.usage)
+        return Situation(now=time.time(), is_on_battery=is_on_battery, usage=self.state.total_usage)
 
     def _status(self, situation: Situation | None = None) -> Control:
         control = control_of(self.state.record, situation or self._situation(), self.threads)
@@ -325,6 +337,11 @@ class Controller:
             self._counted_bytes += more
             self.state.usage = dict(with_traffic(self.state.usage, self._situation().today, more))
             self.state.is_usage_saved = False
+
+    async def _read_bootstrap_usage(self) -> None:
+        with suppress(UserError):  # The last count stands until the peer replaces a damaged file.
+            path = self._directory / BOOTSTRAP_TRAFFIC_FILE
+            self.state.bootstrap_usage = await asyncio.to_thread(load_usage, path)
 
     def _read_power(self) -> bool | None:
         """Returns whether the machine is on battery, or None if the node may run on battery."""
@@ -381,6 +398,8 @@ class Controller:
             return
         what = "The traffic count" if self.state.is_record_saved else "The last change"
         problem = f"{what} is in force, but would be lost if the node ended now. {error}"
+        if self.is_shared:
+            problem += " The bootstrap peer learns of it only once it is saved."
         if problem != self._problem:
             logger.warning("%s", problem)
         self._problem = problem

@@ -85,10 +85,16 @@ class OpenNode:
         lag = LagMonitor(partial(tell_of_sleep, shell, self.look_again))
         command = export_command(peer.node_dir.directory)
         self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
-        if shell.storage.disk.keeps_budget:
-            self.reporter.save_period_s = save_period_s(spec, shell.storage.disk.write_limit)
         self._peer = peer
         self._spec = spec
+        self.limit_writes(shell.storage.disk.write_limit)
+
+    def limit_writes(self, bytes_per_day: int | None) -> None:
+        """Sets the write budget of this process, and shows what a crash can then lose."""
+        disk = self.shell.storage.disk
+        disk.write_limit = bytes_per_day
+        if disk.keeps_budget:
+            self.reporter.save_period_s = save_period_s(self._spec, bytes_per_day)
 
     def application(self, content: NodeContent) -> web.Application:
         """Returns the peer API that serves `content` and feeds the core."""

@@ -27,6 +27,7 @@ from p2pdiloco_daemon.node.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.node.assembly import PeerContext
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.node.new_key import new_key_advice
+from p2pdiloco_daemon.node.sibling import SiblingLink
 from p2pdiloco_daemon.node.status import StatusBuilder
 from p2pdiloco_daemon.node.unsaved_merges import act_and_warn
 from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
@@ -89,6 +90,10 @@ async def node_context(
         name = control.state.record.name
         status = await asyncio.to_thread(StatusBuilder.of_member, node_dir, identity.peer_id, name)
         traffic = status.traffic
+        sibling = SiblingLink(
+            node_dir.directory, identity.peer_id, traffic.throttle, control.is_shared
+        )
+        await stack.enter_async_context(sibling.listening())
         settle = SettleRequest()
         served = ServedLog()
         completions = Completions(expects_worker=options.rollouts)

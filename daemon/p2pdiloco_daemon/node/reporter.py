@@ -87,6 +87,8 @@ class Reporter:
     """The number of processed tokens, prompts included, for each token that the run counts, which
     is a *target*. It is None if this peer cannot know that."""
     stopping: bool = False
+    child_budget_bytes_per_day: int = 0
+    """The write budget of the node that `train` runs, whose writes count as those of a child."""
 
     def __post_init__(self) -> None:
         self.node = self.shell.node
@@ -237,7 +239,7 @@ class Reporter:
                 error=self.storage.disk.error,
                 bytes_on_disk=self.storage.bytes_on_disk,
                 written_last_day_bytes=self.writes.num_bytes,
-                budget_bytes_per_day=self.storage.disk.write_limit or BYTES_PER_DAY,
+                budget_bytes_per_day=self._budget_bytes_per_day(),
                 save_period_s=self._at_risk_s(),  # This field means what a crash can lose.
                 why_over_budget=None if self.storage.disk.keeps_budget else OVER_BUDGET,
                 unsaved_merges=self.storage.log.num_unsaved,
@@ -441,6 +443,9 @@ class Reporter:
         if targets_per_s is None or self.processed_per_target is None:
             return None
         return targets_per_s * self.processed_per_target
+
+    def _budget_bytes_per_day(self) -> int:
+        return (self.storage.disk.write_limit or BYTES_PER_DAY) + self.child_budget_bytes_per_day
 
     def _at_risk_s(self) -> float | None:
         """Returns the seconds of training that a crash can lose.

@@ -28,6 +28,7 @@ from p2pdiloco_daemon.limits.isolation import Isolation
 from p2pdiloco_daemon.node import run_status
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.counters import Counters
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
@@ -116,6 +117,8 @@ class StatusBuilder:
     """Whether any network interface leads off this machine, as far as is known."""
     idle_gpus: tuple[str, ...] = ()
     """Why each of this machine's GPUs is not used, if the node has fallen back to the CPU."""
+    pause: Callable[[], Pause | None] = lambda: None
+    """Returns why a bootstrap peer is offline. A member's pause is added by its `Controller`."""
 
     def __post_init__(self) -> None:
         self._started = self.now()
@@ -211,6 +214,7 @@ class StatusBuilder:
         provision = self.provision
         facts = Facts(
             directory=str(self.node_dir.directory.absolute()),
+            pause=self.pause(),
             starting=self.sentence,
             no_spec=self.no_spec,
             stage=provision.stage,

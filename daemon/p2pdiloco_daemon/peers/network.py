@@ -40,6 +40,8 @@ DEATHS_MAX = 8
 RESTART_DELAY_MAX_S = 8.0
 """Restarts wait 0, 1, 2, 4, ... seconds, at most this."""
 
+OFFLINE = "this peer is offline to keep its traffic limit"
+
 KEY_IN_USE = "this node's key is in use on another machine, as happens when a directory is copied"
 
 Work = Callable[[Host], Coroutine[Any, Any, None]]
@@ -113,14 +115,24 @@ class _HostSession:
 class Network:
     """The node's connection to its peers. `session` stays valid when the host is replaced."""
 
-    def __init__(self, options: Callable[[], HostOptions], traffic: Traffic | None = None) -> None:
+    def __init__(
+        self,
+        options: Callable[[], HostOptions],
+        traffic: Traffic | None = None,
+        must_relay: bool = False,
+    ) -> None:
         """Prepares a network that `keep` runs. Without `traffic`, nothing is counted or capped.
 
-        `options` is called anew for each host.
+        `options` is called anew for each host. With `must_relay`, the hosts relay even under a
+        limit, because the members have no other way to each other.
         """
         self._traffic = traffic
         self._throttle = traffic.throttle if traffic else None
         self._is_traffic_limited = False
+        self._must_relay = must_relay
+        self._online = asyncio.Event()
+        """Cleared while no host may run."""
+        self._online.set()
         self.session = new_session(self._open_stream, self._on_silence, self._throttle)
         self.restarts = 0
         self.key_use = KeyUse()
@@ -154,7 +166,7 @@ class Network:
         """Why no host is working just now, or None if one is."""
         if self.host and self.host.is_silent:
             return "p2pd does not answer, and is restarted if that lasts"
-        return self._outage
+        return self._outage if self._online.is_set() else OFFLINE
 
     @property
     def has_twin(self) -> bool:
@@ -165,7 +177,8 @@ class Network:
     def may_relay(self) -> bool:
         """Whether this node may relay for others, which it does not under an upload or traffic
         limit."""
-        return not (self._is_traffic_limited or (self._throttle and self._throttle.cap))
+        is_limited = self._is_traffic_limited or (self._throttle and self._throttle.cap)
+        return self._must_relay or not is_limited
 
     def cap_upload(self, bytes_per_s: float | None) -> None:
         """Caps everything that the node sends from now on. None lifts the cap."""
@@ -183,6 +196,14 @@ class Network:
         Such a node does not relay, because other members would then use up its allowance.
         """
         self._is_traffic_limited = is_limited
+        self._replace_unfit_host()
+
+    def set_online(self, is_online: bool) -> None:
+        """Ends the host with its tunnel, or lets the next one start."""
+        if is_online:
+            self._online.set()
+        else:
+            self._online.clear()
         self._replace_unfit_host()
 
     def total_bytes(self) -> int:
@@ -280,6 +301,7 @@ class Network:
         deaths = Deaths()
         loop = asyncio.get_running_loop()
         while not self._is_closing:
+            await self._online.wait()
             started = loop.time()
             reason = await self._run_one_host()
             if self._must_give_way:
@@ -313,9 +335,13 @@ class Network:
             logger.warning("%s. %s", KEY_IN_USE, advice, extra={REPORTED_CAUSE: "KEY_IN_USE"})
 
     def _replace_unfit_host(self) -> None:
-        """Ends the current host if it was started with another setting for relaying."""
+        """Ends the current host if none may run, or if it has another setting for relaying."""
         current = self._current
-        if current and current.may_relay != self.may_relay and not current.ended.done():
+        if current is None or current.ended.done():
+            return
+        if not self._online.is_set():
+            current.ended.set_result(None)
+        elif current.may_relay != self.may_relay:
             change = "may relay for others again" if self.may_relay else "stops relaying for others"
             logger.info("this node %s, so its network process is restarted", change)
             current.ended.set_result(None)
@@ -381,13 +407,14 @@ async def running_network(
     traffic: Traffic | None = None,
     upload_cap: float | None = None,
     is_traffic_limited: bool = False,
+    must_relay: bool = False,
 ) -> AsyncIterator[Network]:
     """Starts a network, and yields it once its first host is up.
 
     If the network ends for good, `on_end` is called, and the reason is raised when the block is
     left. The limits apply from the first byte on.
     """
-    network = Network(options, traffic)
+    network = Network(options, traffic, must_relay)
     if upload_cap is not None:
         network.cap_upload(upload_cap)
     network.set_traffic_limited(is_traffic_limited)

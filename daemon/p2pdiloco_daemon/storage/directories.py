@@ -87,6 +87,13 @@ def owners_node(run_id: str) -> Path | None:
     return next(filter(is_owners, used_node_directories(run_id)), None)
 
 
+def limits_directory(peer_directory: Path, run_id: str) -> Path:
+    """Returns the directory that has a bootstrap peer's limits and its traffic count."""
+    with suppress(UserError):  # The user has no home directory.
+        return owners_node(run_id) or peer_directory
+    return peer_directory
+
+
 def bootstrap_directory(name: str) -> Path:
     return data_directory() / "bootstrap" / name
 

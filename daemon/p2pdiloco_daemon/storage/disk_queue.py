@@ -40,7 +40,7 @@ class DiskQueue:
     ) -> None:
         self.keeps_budget = keeps_budget
         self.write_limit = write_limit
-        self.bucket = partial(TokenBucket, clock=clock, limit=write_limit)
+        self.bucket = partial(TokenBucket, clock=clock, limit=lambda: self.write_limit)
         """Makes the token bucket for a share of this node's budget."""
         self.deferred_writes: dict[str, Callable[[], None]] = {}
         """The newest write of each item that is over budget."""

@@ -27,7 +27,17 @@ _FILES = (
 )
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)
 _FOLDERS = ("fragments", "genesis", "run-files", "first-peer", "compiled-kernels")
-RESERVED_NAMES = ("lock", LOG_FILE, OLDER_LOG_FILE, *_FOLDERS, *_FILES, *TEMPORARY_NAMES)
+_BOOTSTRAP_TRAFFIC = ("bootstrap-traffic.json", "bootstrap-traffic.json.tmp")
+"""A bootstrap peer may write these without the lock, so the lock's holder must not clean up."""
+RESERVED_NAMES = (
+    "lock",
+    *_BOOTSTRAP_TRAFFIC,
+    LOG_FILE,
+    OLDER_LOG_FILE,
+    *_FOLDERS,
+    *_FILES,
+    *TEMPORARY_NAMES,
+)
 """The names that a peer may overwrite. Key files are not among them, because an existing key is
 read and never replaced."""
 

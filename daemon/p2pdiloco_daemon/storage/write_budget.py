@@ -4,7 +4,6 @@ Each kind of file has a share of the budget. A write that is over budget is defe
 """
 
 from collections.abc import Callable
-from functools import partial
 
 DAY_S = 86_400
 BYTES_PER_DAY = 50_000_000_000
@@ -26,6 +25,15 @@ FILE_BYTES = 16_384
 Clock = Callable[[], float]
 
 
+def own_budget(limit: int | None, is_shared: bool) -> int:
+    """Returns the bytes a day that one peer may write under the user's `limit`.
+
+    The bootstrap peer and the node of `train` store the same merges, so each gets half.
+    """
+    whole = limit or BYTES_PER_DAY
+    return whole // 2 if is_shared else whole
+
+
 def seconds_to_earn(num_bytes: int, share: float, limit: int | None = None) -> float:
     """Returns the seconds in which a share of the budget earns a write of `num_bytes`.
 
@@ -38,16 +46,17 @@ class TokenBucket:
     """Limits the rate of the writes that belong to one share of the budget.
 
     The bucket starts full, less two of its largest writes, which stand for what a node writes at
-    its start. Only one thread may call `spend`.
+    its start. Only one thread may call `spend`. `limit` returns the budget, which may change.
     """
 
     def __init__(
-        self, share: float, largest_bytes: int, clock: Clock, limit: int | None = None
+        self, share: float, largest_bytes: int, clock: Clock, limit: Callable[[], int | None]
     ) -> None:
-        self._seconds_for = partial(seconds_to_earn, share=share, limit=limit)
+        self._share = share
+        self._largest_bytes = largest_bytes
+        self._limit = limit
         self._clock = clock
         largest_s = self._seconds_for(largest_bytes)
-        self._capacity_s = max(CAPACITY_S, largest_s)
         self._empty_at = clock() - max(0.0, CAPACITY_S - 2 * largest_s)
         """The time at which the bucket was empty, or will be if it is overdrawn."""
 
@@ -56,5 +65,9 @@ class TokenBucket:
 
     def spend(self, num_bytes: int) -> None:
         """Charges a write. An overdraft delays the next one."""
-        since = max(self._empty_at, self._clock() - self._capacity_s)
+        capacity_s = max(CAPACITY_S, self._seconds_for(self._largest_bytes))
+        since = max(self._empty_at, self._clock() - capacity_s)
         self._empty_at = since + self._seconds_for(num_bytes)
+
+    def _seconds_for(self, num_bytes: int) -> float:
+        return seconds_to_earn(num_bytes, self._share, self._limit())

@@ -1,8 +1,8 @@
-"""Two helpers for asyncio: a wait with a timeout, and a wait for the first of several things."""
+"""Helpers for asyncio: two kinds of wait, and a task that lasts as long as a block."""
 
 import asyncio
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager, suppress
 
 
 async def is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
@@ -20,3 +20,12 @@ async def first_of(*waits: Coroutine[None, None, object]) -> None:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:
             task.cancel()
+
+
+@asynccontextmanager
+async def in_background(work: Coroutine[None, None, None], name: str) -> AsyncIterator[None]:
+    """Runs `work` during the block. If it fails, so does the block."""
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(work, name=name)
+        yield
+        task.cancel()

@@ -21,6 +21,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
+from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
 from p2pdiloco_daemon.limits.options import require_servable
 from p2pdiloco_daemon.limits.sensors import this_machine
 from p2pdiloco_daemon.node.option_checks import fit_preferences, require_precision
@@ -137,6 +138,7 @@ def _serve(
             require_repository(export.repository)
         spec = peer.signed.spec
         directory = _reserve_node(peer)
+        prepare_limits(peer.directory, peer.signed.run_id, options.node.limits)
         join = _join_options(options, file.path, spec, directory)
         resumed = _as_resumed(join)
         export.device = _device_in(resumed)
@@ -193,6 +195,7 @@ def _join_options(options: TrainOptions, file: Path, spec: RunSpec, directory: P
         name=OWNER_INVITE,
         listen=(peer.listen, 0),
         no_upnp=peer.no_upnp,
+        limits={},  # They are stored, so that a restart of the node cannot undo a later `limit`.
         forget=tuple(name for name in peer.forget if name in ("all", "no-upnp")),
         given=options.node.given | {"listen"},  # Even the default replaces a remembered address.
     )

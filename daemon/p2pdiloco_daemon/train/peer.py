@@ -29,6 +29,7 @@ from p2pdiloco_daemon.bootstrap_peer.run_file import (
     owner_key_path,
     read_owner,
 )
+from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
 from p2pdiloco_daemon.options.ports import announced_addresses, require_free
 from p2pdiloco_daemon.preflight.launch import ANY_HARDWARE, Hardware
 from p2pdiloco_daemon.preflight.merge_costs import MEMBERS
@@ -76,6 +77,7 @@ def run_bootstrap(path: Path, options: BootstrapOptions) -> None:
     file = SpecFile(path, read_spec_file(path), read_owner(path))
     options = settled(replace(options, dir=_directory_of(file, options.dir)))
     with opened_run(file, options) as peer:
+        prepare_limits(peer.directory, peer.signed.run_id, options.limits)
         serve(peer)
 
 

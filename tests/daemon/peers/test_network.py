@@ -285,3 +285,24 @@ def test_a_new_p2pd_keeps_the_session(hosts: FakeHosts) -> None:
             assert [each.key_use for each in hosts.options] == [network.key_use] * 2
 
     run_virtual(main())
+
+
+def test_an_offline_network_runs_no_host_until_it_is_online_again(hosts: FakeHosts) -> None:
+    async def main() -> None:
+        async with running_network(lambda: OPTIONS, lambda: None) as network:
+            for is_online in (False, True, False):
+                network.set_online(is_online)
+                await asyncio.sleep(100)
+                assert hosts.opened[-1].is_closed != is_online
+                assert network.problem == (None if is_online else networks.OFFLINE)
+            assert (len(hosts.opened), network.restarts) == (2, 0)
+
+    run_virtual(main())
+
+
+def test_the_only_relay_of_a_run_keeps_relaying_under_a_limit(hosts: FakeHosts) -> None:
+    async def main() -> None:
+        async with running_network(lambda: OPTIONS, lambda: None, Traffic(), 1e6, must_relay=True):
+            assert hosts.options[-1].may_relay
+
+    run_virtual(main())

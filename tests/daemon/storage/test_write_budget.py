@@ -66,13 +66,31 @@ def assert_one_lineage(swarm: Swarm) -> None:
 @pytest.mark.parametrize("limit", [None, 10 * BYTES_PER_DAY])
 def test_a_greedy_writer_gets_its_share_of_a_week(num_bytes: int, limit: int | None) -> None:
     now, written = 0.0, 0
-    bucket = TokenBucket(0.5, num_bytes, lambda: now, limit)
+    bucket = TokenBucket(0.5, num_bytes, lambda: now, lambda: limit)
     while now < 7 * DAY_S:
         now += 60
         while bucket.allows(num_bytes):
             bucket.spend(num_bytes)
             written += num_bytes
     assert 0.95 < written / (3.5 * (limit or BYTES_PER_DAY)) < 1.01
+
+
+def test_two_peers_that_share_a_changing_limit_keep_it_together() -> None:
+    now, limit = 0.0, None
+
+    def budget() -> int:
+        return write_budget.own_budget(limit, is_shared=True)
+
+    buckets = [TokenBucket(1.0, 10**7, lambda: now, budget) for _ in range(2)]
+    for limit in (None, 5 * 10**9, 10**11):
+        written = 0
+        for _ in range(DAY_S // 60):
+            now += 60
+            for bucket in buckets:
+                while bucket.allows(10**7):
+                    bucket.spend(10**7)
+                    written += 10**7
+        assert written == pytest.approx(limit or BYTES_PER_DAY, rel=0.05)
 
 
 def test_a_swarm_keeps_to_a_budget_that_has_no_room_for_every_merge(

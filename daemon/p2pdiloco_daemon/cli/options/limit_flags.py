@@ -1,14 +1,15 @@
-"""The flags that limit a node's use of its machine, which `limit`, `join` and `train` share."""
+"""The flags that limit a peer's use of its machine, which several commands share."""
 
 import argparse
+from collections.abc import Iterable
 from typing import Any
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.settings import Limits, Machine
+from p2pdiloco.limits.settings import BOOTSTRAP_PEER_NAMES, NAMES, Limits, Machine
 from p2pdiloco_daemon.options.peer import flag_of
 
 _FLAGS = {
-    "upload": ("RATE", "all that the node sends, such as 5mbit or 600kB/s"),
+    "upload": ("RATE", "all that is sent, such as 5mbit or 600kB/s"),
     "memory": ("SIZE", "the memory of all its processes, such as 8GB or 50%%; not a GPU's"),
     "threads": ("N", "CPU threads to train with, for each of --devices (default: the spare cores)"),
     "hours": ("FROM-TO", "run only then, in local time, such as 22:00-07:00 or 10pm-7am"),
@@ -45,14 +46,27 @@ class _Checked(argparse.Action):
         namespace.limits = {**namespace.limits, self.dest: text}
 
 
+_CHECKED: dict[str, Any] = {"action": _Checked, "default": argparse.SUPPRESS}
+
+
 def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) -> None:
     """Adds a flag for each limit. With `takes_words`, `--upload 5 Mbit/s` needs no quotes."""
+    group = _add_flags(parser, NAMES, "+" if takes_words else None)
+    # Released abbreviations of --threads and --help, ambiguous with --traffic and --hours.
+    group.add_argument("--t", dest="threads", **_CHECKED, help=argparse.SUPPRESS)
+    group.add_argument("--h", action="help", help=argparse.SUPPRESS)
+
+
+def add_bootstrap_limit_flags(parser: argparse.ArgumentParser) -> None:
+    _add_flags(parser, BOOTSTRAP_PEER_NAMES, None)
+
+
+def _add_flags(
+    parser: argparse.ArgumentParser, names: Iterable[str], nargs: str | None
+) -> argparse._ArgumentGroup:
     group = parser.add_argument_group("limits (each is remembered; none lifts it)")
     parser.set_defaults(limits={})
-    checked: dict[str, Any] = {"action": _Checked, "default": argparse.SUPPRESS}
-    nargs = "+" if takes_words else None
-    for name, (metavar, words) in _FLAGS.items():
-        group.add_argument(flag_of(name), **checked, nargs=nargs, metavar=metavar, help=words)
-    # Released abbreviations of --threads and --help, ambiguous with --traffic and --hours.
-    group.add_argument("--t", dest="threads", **checked, help=argparse.SUPPRESS)
-    group.add_argument("--h", action="help", help=argparse.SUPPRESS)
+    for name in names:
+        metavar, words = _FLAGS[name]
+        group.add_argument(flag_of(name), **_CHECKED, nargs=nargs, metavar=metavar, help=words)
+    return group

@@ -234,7 +234,7 @@ def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
         case 404, {"error": str()}:
             raise UserError(
                 f"port {port} belongs to a bootstrap peer or to an older p2pdiloco, which cannot "
-                f"be paused or limited; {_NAME_IT}"
+                f"be paused or limited through its page; {_NAME_IT}"
             )
     raise _not_a_node(port, "its answer is not a node's", code)
 

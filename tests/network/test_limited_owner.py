@@ -1,0 +1,71 @@
+"""The limits of a real `train`, watched at the interface of the owner's machine."""
+
+import json
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+from required_lab import required_lab
+from tiny_checkpoint import write_chats, write_checkpoint
+
+from benchmarks.harness.daemons import PATIENCE_S, Daemon, NodeProcess, PagedDaemon, wait_until
+from benchmarks.links.interface_watch import watching_interface
+from p2pdiloco.bandwidth.upload_cap import WINDOW_S
+from p2pdiloco_bootstrap.membership.invite import PREFIX
+from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.lock_probe import page_port
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]
+
+
+def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
+    model, data = write_checkpoint(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl")
+    words = [
+        *("train", str(tmp_path / "sums.toml"), f"--model={model}", f"--data={data}"),
+        *("--wait-for=2", "--epochs=1000", "--rank=128", "--no-evaluate"),
+        *("--upload=1mbit", "--traffic=1GB/month", "--writes=20GB/day"),
+    ]
+    with required_lab() as lab, ExitStack() as stack:
+        home = lab.public("owner")
+        home.send_single_packets()
+        watch = stack.enter_context(watching_interface(home))
+        owner = PagedDaemon(tmp_path / "owner", words, home)
+        stack.callback(owner.end)
+        invite = owner.line_starting(PREFIX)
+        owner.until("its node", lambda status: any(each["ready"] for each in status["members"]))
+        [node] = (tmp_path / "home").glob(".local/share/p2pdiloco/nodes/*")
+
+        def limit(*flags: str) -> None:
+            command = Daemon(tmp_path / "limit", ["limit", *flags], home)
+            assert command.process.wait(PATIENCE_S) == 0, command.words()
+
+        def node_status() -> JsonObject:
+            port = wait_until("the node's page", lambda: page_port(node))
+            return json.loads(owner.ask(f"http://127.0.0.1:{port}/api/status"))
+
+        def counted() -> int:
+            return sum(load_kept(node).total_usage.values())
+
+        assert node_status()["checkpoint"]["budget_bytes_per_day"] == 10e9
+        friend = NodeProcess(tmp_path / "ann", invite, machine=lab.public("ann"))
+        stack.callback(friend.end)
+        friend.until("merges", lambda status: status["tokens"]["merged"] and counted() > 1e6)
+
+        limit("--traffic=1MB/month", "--writes=40GB/day")
+        status = owner.until("its pause", lambda status: status["state"] == "paused")
+        assert status["checkpoint"]["budget_bytes_per_day"] == 40e9
+        assert not status["network"]["connected"]
+        friend.until("both to be gone", lambda s: sum(m["alive"] for m in s["members"]) == 1)
+        assert counted() == pytest.approx(sum(watch.samples[-1][2:]), rel=0.2)
+
+        pid = (node / "lock").read_text()
+        psutil.Process(int(pid)).kill()
+        wait_until("a new node", lambda: (node / "lock").read_text() != pid)
+        assert node_status()["control"]["pause"]["cause"] == "traffic"
+
+        limit("--traffic=none")
+        friend.until("both to be back", lambda s: sum(m["alive"] for m in s["members"]) == 3)
+        assert watch.peak_bytes_per_s(WINDOW_S) <= 1e6 / 8
+        assert "Traceback" not in owner.words()
