@@ -80,6 +80,8 @@ class Features:
     knows_prompt_defaults: bool
     """In RL, tools are listed after the template's default system message instead of replacing it.
     That message is not searched for a date."""
+    reads_contacts: bool
+    """Every release that can join reads the contacts in an invite."""
     streams_merges: bool
     """Contributions are pulled as they are reported, good uplinks lead most rounds, and a merge is
     passed down a tree while it arrives. The plan fills the uplinks and relays of that tree."""
@@ -144,6 +146,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         exports_best=since("0.5") or protocol >= 9,
         seeds_tasks=since("0.5"),
         knows_prompt_defaults=protocol >= 10,
+        reads_contacts=protocol >= 11,
         streams_merges=plans_rounds and since("0.6"),
         keeps_fast_pace=plans_rounds and since("0.6"),
         ends_by_merged_tokens=plans_rounds and since("0.6"),

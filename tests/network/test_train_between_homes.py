@@ -35,7 +35,7 @@ def doctor(host: Host, folder: Path, *words: str) -> dict[str, Any]:
     return {each["check"]: each for each in json.loads(done.stdout)["findings"]}
 
 
-def test_friends_fine_tune_together_and_no_base_model_passes_the_free_relay(
+def test_friends_fine_tune_together_although_one_stays_relayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model, data = write_checkpoint(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl")
@@ -68,11 +68,6 @@ def test_friends_fine_tune_together_and_no_base_model_passes_the_free_relay(
         ann = NodeProcess(tmp_path / "ann", invite, machine=homes["ann"])
         stack.callback(ann.end)
         cyd = NodeProcess(tmp_path / "cyd", invite, machine=homes["cyd"])
-        stack.callback(cyd.end)
-        cyd.until("the refusal", lambda status: "--base FOLDER" in status["sentence"])
-        assert not list(cyd.directory.glob("run-files/base/*.safetensors"))
-        cyd.leave()
-        cyd = NodeProcess(tmp_path / "cyd", machine=homes["cyd"], options=["--base", str(model)])
         stack.callback(cyd.end)
 
         status = cyd.until("the advice", lambda s: "p2pdiloco relay INVITE" in str(s["findings"]))

@@ -160,11 +160,15 @@ class Host:
         self._session = new_session(self.open_stream, self.seek, options.throttle)
         bootstraps = by_peer(options.bootstraps)
         relays = by_peer((*options.relays, *relay_addresses(options.bootstraps)))
-        for configured in (bootstraps, relays):
+        contacts = {contact.peer: contact.addresses for contact in options.contacts}
+        for configured in (bootstraps, relays, contacts):
             configured.pop(self.peer_id, None)
         self._given_relays = tuple(relays)
-        self._dialer = Dialer(control, options.round_trips, relays | bootstraps, self.tunnel)
+        self._dialer = Dialer(
+            control, options.round_trips, contacts | relays | bootstraps, self.tunnel
+        )
         self._neighbours = Neighbours(bootstraps, control, self._reach, dht, self._require_member)
+        self._neighbours.contacts = tuple(peer for peer in contacts if peer not in bootstraps)
         self._directory: Directory | None = None
         self._redialer = Redialer(self._find)
         self._maintenance: list[asyncio.Task[None]] = []
@@ -315,6 +319,14 @@ class Host:
     def bootstraps(self) -> tuple[BootstrapStatus, ...]:
         """Returns whether each bootstrap peer is connected, and if not, why."""
         return self._neighbours.statuses()
+
+    def forget_contacts(self) -> None:
+        """Stops dialing the invite's contacts, once the node knows the members by itself."""
+        self._neighbours.contacts = ()
+
+    def has_tunnel(self, peer: str) -> bool:
+        """Whether the peer has a tunnel, which we assume unless its record says otherwise."""
+        return self._dialer.has_tunnel(peer)
 
     def connected_relays(self) -> tuple[str, ...]:
         """Returns the dedicated relays that are connected and admitted."""

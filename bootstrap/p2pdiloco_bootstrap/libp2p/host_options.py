@@ -13,6 +13,7 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
+from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.key_use import KeyUse
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse, why_no_tunnel
@@ -36,6 +37,8 @@ class HostOptions:
 
     A host behind a NAT asks them for a relay slot before it asks other members.
     """
+    contacts: tuple[Contact, ...] = ()
+    """The members to dial while no other peer is connected."""
     relays: tuple[str, ...] = ()
     """The multiaddrs of dedicated relays, in addition to those through which `bootstraps` lead."""
     reachability: Literal["auto", "public", "private"] = "auto"

@@ -79,6 +79,8 @@ class Neighbours:
         dht: Any,
         require_member: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
+        self.contacts: Sequence[str] = ()
+        """The members that are dialed if no other peer can be reached."""
         self._require_member = require_member
         self._bootstraps = bootstraps
         self._control = control
@@ -139,6 +141,9 @@ class Neighbours:
                     else:
                         group.create_task(self._reach(peer, addresses))
             connected = await self._control.connections()
+            if self.contacts and not connected:
+                await self._reach_contacts()
+                connected = await self._control.connections()
             self._alone = not connected
             await self._ping_unknown(connected)
         except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
@@ -155,6 +160,19 @@ class Neighbours:
             self._set_status(peer, False, _reasons(error, addresses, before))
         else:
             self._set_status(peer, True, {})
+
+    async def _reach_contacts(self) -> None:
+        async def reach(peer: str) -> None:
+            try:
+                await self._connect(peer)
+            except ConnectionError as error:
+                log.debug("cannot reach member %s, whom the invite names: %s", peer, error)
+            else:
+                log.info("connected to member %s, whom the invite names", short_id(peer))
+
+        async with asyncio.TaskGroup() as group:
+            for peer in self.contacts:
+                group.create_task(reach(peer))
 
     def _set_status(self, peer: str, connected: bool, reasons: Mapping[str, str]) -> None:
         """Records a peer's status, and logs the first result and each change."""

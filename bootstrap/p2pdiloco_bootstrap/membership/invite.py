@@ -10,7 +10,7 @@ certificate that it shows to peers (see `certificate`), so peers never see the i
 
 The body may name the relays at which the run's *tunnels* meet, the QUIC endpoints through which
 nodes behind NATs connect. Releases up to 0.5.0 ignore them. It may also name the person that the
-invite is for, which releases up to 0.6.0 ignore.
+invite is for, and a few members as `contacts`, which releases up to 0.6.0 ignore.
 """
 
 import re
@@ -30,6 +30,7 @@ from p2pdiloco_bootstrap.membership.certificate import (
     make_certificate,
     make_grant,
 )
+from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
 from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
 
@@ -69,6 +70,7 @@ class Invite:
     """The relays at which the run's tunnels meet; see `relay_urls`."""
     invitee: str | None = None
     """The name that a joining node takes, unless its user chooses another."""
+    contacts: tuple[Contact, ...] = ()
 
     def certificate_for(self, peer: str) -> Certificate | None:
         """Returns a newcomer's certificate for `peer`, or None if the run is open to anybody."""
@@ -92,6 +94,7 @@ def make_invite(
     key: Identity | None = None,
     relays: Sequence[str] = (),
     invitee: str | None = None,
+    contacts: Sequence[Contact] = (),
 ) -> str:
     """Returns an invite to `run_id`, signed by its owner. A members-only run needs a `key`.
 
@@ -110,6 +113,8 @@ def make_invite(
         fields["relays"] = list(relays)
     if invitee:
         fields["invitee"] = invitee
+    if contacts:
+        fields["contacts"] = list(contacts)
     if key:
         grant = make_grant(owner, run_id, key.public_key, int(expires_at))
         fields |= {"secret": key.secret, "grant": grant.signature}
@@ -200,6 +205,7 @@ def _invite_of(body: bytes) -> Invite:
                 expires_at=expires_at,
                 relays=known_relay_names(rest.get("relays")),
                 invitee=valid_name(rest.get("invitee")),
+                contacts=valid_contacts(rest.get("contacts")),
             )
             return _with_key(invite, rest) if rest.get("version") == _KEYED_VERSION else invite
     raise _from_another_version("lacks fields that this program needs")

@@ -141,6 +141,7 @@ async def _attend(
         peer.options.say(messages.brief_welcome(peer.options, invites, audience, duties))
     async with keeping_awake("Serving a run"), asyncio.TaskGroup() as tasks:
         tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
+        tasks.create_task(addresses.renew_unused(invites), name="unused invites")
         tasks.create_task(members.run(orders.poll), name="orders and members")
         if companion:
             await companion(members)

@@ -1,13 +1,24 @@
 """Claims the owner's relays, and keeps the addresses in the bootstrap peer's invites current."""
 
 import asyncio
+import logging
 import time
+from collections.abc import Mapping
 from contextlib import suppress
+from math import inf
 
+from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.membership.contacts import Contact
+from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.bootstrap_peer import messages
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
-from p2pdiloco_daemon.bootstrap_peer.owner_files import INVITE_DAYS, RELAY_INVITE
+from p2pdiloco_daemon.bootstrap_peer.owner_files import (
+    DEFAULT_INVITE,
+    INVITE_DAYS,
+    RELAY_INVITE,
+    is_closed,
+)
 from p2pdiloco_daemon.peers.audience import Audience, present_audience, wait_for_audience
 from p2pdiloco_daemon.relay.claims import claim
 
@@ -15,6 +26,10 @@ POLL_S = 2.0
 """How often the host is asked for its addresses."""
 STEADY_S = 15.0
 """A change is reported once it has lasted this long, so that a relay's restart goes unnoticed."""
+LATE_S = 600.0
+"""An invite is printed again if it is still unused this long after the first friend has joined."""
+
+logger = logging.getLogger(__name__)
 
 
 class InviteAddresses:
@@ -69,6 +84,51 @@ class InviteAddresses:
                 with suppress(OSError):  # The terminal is gone; `p2pdiloco invite` still works.
                     self._peer.options.say(words)
             was_outdated = is_outdated
+
+    async def renew_unused(self, printed: Mapping[str, str]) -> None:
+        """Prints the unused invites once more, if they have no contacts and could now have some.
+
+        That happens after `LATE_S`, or when this peer stops. The new invites are prepared ahead, so
+        that stopping waits for no disk.
+        """
+        if any(read_invite(invite).contacts for invite in printed.values()):
+            return
+        options = self._peer.options
+        now = asyncio.get_running_loop().time
+        print_at = inf
+        named: set[Contact] = set()
+        renewed: dict[str, str] = {}
+        try:
+            while now() < print_at and (unused := self._unused(printed)):
+                contacts = set(await asyncio.to_thread(options.owner_files.contacts))
+                if not contacts:
+                    print_at = inf
+                elif contacts != named:
+                    addresses = self._peer.registry.run.addresses
+                    renewed = {name: await self._invite(name, addresses) for name in unused}
+                    print_at = min(print_at, now() + LATE_S)
+                named = contacts
+                await asyncio.sleep(POLL_S)
+        except (UserError, StoreError) as error:
+            logger.warning("the unused invites cannot be renewed: %s", error)
+        finally:
+            unused = self._unused(renewed)
+            if named and unused and not self._peer.registry.run.is_finished:
+                with suppress(OSError):  # The terminal is gone.
+                    options.say(messages.renewed_invites(unused))
+
+    def _unused(self, invites: Mapping[str, str]) -> dict[str, str]:
+        """Returns the personal invites that nobody has joined with, and that are not revoked."""
+        used = {entry.invite for entry in self._peer.registry.entries.values()}
+        orders = self._peer.orders
+        unused = {}
+        for name, text in invites.items():
+            grant = read_invite(text).grant
+            if grant is None or name == DEFAULT_INVITE or grant.invite in used:
+                continue
+            if not (orders and is_closed(orders, grant.invite)):
+                unused[name] = text
+        return unused
 
     def _record_audience(self, host: Host, audience: Audience) -> None:
         """Records the current addresses and connected relays in the registry."""

@@ -1,7 +1,7 @@
 """Collects what the bootstrap peer knows about members, for the members file and status page."""
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 
 from p2pdiloco.node import Node
@@ -69,6 +69,14 @@ class MemberRegistry:
         ranked.sort(key=lambda each: _rank(each[0]))
         if ranked:
             self.update_run(member_addresses=tuple(chain.from_iterable(ranked[:MEMBERS_KEPT])))
+
+    def take_tunnels(self, has_tunnel: Callable[[str], bool]) -> None:
+        """Records which members have a tunnel. One that gave up while joining does not count."""
+        for peer, entry in list(self.entries.items()):
+            if entry.is_alive or entry.is_joining:
+                self.update(peer, has_tunnel=has_tunnel(peer))
+            elif not entry.name:  # A name comes with the first heartbeat.
+                self.update(peer, has_tunnel=False)
 
     def take_node(self, node: Node, tokens: Mapping[str, int], refusals: Mapping[str, int]) -> None:
         """Records the observer's view of the members and the run, and the tally's counts.

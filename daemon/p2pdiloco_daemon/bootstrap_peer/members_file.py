@@ -39,6 +39,8 @@ class MemberEntry(BaseModel, frozen=True):
     """Why the swarm has flagged it as faulty."""
     num_orders: int = 0
     """The number of orders that it held at its last heartbeat."""
+    has_tunnel: bool = False
+    """Whether a newcomer may find it by its tunnel, with no address."""
     is_joining: bool = False
     """Whether the member is connected, but sends no heartbeats yet."""
     stage: str | None = None
@@ -88,6 +90,12 @@ class MembersFile(BaseModel, frozen=True):
     members: tuple[MemberEntry, ...] = ()
     refused_newcomers: tuple[str, ...] = ()
     """A sentence for each expired or revoked invite with which somebody has tried to join."""
+
+    def direct_addresses_of(self, peer: str) -> tuple[str, ...]:
+        """Returns the member's addresses that pass no relay, without `/p2p/PEER`."""
+        suffix = f"/p2p/{peer}"
+        own = (each.removesuffix(suffix) for each in self.member_addresses if each.endswith(suffix))
+        return tuple(each for each in own if "/p2p-circuit" not in each)
 
 
 def read_members(directory: Path) -> MembersFile | None:

@@ -54,6 +54,8 @@ class MembersWriter:
         if self._observer:
             await self._observer.update_registry()
             peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_final)
+        if peer.network.host:
+            peer.registry.take_tunnels(peer.network.host.has_tunnel)
         paths = peer.network.paths()
         peer.stages.refresh({each for each in paths if paths[each].kind is not PathKind.NONE})
         peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)

@@ -81,6 +81,12 @@ def new_invite(
     return "\n".join([*listed, *_who_can_use(options, audience)])
 
 
+def renewed_invites(invites: Mapping[str, str]) -> str:
+    """Returns the message with new copies of unused invites, which now name members."""
+    after = ", who has not joined yet; unlike the first, it also works while this machine is off:"
+    return "\n".join(_listed(invites, after, before="new "))
+
+
 def _listed(invites: Mapping[str, str], after: str, before: str = "") -> Iterator[str]:
     """Yields a heading for each invite, and the invite on a line of its own for easy copying."""
     for name, invite in invites.items():

@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from typing import BinaryIO
 
@@ -27,9 +28,12 @@ from p2pdiloco.protocol.names import DEFAULT_INVITE as DEFAULT_INVITE
 from p2pdiloco.protocol.names import valid_name
 from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
 from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
+from p2pdiloco_bootstrap.membership.relay_urls import is_url
 from p2pdiloco_daemon.bootstrap_peer.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, read_members
 from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
 
@@ -195,6 +199,27 @@ class OwnerFiles:
         people = (name for name in names if name not in _RESERVED_NAMES)
         return tuple(dict.fromkeys(name for name in people if self._key_path(name).exists()))
 
+    def contacts(self) -> tuple[Contact, ...]:
+        """Returns the members that a new invite names: the live ones, then the last seen.
+
+        A member that can be dialed by its tunnel is named without addresses. The node of `train`
+        is left out, since it stops with the bootstrap peer.
+        """
+        known = read_members(self.directory) or MembersFile()
+        orders = self.orders()
+        has_relays = any(map(is_url, self.read().relays))
+        contacts = []
+        for member in sorted(known.members, key=_seen_at, reverse=True):
+            is_revoked = orders.revocation_of(member.peer, member.invite)
+            if is_revoked or member.accusation or member.invite_name == OWNER_INVITE:
+                continue
+            addresses = known.direct_addresses_of(member.peer)
+            if has_relays and member.has_tunnel:
+                contacts.append(Contact(member.peer))
+            elif addresses:
+                contacts.append(Contact(member.peer, addresses))
+        return valid_contacts(contacts)
+
     def _signed_invite(
         self,
         owner: Identity,
@@ -207,7 +232,11 @@ class OwnerFiles:
         names_invitee = stored.shares_names and name not in _RESERVED_NAMES
         invitee = valid_name(name) if names_invitee else None
         run_id = self.signed.run_id
-        return make_invite(owner, run_id, addresses, expires_at, key, stored.relays, invitee)
+        # The bootstrap peer hands over the invites of its node and relays while it is running.
+        contacts = () if name in (OWNER_INVITE, RELAY_INVITE) else self.contacts()
+        return make_invite(
+            owner, run_id, addresses, expires_at, key, stored.relays, invitee, contacts
+        )
 
     def _key_path(self, name: str) -> Path:
         """Returns the key file of an invite. A name that is unsafe in a path is hashed."""
@@ -252,6 +281,11 @@ def is_closed(orders: OrderLog, invite: str) -> bool:
     """Whether the invite with this public key is revoked, and admits no more newcomers."""
     # The empty peer id stands for a newcomer, whom no revocation bans or spares by name.
     return orders.revocation_of("", invite) is not None
+
+
+def _seen_at(member: MemberEntry) -> float:
+    """Returns when a member was last seen. Live ones tie, so that their order is steady."""
+    return inf if member.is_alive else member.last_seen or 0.0
 
 
 @contextmanager

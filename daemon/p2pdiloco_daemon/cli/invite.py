@@ -4,9 +4,10 @@ import argparse
 import re
 import sys
 import time
-from itertools import groupby, islice
+from collections.abc import Sequence
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.contacts import ADDRESSES_PER_CONTACT, Contact
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile
 from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, SHARED_INVITE
@@ -16,13 +17,6 @@ NAME_CHARS_MAX = 64
 """The longest name of an invite."""
 LIFETIME_S_MAX = 3650 * 86400
 """The longest time that `--expires` accepts, which is ten years."""
-MEMBERS_NAMED = 3
-"""How many members an invite lists beside the bootstrap peer.
-
-The number is small, because each address makes the invite 100 characters longer.
-"""
-ADDRESSES_PER_MEMBER = 2
-"""How many addresses of each of those members an invite lists."""
 
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _LIFETIME = re.compile(
@@ -61,7 +55,8 @@ def run(arguments: argparse.Namespace) -> int:
             f"the run {owned.spec.name} is open to anybody who knows an address, so its invites "
             "are all alike; leave out --name"
         )
-    addresses = addresses_to_invite_to(owned.members())
+    is_old = not owned.spec.features.reads_contacts
+    addresses = addresses_to_invite_to(owned.members(), owned.files.contacts() if is_old else ())
     expires_at = int(time.time() + arguments.expires)
     text, entry = owned.files.invite(owned.owner, addresses, expires_at, arguments.name)
     until = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(expires_at))
@@ -79,15 +74,18 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def addresses_to_invite_to(known: MembersFile) -> list[str]:
-    """Returns the bootstrap peer's addresses, and those of a few members for when it is down."""
+def addresses_to_invite_to(known: MembersFile, members: Sequence[Contact]) -> list[str]:
+    """Returns the bootstrap peer's addresses, and those of `members`.
+
+    Releases up to 0.6.0 ignore an invite's contacts, so their runs list them here too.
+    """
     if not known.addresses:
         raise UserError("the bootstrap peer's address is unknown; run `p2pdiloco bootstrap` first")
-    direct = [address for address in known.member_addresses if "/p2p-circuit" not in address]
-    by_member = groupby(direct, key=lambda address: address.rpartition("/")[2])
-    others: list[str] = []
-    for _, addresses in islice(by_member, MEMBERS_NAMED):
-        others.extend(islice(addresses, ADDRESSES_PER_MEMBER))
+    others = [
+        f"{at}/p2p/{each.peer}"
+        for each in members
+        for at in known.direct_addresses_of(each.peer)[:ADDRESSES_PER_CONTACT]
+    ]
     return [*known.addresses, *others][:BOOTSTRAPS_MAX]
 
 

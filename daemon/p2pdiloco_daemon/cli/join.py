@@ -162,7 +162,7 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
         type=str.strip,
         metavar="ADDRESS",
         help="also try this member, for when the peers of the invite are down; its status page "
-        "and `p2pdiloco status` show its addresses; may be repeated",
+        "and `p2pdiloco status` show the line for newcomers; may be repeated",
     )
     # A released abbreviation of --via, which --verbose would make ambiguous.
     group.add_argument("--v", dest="via", action="append", type=str.strip, help=argparse.SUPPRESS)

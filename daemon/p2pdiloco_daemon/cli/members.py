@@ -33,7 +33,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "members",
         description="Lists what the bootstrap peer knows of each member: its invite's name, its "
-        "merged tokens, when it was last seen, how often it was refused, and what it calls itself.",
+        "stage and any obstacle, its merged tokens, when it was last seen, how often it was "
+        "refused, and what it calls itself.",
     )
     parser.add_argument("--json", action="store_true", help="print JSON, for programs")
     add_run_options(parser, signs=False)
@@ -69,6 +70,7 @@ def listing_of(owned: OwnedRun) -> JsonObject:
         "num_orders": len(log.orders),
         "members": [_listed_member(each, known, log) for each in members],
         "invites": [_listed_invite(each, members, log) for each in invites],
+        "refused_newcomers": list(known.refused_newcomers),
         "strangers_requests_refused": sum(
             each.requests_refused for each in known.members if not each.is_member
         ),
@@ -76,7 +78,8 @@ def listing_of(owned: OwnedRun) -> JsonObject:
 
 
 def _listed_member(member: MemberEntry, known: MembersFile, log: OrderLog) -> JsonObject:
-    return member.model_dump(exclude={"is_alive"}) | {"state": _member_state(member, known, log)}
+    listed = member.model_dump(exclude={"is_alive", "is_joining", "has_tunnel"})
+    return listed | {"state": _member_state(member, known, log)}
 
 
 def _listed_invite(
@@ -95,7 +98,7 @@ def _member_state(member: MemberEntry, known: MembersFile, log: OrderLog) -> str
         return "relaying"
     if not (is_current(known) and known.versions):
         return "unknown"
-    return "online" if member.is_alive else "away"
+    return "online" if member.is_alive or member.is_joining else "away"
 
 
 def _invite_state(invite: InviteEntry, log: OrderLog) -> str:
@@ -132,6 +135,9 @@ def _headline(listing: JsonObject) -> str:
 def _print_members(members: Sequence[JsonObject], num_orders: int, now: float) -> None:
     columns = ["member", "invite", "state", "tokens merged", "last seen", "refusals", "orders"]
     rows = [_member_row(member, num_orders, now) for member in members]
+    if any(member["stage"] for member in members):
+        columns.append("stage")
+        rows = [(*row, member["stage"] or "-") for row, member in zip(rows, members, strict=True)]
     names = [_own_name(member) for member in members]
     if any(names):
         # A member chooses its own name. The name comes last, so that it cannot shift or reorder
@@ -190,6 +196,8 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
         for m in listing["members"]
         if m["state"] == "faulty"
     ]
+    notes += filter(None, map(_stage_note, listing["members"]))
+    notes += listing["refused_newcomers"]
     if any(m["contributions_refused"] for m in listing["members"]):
         notes.append("refusals include contributions that came too late, which is no fault")
     total, uncredited = _total(listing)
@@ -212,6 +220,16 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
     elif not listing["follows_merges"]:
         notes.append("the bootstrap peer does not follow the merges; see a member's page instead")
     return notes
+
+
+def _stage_note(member: JsonObject) -> str | None:
+    """Returns a remark on the member's obstacle or download, if it has one."""
+    detail = (
+        f"{member['obstacle']}. {member['advice']}" if member["obstacle"] else member["download"]
+    )
+    if not detail or member["state"] == "revoked":
+        return None
+    return f"{label_of(member['peer'], member['invite_name'], '')} is {member['stage']}: {detail}"
 
 
 def _print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

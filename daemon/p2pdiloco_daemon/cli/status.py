@@ -183,8 +183,12 @@ def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     access = status.get("access")
     if access:
         yield "access", access["words"]
-        for address in access["addresses"]:
-            yield "join --via", address
+        if access.get("join_command"):
+            yield "for newcomers", access["join_command"]
+            yield "", f"who can use it: {access['join_audience']}"
+        else:  # Nodes up to 0.6.0 give only their addresses.
+            for address in access["addresses"]:
+                yield "join --via", address
         for reason, count in access["refusals"].items():
             yield "not admitted", f"{count:,}: {reason}"
     for reason, count in status["refusals"].items():
@@ -208,6 +212,8 @@ def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
         yield "", f"and {total - _MEMBERS_SHOWN} more"
     if overview:
         yield "problem", overview["evaluation"]["problem"]
+        for refusal in overview.get("refused_newcomers", ()):
+            yield "refused", refusal
 
 
 def _describe_member(member: JsonObject, status: JsonObject, path: str | None) -> str:
@@ -221,6 +227,9 @@ def _describe_member(member: JsonObject, status: JsonObject, path: str | None) -
         facts.append("away" if member.get("has_left") else "silent")
     if member.get("is_revoked"):
         facts.append("revoked")
+    elif member.get("stage"):
+        detail = member["obstacle"] or member["download"]
+        facts.append(f"{member['stage']} ({detail})" if detail else member["stage"])
     if path and not member.get("has_left"):
         facts.append(path)
     return ", ".join(facts)

@@ -111,7 +111,8 @@ def _visit(
     A broken installation is reported as the `obstacle` of the result, instead of being raised.
     """
     assert target.run
-    attempts = dial_all(target.run.bootstraps)
+    of_contacts = [f"{at}/p2p/{each.peer}" for each in target.run.contacts for at in each.addresses]
+    attempts = dial_all(list(dict.fromkeys([*target.run.bootstraps, *of_contacts])))
     if not relay_urls and all(attempt.failure for attempt in attempts):
         return VisitReport(attempts=attempts)
     if not has_torch:

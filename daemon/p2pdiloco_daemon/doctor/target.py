@@ -53,7 +53,7 @@ def read_target(directory: Path | None, invite: Invite | None) -> Target:
     target = Target(directory=directory, invite=invite)
     if invite:
         run = NodeDirectory(directory or Path(), invite.run_id, invite.owner, invite.bootstraps)
-        target = replace(target, run=replace(run, relays=invite.relays))
+        target = replace(target, run=replace(run, relays=invite.relays, contacts=invite.contacts))
     try:
         run_id = invite.run_id if invite else None
         joined = joined_run(directory, run_id) if directory else None

@@ -106,6 +106,10 @@ async def _visit_with_tunnel(
     async with running_tunnel(Tunnel(identity, visitor.relay_urls, ("0.0.0.0", 0), None)) as tunnel:
         tunnelled = await dial_by_tunnel(tunnel, control, [p for p in peers if p not in dialable])
         attempts = (*report.attempts, *tunnelled)
+        if all(each.failure for each in attempts):
+            contacts = [each.peer for each in visitor.run.contacts if each.peer not in peers]
+            attempts += await dial_by_tunnel(tunnel, control, contacts)
+            peers += contacts
         report = replace(report, attempts=attempts, tunnel=summarize_tunnel(tunnel, attempts))
         working = [each for each in attempts if not each.failure]
         if not working:

@@ -10,7 +10,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppres
 from dataclasses import dataclass, replace
 from functools import partial
 
-from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
@@ -37,6 +36,7 @@ from p2pdiloco_daemon.shell.interface import Expected
 from p2pdiloco_daemon.shell.periodic import SettleRequest
 from p2pdiloco_daemon.shell.pressure import ServedLog
 from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.system.waiting import first_of
@@ -46,8 +46,8 @@ SPEC_RETRY_S = 2.0
 logger = logging.getLogger(__name__)
 
 _NO_SPEC = (
-    "the run's settings cannot be fetched from %s: %s; trying again. If this goes on, ask the "
-    "owner whether the run is started, or look for the cause with `p2pdiloco doctor`"
+    "the run's settings cannot be fetched from any peer (%s); trying again. %s If the run is up, "
+    "`p2pdiloco doctor` looks for the cause"
 )
 
 
@@ -149,7 +149,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
     saved = node_dir.spec()
     if saved:
         return saved
-    warned_about: set[str] = set()
+    has_warned = False
     while True:
         peers = dict.fromkeys(bootstrap_peers(node_dir))
         host = context.network.host
@@ -157,19 +157,20 @@ async def find_spec(context: NodeContext) -> SignedSpec:
             with suppress(*Expected):
                 members = await Discovery(host, node_dir.run_id).members()
                 peers |= dict.fromkeys(member.peer for member in members)
-        for peer in peers:
+        connected = await context.network.routes()
+        for peer in sorted(peers, key=lambda peer: peer not in connected):
             try:
                 signed = node_dir.checked(await exchange.spec(peer))
             except (ExchangeError, PeerError) as error:
                 status.no_spec = str(error)
-                if peer not in warned_about:
-                    logger.warning(_NO_SPEC, short_id(peer), error)
-                    warned_about.add(peer)
             else:
                 node_dir.keep_spec(signed)
                 status.no_spec = None
                 status.spec = signed.spec
                 return signed
+        if not has_warned:
+            logger.warning(_NO_SPEC, status.no_spec, HOW_TO_GET_IN)
+            has_warned = True
         await asyncio.sleep(SPEC_RETRY_S)
 
 
@@ -214,6 +215,7 @@ def _host_options(
         identity_path=node_dir.identity_path,
         listen=(host, port),
         bootstraps=node_dir.bootstraps,
+        contacts=node_dir.contacts,
         announced=options.announced,
         upnp=options.upnp,
         tunnel_relays=node_dir.relays,

@@ -73,6 +73,7 @@ class NetworkReport(Protocol):
     def why_stays_relayed(self) -> str | None: ...
     def num_dependents(self) -> int: ...
     def addresses(self) -> Sequence[str]: ...
+    def join_command(self) -> tuple[str, str] | None: ...
     def refusals(self) -> Mapping[str, int]: ...
 
 
@@ -187,6 +188,8 @@ class StatusBuilder:
             )
         if spec and network and self._core:
             access = run_status.access(spec, network.addresses(), network.refusals())
+            command, audience = network.join_command() or (None, None)
+            access = replace(access, join_command=command, join_audience=audience)
         return view.Status(
             protocol_version=spec.protocol_version if spec else PROTOCOL_VERSION,
             app_version=_APP_VERSION,

@@ -23,6 +23,8 @@ then be dialed again."""
 QUIET_S = 4.0
 """A tunnel usually reaches its relay within this time, so only a longer wait is mentioned."""
 POLL_S = 0.5
+VIA_ADDRESSES_MAX = 4
+"""The most addresses in a member's line for newcomers, as for a relay, a VPN, a LAN and IPv6."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,23 @@ def with_tunnel(audience: Audience, tunnel: Tunnel | None) -> Audience:
         return replace(audience, words=f"{audience.words}; {why}")
     endpoints = frozenset((*tunnel.urls, *(audience.endpoints if audience.is_open else ())))
     return Audience(audience.addresses, True, endpoints, "anybody; a relay has answered")
+
+
+def newcomers_audience(host: Host) -> Audience | None:
+    """Returns a member's addresses for `join --via`, or None if it has none yet.
+
+    They must work without the bootstrap peer, so only circuits through dedicated relays count. If
+    the member's tunnel can be dialed, any one address is enough, because it holds the peer id.
+    """
+    relays = set(host.connected_relays())
+    direct = [each for each in host.last_addresses if not multiaddrs.is_relayed(each)]
+    relayed = [each for each in host.last_addresses if relays & set(multiaddrs.relays_in([each]))]
+    addresses = [*relayed[:1], *direct][:VIA_ADDRESSES_MAX]
+    if direct and host.tunnel and is_url(host.tunnel.home_relay or ""):
+        addresses = direct[:1]
+    if not addresses:
+        return None
+    return with_tunnel(audience_of(addresses, host.is_dialable, ()), host.tunnel)
 
 
 async def present_audience(host: Host, direct_only: bool = False) -> Audience:

@@ -13,6 +13,7 @@ is another process with this node's key. Of two members with one key, the later 
 
 import asyncio
 import logging
+import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -29,6 +30,7 @@ from p2pdiloco_bootstrap.libp2p.streams import new_session
 from p2pdiloco_bootstrap.membership.addresses import only_relayed, relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.key_use import KeyUse, advice_on_twin
+from p2pdiloco_daemon.peers.audience import newcomers_audience
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 HEALTHY_S = 60.0
@@ -258,6 +260,14 @@ class Network:
     def addresses(self) -> Sequence[str]:
         """Returns the addresses that this node has announced last."""
         return self._current.host.last_addresses if self._current else ()
+
+    def join_command(self) -> tuple[str, str] | None:
+        """Returns the command that joins through this node, and who can use it, if it is known."""
+        audience = newcomers_audience(self.host) if self.host else None
+        if audience is None:
+            return None
+        options = " ".join(f"--via {shlex.quote(address)}" for address in audience.addresses)
+        return f"p2pdiloco join INVITE {options}", audience.words
 
     def refusals(self) -> Mapping[str, int]:
         """Counts the requests of non-members, by reason."""

@@ -72,6 +72,7 @@ async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
     options = replace(
         options,
         bootstraps=run.bootstraps,
+        contacts=run.contacts,
         tunnel_relays=run.relays,
         reachability="public",
         gate=gate,

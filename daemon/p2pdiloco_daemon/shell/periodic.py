@@ -119,6 +119,8 @@ async def discover(
         except Expected as error:
             problems.failed(error, host)
         shell.post(events.PeersFound(members, credentials))
+        if remembered:
+            host.forget_contacts()
         looked_at = now()
         while not await is_set_within(look_again, pause_s):
             pause_s = min(2 * pause_s, longest_s)

@@ -42,6 +42,10 @@ class Access:
     words: str
     addresses: Sequence[str] = ()
     """This node's addresses, for a newcomer's `join --via`."""
+    join_command: str | None = None
+    """The command with which a newcomer joins through this node, with their own invite."""
+    join_audience: str | None = None
+    """Who can reach this node with that command."""
     refusals: Annotated[
         Mapping[str, int],
         Metric("admission_refusals_total", "Requests refused for lack of membership.", ["reason"]),

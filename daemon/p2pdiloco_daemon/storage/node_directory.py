@@ -1,7 +1,7 @@
 """The files that keep a node's identity and run across restarts.
 
 DIR/identity.key    the node's key
-DIR/join.json       run id, owner, bootstrap addresses and relays of the newest invite
+DIR/join.json       run id, owner, bootstrap addresses, relays and contacts of the newest invite
 DIR/listen.json     the listening port, reused because other nodes know it
 DIR/run.spec        the signed spec, once it was fetched
 DIR/certificate.bin its membership; see `p2pdiloco_daemon.node.admission`
@@ -19,6 +19,7 @@ from pathlib import Path
 from p2pdiloco.errors import PeerError, StoreError, UnsupportedRunError, UserError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
@@ -42,6 +43,7 @@ class NodeDirectory:
     bootstraps: tuple[str, ...]
     relays: tuple[str, ...] = ()
     """The relays that the run names for its tunnels."""
+    contacts: tuple[Contact, ...] = ()
 
     @property
     def identity_path(self) -> Path:
@@ -127,11 +129,19 @@ def open_directory(
     # A member may reuse its old command line, so only a new node's invite must be unexpired.
     if joined_run(directory, parsed.run_id) is None:
         parsed.require_unexpired(now())
-    fields = {"run_id": parsed.run_id, "owner": parsed.owner, "bootstraps": parsed.bootstraps}
+    fields: dict[str, object] = {
+        "run_id": parsed.run_id,
+        "owner": parsed.owner,
+        "bootstraps": parsed.bootstraps,
+    }
     if parsed.relays:
         fields["relays"] = parsed.relays
+    if parsed.contacts:
+        fields["contacts"] = parsed.contacts
     _write(directory / JOIN_FILE, json.dumps(fields, indent=1).encode())
-    return NodeDirectory(directory, parsed.run_id, parsed.owner, parsed.bootstraps, parsed.relays)
+    return NodeDirectory(
+        directory, parsed.run_id, parsed.owner, parsed.bootstraps, parsed.relays, parsed.contacts
+    )
 
 
 def how_to_confirm(directory: Path, is_running: bool) -> str:
@@ -166,7 +176,8 @@ def _read(path: Path) -> NodeDirectory | None:
             case {"run_id": str(run_id), "owner": str(owner), "bootstraps": [*bootstraps], **rest}:
                 addresses = tuple(map(str, bootstraps))
                 relays = known_relay_names(rest.get("relays"))
-                return NodeDirectory(path.parent, run_id, owner, addresses, relays)
+                contacts = valid_contacts(rest.get("contacts"))
+                return NodeDirectory(path.parent, run_id, owner, addresses, relays, contacts)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError, RecursionError) as error:

@@ -95,3 +95,15 @@ def test_a_new_relay_is_dialed_at_once_and_a_dropped_one_no_more() -> None:
     run_virtual(script())
     assert host.dialed_at[0] <= 50 + POLL_S + 0.1 and host.dialed_at[-1] <= 100
     assert [status.peer for status in host.neighbours.statuses()] == [FIRST]
+
+
+def test_contacts_are_dialed_only_while_nobody_else_answers() -> None:
+    for up, reached in (({FIRST, OTHER}, {FIRST}), ({OTHER}, {OTHER})):
+        host = Hosted()
+        host.up = up
+        host.neighbours.contacts = (Identity.generate().peer_id, OTHER)
+        run_virtual(host.neighbours.refresh())
+        assert host.peers == reached
+        host.dialed_at.clear()
+        run_virtual(host.neighbours.refresh())
+        assert len(host.dialed_at) == (FIRST not in up)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco.protocol.orders import Amendment, OrderLog
+from p2pdiloco.protocol.orders import Amendment, OrderLog, Revocation
 from p2pdiloco.spec import (
     EndSpec,
     GenesisSpec,
@@ -19,8 +19,10 @@ from p2pdiloco.spec import (
     TensorLayout,
 )
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite, read_invite
+from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS
 from p2pdiloco_daemon.bootstrap_peer import order_delivery
 from p2pdiloco_daemon.bootstrap_peer.members_file import (
     MemberEntry,
@@ -29,7 +31,7 @@ from p2pdiloco_daemon.bootstrap_peer.members_file import (
     write_members,
 )
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles, lock_after_commands
-from p2pdiloco_daemon.cli.invite import addresses_to_invite_to, lifetime_s
+from p2pdiloco_daemon.cli.invite import lifetime_s
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.storage.files import lock_directory
 
@@ -148,11 +150,56 @@ def test_an_unclear_lifetime_is_refused(run: Run, text: str) -> None:
     assert "expected a time such as" in run.say("invite", "--expires", text, code=2)
 
 
-def test_an_invite_names_the_bootstrap_peer_first_and_a_few_members_that_need_no_relay() -> None:
-    others = [f"/ip4/127.0.0.{n}/tcp/1/p2p/{peer}" for peer in "abcde" for n in (1, 2, 3)]
-    relayed = f"{ADDRESS}/p2p-circuit/p2p/z"
-    known = MembersFile(addresses=(ADDRESS,), member_addresses=(relayed, *others))
-    assert addresses_to_invite_to(known) == [ADDRESS, *others[0:2], *others[3:5], *others[6:8]]
+LAN = tuple(f"/ip4/192.168.1.{n}/tcp/1" for n in (1, 2, 3))
+
+
+def with_members(run: Run, *members: dict[str, object]) -> list[str]:
+    """Adds members that each have a circuit, an overlong address and `LAN`. Returns their ids."""
+    entries = [MemberEntry(peer=Identity.generate().peer_id, invite="a" * 64, **m) for m in members]
+    transports = (f"{ADDRESS}/p2p-circuit", f"/dns4/{'x' * 400}/tcp/1", *LAN)
+    addresses = [f"{at}/p2p/{entry.peer}" for entry in entries for at in transports]
+    known = MembersFile(addresses=(ADDRESS,), members=entries, member_addresses=addresses)
+    write_members(run.files.directory, known)
+    return [entry.peer for entry in entries]
+
+
+@pytest.fixture
+def new_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+    run = started(tmp_path, capsys, sync=SyncSpec(num_fragments=1, rules="0.7"))
+    run.files.remember_relays(PUBLIC_RELAYS)
+    return run
+
+
+def test_an_invite_names_the_last_seen_members_by_id_alone(new_run: Run) -> None:
+    before = new_run.say("invite")
+    peers = with_members(new_run, *({"has_tunnel": True, "last_seen": n} for n in range(9)))
+    standing = new_run.files.default_invite(new_run.owner, [ADDRESS], 2**31, "ben")
+    for text in (new_run.say("invite"), standing):
+        invite = read_invite(text)
+        assert invite.bootstraps == (ADDRESS,)
+        assert invite.contacts == tuple(Contact(peers[n]) for n in (8, 7, 6))
+        assert len(text) <= len(before) + 240
+
+
+def test_an_invite_names_no_member_that_would_be_of_no_use(new_run: Run) -> None:
+    *_, revoked, useful = with_members(
+        new_run, {"invite_name": "owner"}, {"accusation": "x"}, {}, {}
+    )
+    new_run.files.issue(new_run.files.orders(), new_run.owner, Revocation((revoked,)))
+    assert read_invite(new_run.say("invite")).contacts == (Contact(useful, LAN[:2]),)
+
+
+def test_an_invite_to_an_old_run_lists_members_where_old_releases_look(run: Run) -> None:
+    run.files.remember_relays(PUBLIC_RELAYS)
+    [peer] = with_members(run, {"has_tunnel": True})
+    bootstraps = read_invite(run.say("invite")).bootstraps
+    assert bootstraps[0] == ADDRESS and f"{LAN[0]}/p2p/{peer}" in bootstraps
+
+
+def test_members_shows_who_is_stuck_and_what_to_do(run: Run) -> None:
+    stuck = {"stage": "starting", "obstacle": "no room", "advice": "Make some."}
+    [peer] = with_members(run, {"invite_name": "ben", **stuck})
+    assert f"ben ({peer[-8:]}) is starting: no room. Make some." in run.say("members")
 
 
 def test_revoking_the_last_relay_warns_of_the_members_behind_it(run: Run) -> None:

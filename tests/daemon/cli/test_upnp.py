@@ -72,7 +72,7 @@ def test_it_stays_off_until_that_is_taken_back(command: str, started: list[list[
 def of_node(*words: str) -> list[str]:
     arguments = join.parse_options([*words, "--device=cpu", "--dir=node"])
     node: Any = SimpleNamespace(
-        identity_path=Path("key"), bootstraps=(), relays=(), listen_port=lambda _: 1
+        identity_path=Path("key"), bootstraps=(), contacts=(), relays=(), listen_port=lambda _: 1
     )
     options = _host_options(node_options(arguments, None, ["cpu"]), node, None, Traffic())
     return p2pd_arguments(options, listen_address(*options.listen), "control")

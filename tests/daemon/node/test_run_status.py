@@ -96,10 +96,12 @@ def bootstrap_peer(name: str = "someone") -> Reported:
             loss=2.5, best_loss=2, best_tokens=600, curve=curve
         ),
         accounts=lambda: [account],
+        refused_newcomers=tuple,
         own=OwnTraining(),
         invite_name_of=lambda _: name,
     )
     run.network.refusals, run.network.addresses = lambda: {name: 3}, lambda: [name]
+    run.network.join_command = lambda: (f"p2pdiloco join INVITE --via {name}", name)
     return run
 
 

@@ -72,6 +72,9 @@ class FakeNetwork:
     def addresses(self) -> list[str]:
         return []
 
+    def join_command(self) -> None:
+        return None
+
     def refusals(self) -> dict[str, int]:
         return {}
 

@@ -207,6 +207,27 @@ def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served
     expect(page.locator("#controls")).to_be_hidden()
 
 
+def test_the_owner_sees_a_friend_who_is_stuck_before_any_heartbeat(
+    page: Page, node: Served
+) -> None:
+    run = bootstrap_peer()
+    stuck = whole_run.Account(
+        peer="newcomer",
+        name="",
+        invite_name=MARKUP,
+        last_seen_s=1,
+        is_joining=True,
+        stage="starting",
+        obstacle="no room",
+        advice="Use `--dir`.",
+    )
+    run.reporter.owner_view.accounts = lambda: [stuck]
+    html = shows(page, node, replace(run.reporter.status(), control=None))
+    expect(page.locator("#problems")).to_contain_text("is starting: no room.")
+    expect(page.locator("#members li").first).to_contain_text("stuck")
+    assert MARKUP not in html and "undefined" not in html
+
+
 def test_a_command_in_advice_is_shown_as_code(page: Page, node: Served) -> None:
     told = diagnose(facts_of("swarm", "old_driver"))
     shows(page, node, replace(status(), findings=told.findings))

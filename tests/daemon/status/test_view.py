@@ -98,6 +98,7 @@ traffic.by_kind.merge.received_bytes traffic.by_kind.merge.sent_bytes
 traffic.received_bytes traffic.relay_limit traffic.sent_bytes traffic.upload_limit_bytes_per_s
 uptime_s
 access.addresses[] access.members_only access.refusals.revoked access.words
+access.join_command access.join_audience
 completion.end_tokens completion.export_command completion.is_final completion.left_s
 completion.percent
 completion.tokens_merged completion.tokens_per_s completion.words
@@ -114,6 +115,8 @@ accounts[].invite_name accounts[].is_revoked accounts[].last_seen_s accounts[].n
 accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.curve[]
 evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump evaluation.earlier_model
 evaluation.loss evaluation.problem num_accounts tokens_per_s
+accounts[].is_joining accounts[].stage accounts[].download accounts[].obstacle accounts[].advice
+refused_newcomers[]
 speed_up training_loss training_curve[]
 evaluation.base_loss evaluation.comparison evaluation.comparison_problem
 evaluation.samples[].prompt evaluation.samples[].before.text evaluation.samples[].before.is_cut
@@ -137,6 +140,7 @@ OVERVIEW = whole_run.Overview(
     training_loss=3.0,
     training_curve=[(0, 4.0), (70, 3.0)],
     accounts=[whole_run.Account(peer="peer-b", name="birch")],
+    refused_newcomers=["cyd has tried to join."],
 )
 
 SAMPLE_LINE = re.compile(

@@ -121,3 +121,12 @@ def test_a_run_can_be_finished_before_it_starts() -> None:
     world.owner.issue(Finish())
     assert not any(steps_after(60, world, members))
     assert len(world.final_models) == 2
+
+
+def test_the_owner_is_told_of_a_member_that_has_sent_no_heartbeat() -> None:
+    world, (anna, _, carl, _) = waiting()
+    first = observer(world)
+    stages = {anna.name: "ready to start", carl.name: "preparing data"}
+    world.handle(first, events.InvitesListed({carl.name: "carl"}, (), stages))
+    world.run(world.now + 2)
+    assert "2 of 3 members are ready; carl is preparing data. " in first.node.state.awaited

@@ -7,6 +7,12 @@ from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.rules.wording import as_sentence
 
+HOW_TO_GET_IN = (
+    "Ask the owner to start `train` or `bootstrap` again. Or ask a member for the line "
+    '"for newcomers" on their status page or in `p2pdiloco status`, stop this node, and run that '
+    "`join --via` command with your invite."
+)
+
 
 def key_in_use(facts: Facts) -> Finding | None:
     if not facts.has_twin:
@@ -42,16 +48,17 @@ def unavailable(facts: Facts) -> Finding | None:
     """Reports an unavailable spec or file, unless a refusal or a full disk explains it."""
     if connection(facts):
         return None
-    come_in = "Ask the owner to start `train` or `bootstrap` again, or join --via another member."
     if facts.no_spec:
         detail = as_sentence(facts.isolation_reason or facts.no_spec)
-        return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, come_in)
+        return Finding.of(Cause.RUN_NOT_FOUND, "Looking for the run.", detail, HOW_TO_GET_IN)
     if facts.file_problem and not facts.file_lacks_room:
         return Finding.of(Cause.FILE_UNAVAILABLE, "Waiting for a file.", facts.file_problem)
     is_cut_off = not (facts.hears_anybody or facts.is_receiving)
     if facts.condition is Condition.FETCHING and is_cut_off and facts.isolation_reason:
         headline = "Nobody who has the model can be reached."
-        return Finding.of(Cause.NO_DONOR, headline, as_sentence(facts.isolation_reason), come_in)
+        return Finding.of(
+            Cause.NO_DONOR, headline, as_sentence(facts.isolation_reason), HOW_TO_GET_IN
+        )
     return None
 
 

@@ -164,9 +164,10 @@ function drawAccess(status) {
   setText("access-why", access.words);
   setText("access-sum", access.members_only ? "members only" : "open");
   byId("access-sum").className = `sum ${access.members_only ? "good" : "warn"}`;
-  const [address] = access.addresses;
-  fill(byId("via"), address
-    ? [el("p", "soft", "A newcomer can join through this node:"), el("code", "command", `p2pdiloco join INVITE --via ${address}`)]
+  fill(byId("via"), access.join_command
+    ? [el("p", "soft", "For newcomers who cannot reach the owner, with their own invite in place of INVITE:"),
+       el("code", "command", access.join_command),
+       el("p", "soft", `Who can use it: ${access.join_audience}.`)]
     : [el("p", "soft", "This node knows no address at which a newcomer could reach it.")]);
   const refused = [
     ...Object.entries(access.refusals).map(([reason, n]) => [`not admitted: ${reason}`, n]),
