@@ -135,12 +135,14 @@ async def _attend(
     audience = await addresses.first_audience()  # The audience says who can reach this peer.
     invites = await addresses.invites(audience)
     await members.write()  # The invites must exist by now, to be listed as unused.
-    send_event("invite", next(iter(invites.values())))
+    if invites:
+        send_event("invite", next(iter(invites.values())))
     peer.options.say(Detail(messages.welcome(peer.options, invites, audience, duties)))
     if is_brief():
         peer.options.say(messages.brief_welcome(peer.options, invites, audience, duties))
     async with keeping_awake("Serving a run"), asyncio.TaskGroup() as tasks:
-        tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
+        if invites:
+            tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
         tasks.create_task(addresses.renew_unused(invites), name="unused invites")
         tasks.create_task(members.run(orders.poll), name="orders and members")
         if companion:

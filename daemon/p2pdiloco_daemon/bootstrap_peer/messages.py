@@ -24,6 +24,7 @@ for people elsewhere, do one of these (docs/how-to/connecting.md):
 _TO_STOP = (
     "Ctrl-C stops this peer; members continue without it if they have a relay or dial each other"
 )
+_NO_INVITES = "the run has ended, so no invites are printed"
 _TO_RESUME = "Ctrl-C stops this machine's part; type the same command again to resume"
 
 
@@ -36,15 +37,18 @@ def welcome(
     """Returns the full start message. `duties` are the lines that say what this peer does."""
     spec = options.signed.spec
     commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.by_invite else OWNERS_COMMANDS
+    inviting = [
+        *_listed(invites, f", good for {INVITE_DAYS} days; whoever has it can join:"),
+        *_who_can_use(options, audience),
+        *([SHARED_INVITE] if spec.security.by_invite and DEFAULT_INVITE in invites else []),
+        f"next: {_how_to_join(options)}",
+    ]
     lines = [
         f"run {spec.name}, id {options.signed.run_id}",
         f"reached at {', '.join(audience.addresses)}",
         f"data: {sharing_of(spec)}",
         *duties,
-        *_listed(invites, f", good for {INVITE_DAYS} days; whoever has it can join:"),
-        *_who_can_use(options, audience),
-        *([SHARED_INVITE] if spec.security.by_invite and DEFAULT_INVITE in invites else []),
-        f"next: {_how_to_join(options)}",
+        *(inviting if invites else [_NO_INVITES]),
         *([commands] if spec.security.members_only else []),
         _TO_RESUME if options.exports else _TO_STOP,
     ]
@@ -60,10 +64,13 @@ def brief_welcome(
     """Returns the short start message of `train`, which begins with the invites."""
     spec = options.signed.spec
     may = "join and read the data" if spec.manifest and spec.data.source != "own" else "join"
-    lines = [
+    inviting = [
         *_listed(invites, f", good for {INVITE_DAYS} days; whoever has it can {may}:"),
         *_who_can_use(options, audience),
         f"next: {_how_to_join(options)}",
+    ]
+    lines = [
+        *(inviting if invites else [_NO_INVITES]),
         *(line for line in duties if not isinstance(line, Detail)),
         *([f"the full log is in {log_file_path()}"] if log_file_path() else []),
         _TO_RESUME,

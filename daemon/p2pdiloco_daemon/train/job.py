@@ -21,6 +21,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
+from p2pdiloco_daemon.export.freshness import saved_progress
 from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
 from p2pdiloco_daemon.limits.options import require_servable
 from p2pdiloco_daemon.limits.sensors import this_machine
@@ -29,6 +30,7 @@ from p2pdiloco_daemon.node.options import JoinOptions
 from p2pdiloco_daemon.node.place import reserve_for_owner
 from p2pdiloco_daemon.preflight.launch import Hardware, OwnNode, require_gguf
 from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.system.processes.forkserver import (
     COMMANDS,
     GetForkserver,
@@ -158,7 +160,8 @@ def _serve(
         )
         if spec.end_tokens is None:
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
-        invitees = _invitees(options.invitees, peer, num_own)
+        only_exports = not options.stay and _has_finished(peer.directory)
+        invitees = () if only_exports else _invitees(options.invitees, peer, num_own)
         peer = replace(peer, exports=True, omits_node=node is None, invitees=invitees)
         serve(peer, part.run)
 
@@ -240,6 +243,14 @@ def _reserve_node(peer: "BootstrapPeerOptions") -> Path:
     invites = peer.owner_files.read().invites
     friends = {each.key for each in invites if each.name not in (OWNER_INVITE, DEFAULT_INVITE)}
     return reserve_for_owner(peer.signed.run_id, friends)
+
+
+def _has_finished(directory: Path) -> bool:
+    """Returns whether the bootstrap peer has finished its run, which was not extended since."""
+    run = run_of(directory)
+    with suppress(UserError):  # The peer reports the damage in its directory when it starts.
+        return saved_progress(run.peers[0], run).has_finished
+    return False
 
 
 def _require_own_names(names: Sequence[str]) -> None:
