@@ -88,7 +88,9 @@ BODIES_SHARE = 0.02
 CREDIT_S = 8 * 3600.0
 """No measurement begins while the budget of this much time is spent in advance."""
 ROUTINE_CREDIT_S = 4 * 3600.0
-"""The same while there is an estimate and no message queues. It leaves room for an urgent one."""
+"""The same for a measurement that is not urgent, which leaves room for one that is."""
+LOW_SHARE = 0.5
+"""An estimate below this share of the highest one is urgent to check: a busy CPU may explain it."""
 
 
 @dataclass(slots=True)
@@ -207,6 +209,7 @@ class CapacityMeter:
     _probes: list[Probe] = field(default_factory=list)
     """The probes of the current measurement."""
     _best_peer: str | None = None
+    _highest: float = 0.0
     _started_at: float = inf
     _probed_at: float = -inf
     _pause_s: float = PAUSE_S
@@ -236,7 +239,8 @@ class CapacityMeter:
         if self._probes:
             return waited_s >= PROBE_GAP_S
         is_first = self._probed_at == -inf
-        credit_s = CREDIT_S if messages_queue or not self.estimate else ROUTINE_CREDIT_S
+        is_urgent = messages_queue or self.estimate <= LOW_SHARE * self._highest
+        credit_s = CREDIT_S if is_urgent else ROUTINE_CREDIT_S
         if self._paid_at > now + credit_s and not is_first:
             return False
         return waited_s >= self._pause_s or (messages_queue and waited_s >= self._alarm_pause_s)
@@ -291,6 +295,7 @@ class CapacityMeter:
         self._best_peer = best.peer
         if not self._confirms(best.rate):
             self.estimate = best.rate
+            self._highest = max(self._highest, best.rate)
             self._pause_s = PAUSE_S
             self._alarm_pause_s = PROBE_GAP_S
         elif now < self._started_at + EARLY_S:

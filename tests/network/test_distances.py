@@ -15,7 +15,7 @@ from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]
 
 
 async def distances_between(one: Host, other: Host) -> set[Distance | None]:

@@ -95,20 +95,36 @@ def test_a_link_that_keeps_changing_stays_within_the_budget() -> None:
     assert sent < 1.1 * BUDGET_PER_S * (CREDIT_S + link.now)
 
 
-def unsteady_hour(link: Link, messages_queue: bool) -> int:
+def unsteady_hour(link: Link, messages_queue: bool, least_mbit: float = 4) -> int:
     """Returns the bytes of an hour's probes on a link whose rate changes every ten seconds."""
     sent = 0
     while link.now < HOUR:
-        link.rate = link.rng.uniform(10, 100) * MBIT
+        link.rate = link.rng.uniform(least_mbit, 24) * MBIT
         sent += link.run(10, messages_queue)
     return sent
 
 
-@pytest.mark.parametrize(("messages_queue", "credit_mb"), [(False, 16), (True, 32)])
-def test_probes_keep_the_stated_budget(messages_queue: bool, credit_mb: int) -> None:
+@pytest.mark.parametrize(
+    ("messages_queue", "least_mbit", "credit_mb"), [(False, 15, 16), (False, 4, 32), (True, 4, 32)]
+)
+def test_probes_keep_the_stated_budget(
+    messages_queue: bool, least_mbit: float, credit_mb: int
+) -> None:
     hour_mb = 4
     measurement_mb = 13
-    assert unsteady_hour(Link(20), messages_queue) < 1e6 * (credit_mb + hour_mb + measurement_mb)
+    sent = unsteady_hour(Link(20), messages_queue, least_mbit)
+    assert sent < 1e6 * (credit_mb + hour_mb + measurement_mb)
+
+
+def test_a_brief_slump_is_corrected_although_the_routine_budget_is_spent() -> None:
+    link = Link(20)
+    link.run(1200)
+    link.rate = 1 * MBIT
+    while link.meter.estimate > 2 * MBIT:
+        link.run(1, messages_queue=True)
+    link.rate = 20 * MBIT
+    link.run(30)
+    assert link.meter.estimate == pytest.approx(link.rate, rel=0.3)
 
 
 def test_a_restart_gets_one_measurement_and_only_bodies_earn_more() -> None:
