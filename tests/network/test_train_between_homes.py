@@ -42,7 +42,7 @@ def test_friends_fine_tune_together_although_one_stays_relayed(
     words = ["train", str(tmp_path / "sums.toml"), "--model", str(model), "--data", str(data)]
     with required_lab() as lab, ExitStack() as stack:
         relay = stack.enter_context(running_stand_in(lab.public("relay")))
-        monkeypatch.setenv(RELAYS_VARIABLE, relay.url)
+        monkeypatch.setenv(RELAYS_VARIABLE, ",".join(relay.urls))
         homes = {name: lab.behind_nat(name, symmetric=name == "cyd") for name in ("ann", "cyd")}
         owner = PagedDaemon(
             tmp_path / "owner",
@@ -51,7 +51,7 @@ def test_friends_fine_tune_together_although_one_stays_relayed(
         )
         stack.callback(owner.end)
         invite = owner.line_starting(PREFIX)
-        assert read_invite(invite).relays == (relay.url,)
+        assert read_invite(invite).relays == relay.urls
         assert "anybody; a relay has answered" in owner.line_starting("who can use it")
         assert "sees addresses and volumes" in owner.words()
 

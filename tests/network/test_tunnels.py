@@ -1,4 +1,4 @@
-"""Real hosts behind NATs reach each other through tunnels, at a relay inside the lab."""
+"""Real hosts behind NATs reach each other through tunnels, at four relays inside the lab."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ from p2pdiloco_bootstrap.libp2p.meeting_points import MEETING_PROTOCOL
 from p2pdiloco_bootstrap.libp2p.streams import peer_url
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.relay_urls import OWN_RELAYS, RELAYS_VARIABLE
+from p2pdiloco_bootstrap.membership.relay_urls import OWN_RELAYS, RELAYS_VARIABLE, server_of
 from p2pdiloco_bootstrap.tunnel import supervisor
 from p2pdiloco_bootstrap.tunnel.links import STRANGERS_MAX
 from p2pdiloco_daemon.peers.audience import present_audience
@@ -63,7 +63,7 @@ class Homes:
         key = options.get("identity_path", self.directory / f"{machine.name}.key")
         identity = Identity.load_or_create(key)
         owner = self.owner if is_member else Owner()
-        options = {"tunnel_relays": (self.relay.url,), "gate": owner.gate(identity), **options}
+        options = {"tunnel_relays": self.relay.urls, "gate": owner.gate(identity), **options}
         role = "auto" if first else "public"
         opening = opened(machine, self.directory, first, role, routes={"/body": _body}, **options)
         return await self.stack.enter_async_context(opening)
@@ -83,7 +83,7 @@ class Homes:
 def homes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Homes]:
     put_p2pd_into_namespaces(monkeypatch)
     with required_lab() as lab, running_stand_in(lab.public("relay")) as relay:
-        monkeypatch.setenv(RELAYS_VARIABLE, relay.url)
+        monkeypatch.setenv(RELAYS_VARIABLE, ",".join(relay.urls))
         yield Homes(lab, relay, tmp_path)
 
 
@@ -127,8 +127,8 @@ def test_ordinary_nats_go_direct_and_a_symmetric_one_is_relayed(homes: Homes) ->
             ann = await homes.behind_nat("ann", owner)
             cyd = await homes.behind_nat("cyd", owner, symmetric=True)
             await until_direct(ann, owner)
-            relayed = f"relayed by {homes.relay.host.address}:3340"
-            await until_asking(ann, cyd, lambda: path(ann, cyd) == path(cyd, ann) == relayed)
+            relayed = {f"relayed by {server_of(url)}" for url in homes.relay.urls}
+            await until_asking(ann, cyd, lambda: {path(ann, cyd), path(cyd, ann)} <= relayed)
 
             before = homes.relay.carried_bytes()
             assert await fetch_body(ann, owner) == BODY
@@ -221,14 +221,15 @@ def test_strangers_get_nothing_and_cannot_crowd_out_a_newcomer(homes: Homes) -> 
                 assert response.status == 403
 
             script = Path(__file__).with_name("stranger_flood.py")
-            url, count = homes.relay.url.partition("#")[0], STRANGERS_MAX + 8
+            assert owner.tunnel and owner.tunnel.home_relay
+            url, count = owner.tunnel.home_relay.partition("#")[0], STRANGERS_MAX + 8
             flood = await asyncio.create_subprocess_exec(
                 *homes.lab.hosts["eve"].prefix,
                 *(sys.executable, str(script), url, owner.identity.public_key, str(count)),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
             )
-            assert flood.stdout and flood.stdin and owner.tunnel
+            assert flood.stdout and flood.stdin
             try:
                 is_greedy_closed, num_connected = json.loads(await flood.stdout.readline())
                 assert is_greedy_closed and num_connected > STRANGERS_MAX
@@ -290,6 +291,18 @@ def test_a_pair_survives_a_new_address_blocked_udp_and_a_killed_relay(homes: Hom
             homes.relay.kill()
             homes.relay.start()
             await until_both_reach(ann, owner)
+
+    asyncio.run(main())
+
+
+@pytest.mark.exhaustive
+def test_an_owner_whose_address_changed_while_alone_is_reached_directly(homes: Homes) -> None:
+    async def main() -> None:
+        async with homes.running():
+            owner = await homes.behind_nat("owner")
+            await until(lambda: owner.tunnel is not None and owner.tunnel.report.has_outer_address)
+            homes.lab.move(homes.lab.hosts["owner"])
+            await until_direct(await homes.behind_nat("ann", owner), owner)
 
     asyncio.run(main())
 

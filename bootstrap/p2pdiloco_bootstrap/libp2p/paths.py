@@ -46,6 +46,15 @@ def avoids_free_relays(peer: str, connections: Mapping[str, Sequence[str]]) -> b
 
 
 def describe_tunnel(tunnel: Tunnel) -> str:
+    """Says where the tunnel meets others, and which relays it has set aside for which reason."""
+    names_by_fault: dict[str, list[str]] = {}
+    for relay, fault in tunnel.relay_faults.items():
+        names_by_fault.setdefault(fault, []).append(name_of_relay(relay))
+    faults = (f"set aside ({', '.join(names)}): {fault}" for fault, names in names_by_fault.items())
+    return "; ".join((_state_of(tunnel), *faults))
+
+
+def _state_of(tunnel: Tunnel) -> str:
     if tunnel.problem:
         return f"{TUNNEL_FAILS}: {tunnel.problem}"
     if tunnel.home_relay:

@@ -1,7 +1,9 @@
-"""Binds an iroh endpoint that contacts no server except the relays that it is given.
+"""Binds an iroh endpoint that uses only the relays that it is given.
 
 Only the tunnel's process imports this module: an endpoint starts threads that do not survive a
 fork. Every endpoint also looks for a router that speaks UPnP, and the binding cannot turn that off.
+Nor can it stop iroh's resolver, which looks up the relays' names, from falling back to the public
+DNS servers of Cloudflare, Google and Quad9.
 """
 
 import ctypes
@@ -16,6 +18,9 @@ MIRROR_PROTOCOL = b"p2pdiloco/mirror/1"
 
 ADDRESS_DISCOVERY_PORT = 7842
 """The UDP port at which a standard relay tells an endpoint its outer address, over QUIC."""
+
+HEADER_BYTES = 42
+"""The bytes that Ethernet, IPv4 and UDP add to each datagram."""
 
 FAILURES = (iroh.IrohError, OSError)
 """The errors by which a connection or a stream ends. They include timeouts."""
@@ -49,6 +54,14 @@ def endpoint_id(key: str) -> iroh.EndpointId:
 
 def socket_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def traffic_of(connection: iroh.Connection) -> tuple[int, int]:
+    """Returns the bytes that a connection has sent and received so far, as on the wire."""
+    stats = connection.stats()
+    sent = stats.udp_tx_bytes + HEADER_BYTES * stats.udp_tx_datagrams
+    received = stats.udp_rx_bytes + HEADER_BYTES * stats.udp_rx_datagrams
+    return sent, received
 
 
 def reason_of(error: BaseException) -> str:

@@ -20,7 +20,7 @@ from contextlib import suppress
 
 import iroh
 
-from p2pdiloco_bootstrap.tunnel.binding import FAILURES
+from p2pdiloco_bootstrap.tunnel.binding import FAILURES, traffic_of
 from p2pdiloco_bootstrap.tunnel.messages import LinkReport
 
 CHUNK_BYTES = 1 << 17
@@ -54,9 +54,6 @@ GREETING_TIMEOUT_S = 6.0
 
 SESSION_BYTES = 8
 """The length of a *session*, the random number that distinguishes a peer's processes."""
-
-HEADER_BYTES = 42
-"""The bytes that Ethernet, IPv4 and UDP add to each datagram."""
 
 _CARRY = b"c"
 _GREET = b"g"
@@ -154,11 +151,7 @@ class Link:
         return time.monotonic() - self._used_at
 
     def traffic(self) -> tuple[int, int]:
-        """Returns the bytes sent and received so far, as on the wire."""
-        stats = self._connection.stats()
-        sent = stats.udp_tx_bytes + HEADER_BYTES * stats.udp_tx_datagrams
-        received = stats.udp_rx_bytes + HEADER_BYTES * stats.udp_rx_datagrams
-        return sent, received
+        return traffic_of(self._connection)
 
     def report(self) -> LinkReport:
         """Describes the link by its selected path, or by the last such path while none is

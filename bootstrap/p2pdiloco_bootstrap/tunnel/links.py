@@ -18,9 +18,12 @@ from p2pdiloco_bootstrap.tunnel.binding import (
     MIRROR_PROTOCOL,
     TUNNEL_PROTOCOL,
     endpoint_id,
+    traffic_of,
 )
 from p2pdiloco_bootstrap.tunnel.link import SESSION_BYTES, Link
 from p2pdiloco_bootstrap.tunnel.messages import DIAL_TIMEOUT_S, PUNCH_S
+from p2pdiloco_bootstrap.tunnel.overhead import FAILED_HANDSHAKE_BYTES, Overhead
+from p2pdiloco_bootstrap.tunnel.relays import Relays
 
 HANDSHAKES_MAX = 64
 """The most incoming handshakes at once. Another ends the oldest, so stalled ones block nobody."""
@@ -53,11 +56,15 @@ class Links:
     def __init__(
         self,
         endpoint: iroh.Endpoint,
+        relays: Relays,
+        overhead: Overhead,
         target: Sequence[str],
         tasks: asyncio.TaskGroup,
         on_change: Callable[[], None],
     ) -> None:
         self._endpoint = endpoint
+        self._relays = relays
+        self._overhead = overhead
         self._target = target
         self._tasks = tasks
         self._on_change = on_change
@@ -105,13 +112,12 @@ class Links:
             accepting = self._tasks.create_task(self._accept(incoming), name="handshake")
             self._handshakes.append(accepting)
 
-    async def dial(self, key: str, relays: Sequence[str]) -> Link:
+    async def dial(self, key: str, was_absent: bool) -> Link:
         """Returns a link that has just answered, after giving it time to become direct."""
         link = await self._working_link(key)
         if link is None:
-            async with asyncio.timeout(DIAL_TIMEOUT_S):
-                link = self._add(await self._connect(key, relays))
-                await link.greet()
+            link = self._add(await self._connect(key, was_absent))
+            await link.greet()
         while link.is_open and link.report().relay is not None:
             if time.monotonic() > link.began_at + PUNCH_S:
                 break
@@ -135,26 +141,37 @@ class Links:
             return None
         return greeted[-1]
 
-    async def _connect(self, key: str, relays: Sequence[str]) -> iroh.Connection:
-        """Dials at all relays at once, since a peer listens only at the one nearest to it."""
+    async def _connect(self, key: str, was_absent: bool) -> iroh.Connection:
+        """Looks for the peer at all relays at once, and dials it where it may be."""
         connections: list[iroh.Connection] = []
         failures: list[Exception] = [ConnectionError("there is no relay to meet at")]
 
         async def connect_at(relay: str) -> None:
             try:
-                address = iroh.EndpointAddr(endpoint_id(key), relay, [])
-                connections.append(await self._endpoint.connect(address, TUNNEL_PROTOCOL))
+                await self._relays.wait_for_peer(relay, key, was_absent)
+                connections.append(await self._shake_hands(key, relay))
             except FAILURES as error:
                 failures.append(error)
                 return
             for attempt in attempts:
                 attempt.cancel()
 
+        relays = dict.fromkeys(self._relays.urls)
         async with asyncio.TaskGroup() as tasks:
             attempts = [tasks.create_task(connect_at(relay), name="dial") for relay in relays]
         if not connections:
             raise failures[-1]
         return connections[0]
+
+    async def _shake_hands(self, key: str, relay: str) -> iroh.Connection:
+        address = iroh.EndpointAddr(endpoint_id(key), relay, [])
+        try:
+            async with asyncio.timeout(DIAL_TIMEOUT_S):
+                return await self._endpoint.connect(address, TUNNEL_PROTOCOL)
+        except FAILURES:
+            # iroh has sent a copy to each relay at which it has ever dialed this peer.
+            self._overhead.add(FAILED_HANDSHAKE_BYTES, times=len(self._relays.urls))
+            raise
 
     async def _accept(self, incoming: iroh.Incoming) -> None:
         with suppress(*FAILURES):
@@ -167,8 +184,10 @@ class Links:
                     await mirror.answer(connection)
                 elif not is_mirror_call and self._make_room_for(key):
                     self._add(connection)
+                    return
                 else:
                     connection.close(0, b"")
+                self._overhead.add(traffic_of(connection))
 
     def _make_room_for(self, key: str) -> bool:
         """Returns whether the peer may have another link, evicting the oldest stranger's if

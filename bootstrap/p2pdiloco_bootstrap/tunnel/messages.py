@@ -4,15 +4,17 @@ Peers are named by their public keys in hex, so that the child needs no cryptogr
 """
 
 import json
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from typing import get_args
 
 LINE_BYTES_MAX = 1 << 20
 """The longest message. The keys of 2,000 members take 140 kB."""
 
 DIAL_TIMEOUT_S = 10.0
-"""The time limit of a dial. iroh itself would wait 30 s for a peer that is offline."""
+"""The time limit for finding a peer, and that for the handshake. iroh itself would wait 30 s."""
+
+NO_ANSWER = f"no answer within {DIAL_TIMEOUT_S:.0f} s"
 
 PUNCH_S = 2.0
 """How long a dial waits for a direct path, which takes a few round trips between usual NATs."""
@@ -28,6 +30,8 @@ class Start:
     """The UDP port to bind. If it is taken, the child chooses another."""
     target: Sequence[str] = ()
     """The IP address and port of p2pd. Without them, the child accepts no streams."""
+    relay_faults: Mapping[str, str] = field(default_factory=dict)
+    """The relays that the previous child had set aside, as in its last `Report`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +39,8 @@ class Configure:
     """Replaces all settings that can change while the child runs."""
 
     relays: Sequence[str] = ()
+    meeting_points: Sequence[str] = ()
+    """The URLs of further relays, which serve only the run's members."""
     mirrors: Sequence[Sequence[str]] = ()
     """The key, host and UDP port of each tunnel that tells us our outer address."""
     outer_hosts: Sequence[str] = ()
@@ -48,6 +54,8 @@ class Dial:
     """Asks for a link to a peer. The child answers with `Dialed`."""
 
     key: str
+    was_absent: bool = False
+    """Whether the last dial got no answer, in which case this one sends less."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,12 +104,16 @@ class Report:
 
     home_relay: str | None = None
     """The URL of the relay that has accepted us, and at which peers find us."""
+    relay_faults: Mapping[str, str] = field(default_factory=dict)
+    """Why each relay is set aside, by its URL."""
+    is_unreachable: bool = False
+    """Whether the home relay works, but the child's endpoint does not answer through it."""
     outer_addresses: Sequence[str] = ()
     """Our HOST:PORT on the internet, as far as it is known."""
     port: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
-    """This count and `sent_bytes` begin at the child's start, and include the packets' headers."""
+    """This count and `sent_bytes` begin at the child's start, and include all overhead."""
     links: Sequence[LinkReport] = ()
 
     @property

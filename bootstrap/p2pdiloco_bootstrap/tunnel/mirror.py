@@ -16,14 +16,19 @@ from p2pdiloco_bootstrap.tunnel.binding import (
     MIRROR_PROTOCOL,
     endpoint_id,
     socket_address,
+    traffic_of,
 )
 from p2pdiloco_bootstrap.tunnel.messages import Configure
+from p2pdiloco_bootstrap.tunnel.overhead import FAILED_HANDSHAKE_BYTES, Overhead
 
 PERIOD_S = 20.0
 """How often the mirrors are asked, as in iroh. Nothing else reveals a router's new address."""
 
+IDLE_PERIOD_S = 300.0
+"""The period while there is no link, and so no hole to punch. Each call sends about 8 kB."""
+
 RETRY_S = 1.0
-"""The first pause after no mirror has answered. It doubles up to `PERIOD_S`."""
+"""The first pause after no mirror has answered. It doubles up to the period."""
 
 TIMEOUT_S = 4.0
 """The time limit for asking a mirror, which takes two round trips."""
@@ -34,11 +39,13 @@ ADDRESS_BYTES_MAX = 64
 class OuterAddresses:
     """Keeps an endpoint's outer addresses current."""
 
-    def __init__(self, endpoint: iroh.Endpoint, port: int) -> None:
+    def __init__(self, endpoint: iroh.Endpoint, port: int, overhead: Overhead) -> None:
         self._endpoint = endpoint
         self._port = port
+        self._overhead = overhead
         self._settings = Configure()
         self._has_changed = asyncio.Event()
+        self._has_links = False
         self._added: set[str] = set()
 
     def configure(self, settings: Configure) -> None:
@@ -47,6 +54,12 @@ class OuterAddresses:
         if (settings.mirrors, settings.outer_hosts) != (before.mirrors, before.outer_hosts):
             self._has_changed.set()
 
+    def note_links(self, has_links: bool) -> None:
+        """Has the mirrors asked at once when a first link needs our address."""
+        if has_links and not self._has_links:
+            self._has_changed.set()
+        self._has_links = has_links
+
     async def keep_current(self) -> None:
         retry_s = RETRY_S
         while True:
@@ -54,11 +67,12 @@ class OuterAddresses:
             found = await self._find()
             if found:  # While no mirror answers, the last addresses are the best guess.
                 await self._replace(found)
+            period_s = PERIOD_S if self._has_links else IDLE_PERIOD_S
             with suppress(TimeoutError):
-                async with asyncio.timeout(PERIOD_S if found else retry_s):
+                async with asyncio.timeout(period_s if found else retry_s):
                     await self._has_changed.wait()
             is_failing = not found and not self._has_changed.is_set()
-            retry_s = min(2 * retry_s, PERIOD_S) if is_failing else RETRY_S
+            retry_s = min(2 * retry_s, period_s) if is_failing else RETRY_S
 
     async def _find(self) -> set[str]:
         async with asyncio.TaskGroup() as tasks:
@@ -79,13 +93,21 @@ class OuterAddresses:
             async with asyncio.timeout(TIMEOUT_S):
                 where = socket_address(await _resolve(host), int(port))
                 mirror = iroh.EndpointAddr(endpoint_id(key), None, [where])
-                connection = await self._endpoint.connect(mirror, MIRROR_PROTOCOL)
+                connection = await self._connect(mirror)
                 try:
                     stream = await connection.accept_uni()
                     return _checked((await stream.read_to_end(ADDRESS_BYTES_MAX)).decode())
                 finally:
                     connection.close(0, b"")
+                    self._overhead.add(traffic_of(connection))
         return None
+
+    async def _connect(self, mirror: iroh.EndpointAddr) -> iroh.Connection:
+        try:
+            return await self._endpoint.connect(mirror, MIRROR_PROTOCOL)
+        except (*FAILURES, asyncio.CancelledError):
+            self._overhead.add(FAILED_HANDSHAKE_BYTES)
+            raise
 
     async def _guess(self, host: str) -> str | None:
         """Guesses our outer address, assuming that the router at `host` keeps our port, as many

@@ -11,13 +11,15 @@ from contextlib import suppress
 import iroh
 
 from p2pdiloco_bootstrap.tunnel import messages
-from p2pdiloco_bootstrap.tunnel.binding import FAILURES, bind_endpoint, reason_of, relay_config
+from p2pdiloco_bootstrap.tunnel.binding import FAILURES, bind_endpoint, reason_of
 from p2pdiloco_bootstrap.tunnel.links import Links
-from p2pdiloco_bootstrap.tunnel.messages import DIAL_TIMEOUT_S, Message
+from p2pdiloco_bootstrap.tunnel.messages import NO_ANSWER, Message
 from p2pdiloco_bootstrap.tunnel.mirror import OuterAddresses, is_outer
+from p2pdiloco_bootstrap.tunnel.overhead import Overhead
+from p2pdiloco_bootstrap.tunnel.relays import Relays
 
 POLL_S = 0.5
-"""How often the relay's connection is checked, and unused links are closed."""
+"""How often the links are looked after."""
 
 CLOSE_TIMEOUT_S = 0.5
 """The time limit for telling the peers that we leave. Otherwise they notice by a timeout."""
@@ -32,69 +34,61 @@ class TunnelProcess:
         self._endpoint = endpoint
         self._tasks = tasks
         self._port = int(endpoint.bound_sockets()[0].rpartition(":")[2])
-        self._links = Links(endpoint, start.target, tasks, self._report)
-        self._outer_addresses = OuterAddresses(endpoint, self._port)
-        self._relays: list[str] = []
-        self._is_online = False
+        self._overhead = Overhead()
+        self._relays = Relays(endpoint, start.relay_faults, self._overhead, tasks)
+        self._links = Links(
+            endpoint, self._relays, self._overhead, start.target, tasks, self._report
+        )
+        self._outer_addresses = OuterAddresses(endpoint, self._port, self._overhead)
+        tasks.create_task(self._relays.maintain(), name="relays")
         tasks.create_task(self._links.accept_all(), name="accepting")
         tasks.create_task(self._outer_addresses.keep_current(), name="outer addresses")
-        tasks.create_task(self._watch(), name="watching")
+        tasks.create_task(self._watch_links(), name="links")
 
-    async def obey(self, message: Message) -> None:
+    def obey(self, message: Message) -> None:
         match message:
             case messages.Configure():
-                await self._set_relays(list(message.relays))
+                self._relays.configure(message.relays, message.meeting_points)
                 self._links.set_members(message.members)
                 self._outer_addresses.configure(message)
-            case messages.Dial(key):
-                self._tasks.create_task(self._dial(key), name="dial")
+            case messages.Dial(key, was_absent):
+                self._tasks.create_task(self._dial(key, was_absent), name="dial")
             case messages.HangUp(key):
                 self._links.hang_up(key)
             case messages.Poll():
                 self._report()
 
-    async def _set_relays(self, relays: list[str]) -> None:
-        for url in set(self._relays) - set(relays):
-            await self._endpoint.remove_relay(url)
-        for url in set(relays) - set(self._relays):
-            await self._endpoint.insert_relay(relay_config(url))
-        self._relays = relays
-
-    async def _dial(self, key: str) -> None:
+    async def _dial(self, key: str, was_absent: bool) -> None:
         try:
-            link = await self._links.dial(key, self._relays)
+            link = await self._links.dial(key, was_absent)
             if not link.is_open:
                 raise ConnectionError("the peer has closed the tunnel")
             answer = messages.Dialed(key=key, address=link.entrance())
         except FAILURES as error:
-            failure = reason_of(error) or f"no answer within {DIAL_TIMEOUT_S:.0f} s"
+            failure = reason_of(error) or NO_ANSWER
             has_timed_out = isinstance(error, TimeoutError)
             answer = messages.Dialed(key=key, failure=failure, has_timed_out=has_timed_out)
         self._report()
         _send(answer)
 
-    async def _watch(self) -> None:
-        """Tracks whether a relay is connected, and closes unused links."""
+    async def _watch_links(self) -> None:
         while True:
-            try:
-                async with asyncio.timeout(POLL_S):
-                    await self._endpoint.online()  # It returns at once while a relay is connected.
-            except TimeoutError:
-                self._is_online = False
-            else:
-                self._is_online = True
-                await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_S)
             self._links.close_unused()
+            self._outer_addresses.note_links(bool(self._links.all()))
 
     def _report(self) -> None:
         address = self._endpoint.addr()
         sent_bytes, received_bytes = self._links.traffic()
+        health = self._relays.health
         report = messages.Report(
-            home_relay=address.relay_url() if self._is_online else None,
+            home_relay=health.home,
+            relay_faults=health.faults,
+            is_unreachable=health.is_unreachable,
             outer_addresses=list(filter(is_outer, address.direct_addresses())),
             port=self._port,
-            sent_bytes=sent_bytes,
-            received_bytes=received_bytes,
+            sent_bytes=sent_bytes + round(self._overhead.sent_bytes),
+            received_bytes=received_bytes + round(self._overhead.received_bytes),
             links=[link.report() for link in self._links.all()],
         )
         _send(report)
@@ -114,7 +108,7 @@ async def serve() -> None:
     async with asyncio.TaskGroup() as tasks:
         process = TunnelProcess(endpoint, start, tasks)
         while line := await lines.readline():
-            await process.obey(messages.decode(line))
+            process.obey(messages.decode(line))
         with suppress(*FAILURES):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await endpoint.close()

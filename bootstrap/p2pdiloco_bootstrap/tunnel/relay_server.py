@@ -1,7 +1,6 @@
 """A relay for iroh endpoints: it passes encrypted datagrams from one key to another.
 
-iroh's wheel has no relay server, so this speaks its protocol, `iroh-relay-v2`. An endpoint opens a
-WebSocket, signs a challenge, and then sends frames whose first byte is their type.
+iroh's wheel has no relay server, so this speaks its protocol; see `relay_protocol`.
 """
 
 import asyncio
@@ -10,10 +9,11 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-import blake3
 from aiohttp import WSMsgType, web
 
 from p2pdiloco_bootstrap.membership.identity import peer_id_of, verify
+from p2pdiloco_bootstrap.tunnel import relay_protocol as protocol
+from p2pdiloco_bootstrap.tunnel.relay_protocol import FRAME_BYTES_MAX, KEY_BYTES
 
 CLIENTS_MAX = 1024
 """The most endpoints at once, including those that have not signed the challenge yet."""
@@ -24,9 +24,6 @@ QUEUE_BYTES_MAX = 1 << 18
 Further frames are dropped, as a router drops packets, and QUIC then slows down.
 """
 
-FRAME_BYTES_MAX = 1 << 17
-"""The largest frame that is accepted. iroh sends at most 64 KiB of datagrams in one."""
-
 FRAME_COST_BYTES = 64
 """The memory that a queued frame takes in addition to its content."""
 
@@ -35,15 +32,11 @@ CHALLENGE_TIMEOUT_S = 10.0
 SILENCE_S = 60.0
 """An endpoint is dropped after this long without a frame. It pings its relay every 15 s."""
 
-_CHALLENGE = b"\x00"
-_AUTHENTICATION = b"\x01"
-_CONFIRMATION = b"\x02"
-_PING = b"\x09"
-_PONG = b"\x0a"
-_DELIVERED_AS = {b"\x04": b"\x06", b"\x05": b"\x07"}
+_DELIVERED_AS = {
+    protocol.SENT_DATAGRAM: protocol.DELIVERED_DATAGRAM,
+    protocol.SENT_BATCH: protocol.DELIVERED_BATCH,
+}
 """Maps the frame types of an incoming datagram or batch to the types with which they go out."""
-_KEY_BYTES = 32
-_CHALLENGE_CONTEXT = "iroh-relay handshake v1 challenge signature"
 
 
 class RelayServer:
@@ -66,7 +59,7 @@ class RelayServer:
         if self._num_clients >= CLIENTS_MAX:
             raise web.HTTPServiceUnavailable(text="this relay is full")
         socket = web.WebSocketResponse(
-            protocols=["iroh-relay-v2"], compress=False, max_msg_size=FRAME_BYTES_MAX, timeout=1
+            protocols=[protocol.PROTOCOL], compress=False, max_msg_size=FRAME_BYTES_MAX, timeout=1
         )
         self._num_clients += 1
         try:
@@ -74,7 +67,7 @@ class RelayServer:
                 await socket.prepare(request)
                 key = await _authenticate(socket)
                 if key and self._admits(peer_id_of(key)):
-                    await socket.send_bytes(_CONFIRMATION)
+                    await socket.send_bytes(protocol.CONFIRMATION)
                     await self._relay_for(key, socket)
         finally:
             self._num_clients -= 1
@@ -99,11 +92,11 @@ class RelayServer:
     def _route(self, frame: bytes, sender: bytes, senders_outbox: "Outbox") -> None:
         """Answers a ping, or queues a datagram for its recipient with the sender's key in front."""
         kind = frame[:1]
-        if kind == _PING:
-            senders_outbox.put(_PONG + frame[1:9], is_urgent=True)
-        elif kind in _DELIVERED_AS and len(frame) > 1 + _KEY_BYTES + 3:
-            outbox = self._outboxes.get(frame[1 : 1 + _KEY_BYTES])
-            if outbox and outbox.put(_DELIVERED_AS[kind] + sender + frame[1 + _KEY_BYTES :]):
+        if kind == protocol.PING:
+            senders_outbox.put(protocol.PONG + frame[1:9], is_urgent=True)
+        elif kind in _DELIVERED_AS and len(frame) > 1 + KEY_BYTES + 3:
+            outbox = self._outboxes.get(frame[1 : 1 + KEY_BYTES])
+            if outbox and outbox.put(_DELIVERED_AS[kind] + sender + frame[1 + KEY_BYTES :]):
                 self.carried_bytes += len(frame)
             else:
                 self.dropped_bytes += len(frame)
@@ -147,12 +140,12 @@ class Outbox:
 async def _authenticate(socket: web.WebSocketResponse) -> bytes | None:
     """Returns the public key with which the endpoint has signed our challenge, if it has."""
     challenge = os.urandom(16)
-    await socket.send_bytes(_CHALLENGE + challenge)
+    await socket.send_bytes(protocol.CHALLENGE + challenge)
     answer = await _receive(socket, CHALLENGE_TIMEOUT_S)
-    key = answer[1 : 1 + _KEY_BYTES]
-    signature = answer[2 + _KEY_BYTES :]  # The byte that is skipped is the signature's length.
-    signed = blake3.blake3(challenge, derive_key_context=_CHALLENGE_CONTEXT).digest()
-    is_valid = answer[:1] == _AUTHENTICATION and verify(peer_id_of(key), signed, signature)
+    key = answer[1 : 1 + KEY_BYTES]
+    signature = answer[2 + KEY_BYTES :]  # The byte that is skipped is the signature's length.
+    signed = protocol.message_to_sign(challenge)
+    is_valid = answer[:1] == protocol.AUTHENTICATION and verify(peer_id_of(key), signed, signature)
     return key if is_valid else None
 
 

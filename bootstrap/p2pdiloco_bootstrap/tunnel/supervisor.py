@@ -18,7 +18,7 @@ import os
 import sys
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from urllib.parse import urlsplit
 
@@ -27,7 +27,9 @@ from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, public
 from p2pdiloco_bootstrap.membership.relay_urls import server_of
 from p2pdiloco_bootstrap.silence import Silence
 from p2pdiloco_bootstrap.tunnel import messages
-from p2pdiloco_bootstrap.tunnel.messages import Message, Report
+from p2pdiloco_bootstrap.tunnel.absent_peers import AbsentPeers
+from p2pdiloco_bootstrap.tunnel.messages import NO_ANSWER, Message, Report
+from p2pdiloco_bootstrap.tunnel.renewal import Renewal
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +52,7 @@ HEALTHY_S = 60.0
 RELAY_PATIENCE_S = 10.0
 """A relay's silence becomes a problem after this long. It usually accepts us within 2 s."""
 
-DIAL_LIMIT_S = 30.0
+DIAL_LIMIT_S = 40.0
 """The time limit of a dial if the child hangs. A working child ends each dial sooner."""
 
 STOP_TIMEOUT_S = 1.0
@@ -117,7 +119,7 @@ class Tunnel:
         self.urls = tuple(urls)
         self.is_installed = importlib.util.find_spec("iroh") is not None
         self.report = Report()
-        """The child's newest report, or an empty one while there is no child."""
+        """The child's newest report, of which only the relays' faults outlast the child."""
         self.legs: Mapping[str, TunnelPath] = {}
         """The path of each tunnelled connection, by the multiaddr at which p2pd sees it."""
         self.pid: int | None = None
@@ -133,6 +135,8 @@ class Tunnel:
         self._members: frozenset[str] = frozenset()
         self._input: asyncio.StreamWriter | None = None
         self._dials: dict[str, asyncio.Future[messages.Dialed]] = {}
+        self._absent = AbsentPeers()
+        self._renewal = Renewal()
         self._has_reported = asyncio.Event()
         self._has_child = asyncio.Event()
         self._has_answered = False
@@ -146,6 +150,11 @@ class Tunnel:
     def home_relay(self) -> str | None:
         """The relay at which peers find us now, named as in `TunnelPath`."""
         return self.report.home_relay and self._name_of(self.report.home_relay)
+
+    @property
+    def relay_faults(self) -> dict[str, str]:
+        """Why each relay is set aside, named as in `TunnelPath`."""
+        return {self._name_of(url): fault for url, fault in self.report.relay_faults.items()}
 
     @property
     def problem(self) -> str | None:
@@ -175,22 +184,28 @@ class Tunnel:
             self._configure()
 
     async def dial(self, peer: str) -> str:
-        """Returns a multiaddr on loopback that leads to the peer, or raises ConnectionError."""
+        """Returns a multiaddr on loopback that leads to the peer, or raises ConnectionError.
+
+        During the pause after a dial without an answer, it raises the same error at once.
+        """
         if self._failure:
             raise ConnectionError(self._failure)
         key = _key_of(peer)
+        if not self._absent.may_dial(key, _now()):
+            raise ConnectionError(self.problem or self._why_no_answer())
         try:
             async with asyncio.timeout(DIAL_LIMIT_S):
                 await self._has_child.wait()
                 if key not in self._dials:
                     self._dials[key] = asyncio.get_running_loop().create_future()
-                    self._send(messages.Dial(key))
+                    self._send_dial(key)
                 # All who dial this peer share the future, so one timeout must not cancel it.
                 answer = await asyncio.shield(self._dials[key])
         except TimeoutError:
             raise ConnectionError("the tunnel's process does not answer") from None
         if answer.failure:
-            raise ConnectionError(self.problem or self._explained(answer))
+            failure = self._why_no_answer() if answer.has_timed_out else answer.failure
+            raise ConnectionError(self.problem or failure)
         return answer.address
 
     def hang_up(self, peer: str) -> None:
@@ -199,7 +214,7 @@ class Tunnel:
     async def take_traffic(self) -> tuple[int, int]:
         """Returns the bytes sent and received since the last call, including the packets' headers.
 
-        It waits briefly for a fresh report from the child.
+        Failed dials and the upkeep of the relays count too. It waits briefly for a fresh report.
         """
         if self._input:
             self._has_reported.clear()
@@ -224,33 +239,49 @@ class Tunnel:
         num_early_exits = 0
         while True:
             started = _now()
+            self._online_at = started
             try:
-                self._failure = await self._run_child()
+                self._failure = await self._run_until_failure()
             except OSError as error:
                 self._failure = f"the tunnel's process cannot be started ({error})"
             self._forget_child()
+            self._fail_dials()
             self._tell_of_problem()
             num_early_exits = 1 if _now() > started + HEALTHY_S else num_early_exits + 1
             await asyncio.sleep(backoff_s(RESTART_S[0], num_early_exits, RESTART_S[1]))
 
-    async def _run_child(self) -> str:
-        """Runs one child from start to end, and returns why it ended."""
+    async def _run_until_failure(self) -> str:
+        """Runs a child and its renewals, and returns why the last one has failed."""
+        while True:
+            failure = await self._run_child()
+            if failure:
+                return failure
+            log.info("the tunnel reaches nobody, so its process is renewed")
+            self._forget_child()
+
+    async def _run_child(self) -> str | None:
+        """Runs one child. Returns why it failed, or None if it is to be renewed."""
         child = await _spawn()
         assert child.stdout and child.stderr
         self.pid = child.pid
         self._input = child.stdin
         self._has_hung = False
         self._last_words = ""
-        self._online_at = _now()
-        self._send(self._start)
+        self._send(replace(self._start, relay_faults=self.report.relay_faults))
         self._configure()
+        for key in self._dials:  # A renewal has interrupted these.
+            self._send_dial(key)
         self._has_child.set()
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._read_errors(child.stderr), name="tunnel errors")
+                errors = tasks.create_task(self._read_errors(child.stderr), name="tunnel errors")
                 polling = tasks.create_task(self._poll(child), name="tunnel polls")
                 while (line := await child.stdout.readline()).endswith(b"\n"):
                     self._take(line)
+                    if self._renewal.take_due(_now()):
+                        errors.cancel()
+                        polling.cancel()
+                        return None
                 polling.cancel()
         finally:
             await _stop(child)
@@ -294,7 +325,14 @@ class Tunnel:
             case Report():
                 self._take_report(message)
             case messages.Dialed(key=key) if key in self._dials:
-                self._dials.pop(key).set_result(message)
+                self._take_answer(message)
+
+    def _take_answer(self, answer: messages.Dialed) -> None:
+        if answer.has_timed_out:
+            self._absent.note_absent(answer.key, _now())
+        if answer.failure:
+            self._renewal.note_failed_dial()
+        self._dials.pop(answer.key).set_result(answer)
 
     def _take_report(self, report: Report) -> None:
         """Keeps a report and counts its new traffic. A report also shows that the child works."""
@@ -307,6 +345,10 @@ class Tunnel:
                 self._start.listen_port,
                 report.port,
             )
+        self._tell_of_relays(report.relay_faults)
+        self._renewal.note_report(report, bool(self.urls or self._own_relays.urls), _now())
+        for link in report.links:
+            self._absent.note_link(link.key)
         self.report = report
         self.legs = {leg: self._path_of(link) for link in report.links for leg in link.legs}
         self._failure = None
@@ -317,20 +359,33 @@ class Tunnel:
         self._tell_of_problem()
 
     def _forget_child(self) -> None:
-        self.report = Report()
+        self.report = Report(relay_faults=self.report.relay_faults)
         self.legs = {}
         self.pid = None
         self._input = None
         self._has_child.clear()
+
+    def _fail_dials(self) -> None:
         for key, dial in self._dials.items():
             dial.set_result(messages.Dialed(key=key, failure="the tunnel's process has ended"))
         self._dials.clear()
+
+    def _tell_of_relays(self, faults: Mapping[str, str]) -> None:
+        """Logs the relays that have failed or recovered since the last report."""
+        before = self.report.relay_faults
+        for url in sorted(faults.keys() - before.keys()):
+            log.info("the relay %s is set aside: %s", server_of(url), faults[url])
+        for url in sorted(before.keys() - faults.keys()):
+            log.info("the relay %s is no longer set aside", server_of(url))
 
     def _tell_of_problem(self) -> None:
         """Logs a new problem once, and logs when the tunnel works again."""
         problem = self.problem
         if problem and problem != self._told_problem:
-            log.warning("%s; meanwhile this node makes new connections without a tunnel", problem)
+            causes = "".join(f"; {fault}" for fault in sorted(set(self.relay_faults.values())))
+            log.warning(
+                "%s%s; meanwhile this node makes new connections without a tunnel", problem, causes
+            )
             self._told_problem = problem
         elif self._told_problem and self.home_relay:
             log.warning("the tunnel works again")  # Whoever was shown the problem sees its end.
@@ -341,24 +396,27 @@ class Tunnel:
         named_mirrors = filter(None, map(_mirror_named_by, self.urls))
         mirrors = [*own.mirrors, *named_mirrors]
         settings = messages.Configure(
-            relays=[*map(_without_mirror, self.urls), *own.urls.values()],
+            relays=list(map(_without_mirror, self.urls)),
+            meeting_points=list(own.urls.values()),
             mirrors=[(_key_of(each.peer), each.host, str(each.port)) for each in mirrors],
             outer_hosts=own.outer_hosts,
             members=[_key_of(peer) for peer in self._members],
         )
         self._send(settings)
 
+    def _send_dial(self, key: str) -> None:
+        self._send(messages.Dial(key, was_absent=key in self._absent))
+
     def _send(self, message: Message) -> None:
         """Writes without waiting. A child that does not read is killed before much has queued."""
         if self._input and not self._input.is_closing():
             self._input.write(messages.encode(message))
 
-    def _explained(self, answer: messages.Dialed) -> str:
-        """Returns why a dial failed, adding the likely cause if only the peer was silent."""
-        failure = answer.failure
-        if self.home_relay and answer.has_timed_out:
-            return f"the relay answers, but the peer gives {failure}: it is off, or has no tunnel"
-        return failure
+    def _why_no_answer(self) -> str:
+        """Describes a dial that timed out, adding the likely cause if only the peer was silent."""
+        if self.home_relay:
+            return f"the relay answers, but the peer gives {NO_ANSWER}: it is off, or has no tunnel"
+        return NO_ANSWER
 
     def _path_of(self, link: messages.LinkReport) -> TunnelPath:
         return TunnelPath(

@@ -19,7 +19,8 @@ QUESTIONS = (
 _CHECKS = ("tunnel", "paths", "reach", "upload")
 _PEER = re.compile(r"\bpeer \w{8}\b|12D3KooW\w+")
 _RELAY = re.compile(
-    r"(?:(?<=meets others at )|(?<=relayed by ))(?!the )[^\s;]+|(?<=answers \()[^)]+"
+    r"(?:(?<=meets others at )|(?<=relayed by ))(?!the )[^\s;]+"
+    r"|(?:(?<=answers \()|(?<=set aside \())[^)]+"
 )
 _PUBLIC_SERVERS = frozenset(map(server_of, PUBLIC_RELAYS))
 

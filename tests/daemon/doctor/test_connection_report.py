@@ -13,6 +13,7 @@ def test_the_report_keeps_public_relays_and_drops_other_names_and_addresses() ->
         Finding("run", Level.OK, "secret-project; the node is stopped"),
         Finding("tunnel", Level.OK, "meets others at euc1-1.relay.n0.iroh.link"),
         Finding("tunnel", Level.WARNING, "no relay answers (home.example, 10.0.0.1:80)", "mend it"),
+        Finding("tunnel", Level.OK, "set aside (home.example): connections fail"),
         Finding("paths", Level.OK, "0 direct, 1 relayed, 1 without a path", details=details),
     ]
     report = connection_report(findings)

@@ -1,0 +1,60 @@
+"""Decides when a tunnel's process is replaced although it still answers. It has no I/O or clock.
+
+iroh can get stuck in ways that it does not report, and a new process has new sockets and queues.
+So the rule does not ask why a tunnel reaches nobody. Often the others are merely off, which is why
+each renewal doubles the wait for the next.
+"""
+
+from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco_bootstrap.tunnel.messages import Report
+
+PATIENCE_S = (45.0, 1800.0)
+"""The first and the longest time for which a tunnel may reach nobody.
+
+The first leaves time to change relays, and to repeat a check that has failed by chance.
+"""
+
+HEALTHY_S = 300.0
+"""The patience is reset once a process has reached peers for this long."""
+
+
+class Renewal:
+    """Follows the reports and dials of a tunnel's processes."""
+
+    def __init__(self) -> None:
+        self._num_renewals = 0
+        self._has_dial_failed = False
+        self._failing_since: float | None = None
+        self._working_since: float | None = None
+
+    def note_failed_dial(self) -> None:
+        self._has_dial_failed = True
+
+    def note_report(self, report: Report, has_relays: bool, now: float) -> None:
+        if report.links:
+            self._has_dial_failed = False
+        lacks_home = has_relays and report.home_relay is None
+        reaches_nobody = not report.links and (lacks_home or self._has_dial_failed)
+        is_failing = reaches_nobody or report.is_unreachable
+        is_working = bool(report.links) and not is_failing
+        self._failing_since = _since(self._failing_since, is_failing, now)
+        self._working_since = _since(self._working_since, is_working, now)
+        if self._working_since is not None and now >= self._working_since + HEALTHY_S:
+            self._num_renewals = 0
+
+    def take_due(self, now: float) -> bool:
+        """Returns whether the process is to be replaced now."""
+        patience_s = backoff_s(PATIENCE_S[0], self._num_renewals + 1, PATIENCE_S[1])
+        if self._failing_since is None or now < self._failing_since + patience_s:
+            return False
+        self._num_renewals += 1
+        self._has_dial_failed = False
+        self._failing_since = None
+        return True
+
+
+def _since(before: float | None, holds: bool, now: float) -> float | None:
+    """Returns since when a condition has held without a break, or None if it does not hold."""
+    if not holds:
+        return None
+    return now if before is None else before
