@@ -67,6 +67,7 @@ def running_friends(
     symmetric: str | None = None,
     spec: str = SPEC,
     keep: Path | None = None,
+    num_relays: int = 1,
 ) -> Iterator[Friends]:
     """Starts the bootstrap peer and a node for each name. The logs stay in `keep`."""
     with ExitStack() as stack:
@@ -83,7 +84,7 @@ def running_friends(
             host.congestion_control("cubic")
         lab.impair(ROUND_TRIP_S)
         stand_in = stack.enter_context(running_stand_in(server)) if arm is Arm.TUNNEL else None
-        relays = stand_in.url if stand_in else NO_RELAYS
+        relays = ",".join(stand_in.urls[:num_relays]) if stand_in else NO_RELAYS
         stack.enter_context(patch.dict(os.environ, {RELAYS_VARIABLE: relays}))
         options = ["--meet-at", "own"] if arm is Arm.OWN else []
         if arm in (Arm.OWN, Arm.CIRCUITS):

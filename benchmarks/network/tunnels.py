@@ -16,6 +16,8 @@ pace        merges per minute, direct pairs and the relay's bytes, with an owner
               circuits  the same without the tunnel, as in earlier releases
               vpn       every host can be dialed, which is a shared VPN without its overhead
 faults      the time until a member is merged with others again, after each of four faults
+owner-away  what a member sends four relays in the sixth to ninth minute after the owner's machine
+            has vanished, and how soon it has a path to the bootstrap peer once that is back
 cost        the tunnel's CPU time and memory for a large body, beside TCP; see `tunnel_cost`
 """
 
@@ -31,6 +33,7 @@ from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.lab import interface_bytes
 from benchmarks.network.homes_swarm import SPEC
+from benchmarks.network.stand_in_relay import NUM_RELAYS
 from benchmarks.network.tunnel_cost import measure_cost
 from benchmarks.network.tunnel_swarm import HOME_LINK, ROUND_TRIP_S, Arm, Friends, running_friends
 from p2pdiloco_daemon.status.view import JsonObject
@@ -46,6 +49,9 @@ DIRECT_WITHIN_S = 10.0
 WARM_UP_S = 20.0
 WINDOW_S = 60.0
 RELAY_OFF_S = 10.0
+AWAY_S = 300.0
+AWAY_WINDOW_S = 240.0
+"""This ends before the member stops sending heartbeats to the owner's node."""
 
 
 def five_homes(keep: Path | None) -> Figures:
@@ -147,6 +153,37 @@ def faults(keep: Path | None) -> Figures:
         return figures | {"tunnel_runs_while_paused": bob.tunnel_process() is not None}
 
 
+def owner_away(keep: Path | None) -> Figures:
+    """Ann looks for both of the owner's peers. The relays' bytes are those of their interface."""
+    with running_friends(Arm.TUNNEL, ("ann",), keep=keep, num_relays=NUM_RELAYS) as friends:
+        lab, swarm, ann = friends.lab, friends.swarm, friends.nodes[0]
+        owners_node = friends.join("owners-node", lab.hosts["owner"])
+        friends.wait_until_merged_with_others(ann)
+        lab.unplug(lab.hosts["owner"])
+        owners_node.end()
+        swarm.first.end()
+        time.sleep(AWAY_S)
+
+        def read_counts() -> tuple[int, int, int]:
+            with lab.hosts["relay"].open_counters() as counters:
+                return *interface_bytes(counters), ann.get()["control"]["traffic_bytes"]
+
+        before = read_counts()
+        time.sleep(AWAY_WINDOW_S)
+        counts = zip(before, read_counts(), strict=True)
+        received, sent, counted = ((new - old) / AWAY_WINDOW_S for old, new in counts)
+        lab.plug(lab.hosts["owner"])
+        started = time.monotonic()
+        owner = swarm.start_first()
+        wait_until("a path", lambda: _kind_between(ann.get(), owner.get()) in ("direct", "relayed"))
+        return {
+            "sent_to_relays_bytes_per_s": round(sent),
+            "received_from_relays_bytes_per_s": round(received),
+            "both_as_the_node_counts_them": round(counted),
+            "owner_found_after_s": round(time.monotonic() - started),
+        }
+
+
 CASES: dict[str, Callable[[Path | None], Figures]] = {
     "five-homes": five_homes,
     "pace-tunnel": lambda keep: pace(Arm.TUNNEL, keep),
@@ -154,6 +191,7 @@ CASES: dict[str, Callable[[Path | None], Figures]] = {
     "pace-own": lambda keep: pace(Arm.OWN, keep),
     "pace-circuits": lambda keep: pace(Arm.CIRCUITS, keep),
     "faults": faults,
+    "owner-away": owner_away,
     "cost": lambda _keep: measure_cost(),
 }
 
