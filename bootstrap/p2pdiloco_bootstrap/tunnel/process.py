@@ -89,7 +89,7 @@ class TunnelProcess:
             port=self._port,
             sent_bytes=sent_bytes + round(self._overhead.sent_bytes),
             received_bytes=received_bytes + round(self._overhead.received_bytes),
-            links=[link.report() for link in self._links.all()],
+            links=[link.report() for link in self._links.all() if link.is_open],
         )
         _send(report)
 

@@ -14,6 +14,7 @@ host. Instead, `Tunnel.problem` says why the tunnel cannot be used at the moment
 import asyncio
 import importlib.util
 import logging
+import math
 import os
 import sys
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
@@ -239,7 +240,7 @@ class Tunnel:
         num_early_exits = 0
         while True:
             started = _now()
-            self._online_at = started
+            self._online_at = math.inf  # The relays are not blamed for a child's slow start.
             try:
                 self._failure = await self._run_until_failure()
             except OSError as error:
@@ -353,7 +354,7 @@ class Tunnel:
         self.legs = {leg: self._path_of(link) for link in report.links for leg in link.legs}
         self._failure = None
         self._has_answered = True
-        if report.home_relay:
+        if report.home_relay or math.isinf(self._online_at):
             self._online_at = _now()
         self._has_reported.set()
         self._tell_of_problem()
