@@ -1,7 +1,7 @@
 """Real hosts tell their own machine from other homes, although tunnels end on loopback."""
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +9,10 @@ import pytest
 from lab_hosts import PORT, opened, put_p2pd_into_namespaces, until, until_both_reach
 from required_lab import required_lab
 
-from benchmarks.lab import Lab
+from benchmarks.harness.daemons import RelayProcess, wait_until
+from benchmarks.harness.swarm import Swarm
+from benchmarks.lab import Lab, Rate
+from benchmarks.network.homes_swarm import PACED, SPEC
 from benchmarks.network.stand_in_relay import running_stand_in
 from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco_bootstrap.libp2p.host import Host
@@ -53,3 +56,19 @@ def test_tunnels_lead_to_the_internet_and_a_second_host_is_on_the_same_machine(
         for name in ("owner", "ann", "cyd"):
             lab.behind_nat(name, symmetric=name == "cyd")
         asyncio.run(main(lab, relay.url))
+
+
+def test_a_node_beside_the_bootstrap_peer_and_a_relay_measure_their_uplinks(tmp_path: Path) -> None:
+    with required_lab() as lab, ExitStack() as stack:
+        home = lab.public("owner", Rate(up=2))
+        relay = RelayProcess(tmp_path / "relay", lab.public("relay"))
+        stack.callback(relay.end)
+        options = ["--relay", relay.ticket]
+        swarm = Swarm(tmp_path, SPEC, machine=home, port=PORT, launcher=PACED, options=options)
+        stack.enter_context(swarm)
+        node = swarm.join("own", machine=home)
+        wait_until("an estimate at home", lambda: "this machine carries" in node.words())
+        swarm.join("ann", machine=lab.behind_nat("ann"))  # A relay may probe only its users.
+        wait_until("the node's uplink", lambda: "the uplink carries" in node.words())
+        assert 8e-6 * node.get()["traffic"]["upload_capacity_bytes_per_s"] < 4
+        wait_until("the relay's uplink", lambda: "the uplink carries" in relay.words())
