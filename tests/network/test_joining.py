@@ -79,6 +79,7 @@ def on_page(daemon: PagedDaemon, selector: str) -> str:
     def look() -> str:
         with required_browser() as browser, opened(browser, daemon.page) as page:
             page.screenshot(path=daemon.log.with_suffix(".png"), full_page=True)
+            assert "undefined" not in page.content()
             return page.locator(selector).inner_text()
 
     return daemon.machine.call(look)
@@ -136,7 +137,7 @@ def test_the_owner_sees_why_each_friend_is_stuck(
     ]
     for pattern in patterns:
         wait_for_line(owner, pattern)
-    status = owner.until("the sentence", lambda status: "free relay" in status["sentence"])
+    status = owner.until("the sentence", lambda status: "ben is stuck" in status["sentence"])
     assert "not joined" not in status["sentence"]
     assert main(["members", "--dir", directory]) == 0
     for shown in (capsys.readouterr().out, on_page(owner, "#problems"), owner.words()):

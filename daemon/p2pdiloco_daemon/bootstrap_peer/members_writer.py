@@ -78,7 +78,7 @@ class MembersWriter:
         joined = {PeerId(each.peer): names[each.invite] for each in members if each.invite in names}
         unused = [each for each in usable if each.key not in used and each.name != OWNER_INVITE]
         stages = {
-            PeerId(each.peer): f"{each.stage} ({each.obstacle})" if each.obstacle else each.stage
+            PeerId(each.peer): "stuck" if each.is_joining and each.obstacle else each.stage
             for each in members
             if each.stage and not (orders and orders.revocation_of(each.peer, each.invite))
         }

@@ -89,7 +89,9 @@ function drawMembers(status) {
   const accounts = new Map((status.overview?.accounts ?? []).filter((each) => !each.is_revoked).map((each) => [each.peer, each]));
   const newcomers = [...accounts.values()]
     .filter(({ peer, is_joining: isJoining, obstacle }) => (isJoining || obstacle) && !sorted.some((m) => m.peer === peer))
-    .map((account) => ({ ...account, alive: false, has_left: !account.is_joining, last_heard_s: account.last_seen_s }));
+    .map((account) => ({
+      ...account, alive: false, is_self: false, is_synchronizer: false, has_left: !account.is_joining, last_heard_s: account.last_seen_s,
+    }));
   const listed = [...newcomers, ...sorted];
   const rows = listed.map((member) => memberRow(
     member, invited.get(member.peer), isNamed(status, member.peer), status.run.unit, paths.get(member.peer), accounts.get(member.peer)));
@@ -165,7 +167,7 @@ function drawAccess(status) {
   setText("access-sum", access.members_only ? "members only" : "open");
   byId("access-sum").className = `sum ${access.members_only ? "good" : "warn"}`;
   fill(byId("via"), access.join_command
-    ? [el("p", "soft", "For newcomers who cannot reach the owner, with their own invite in place of INVITE:"),
+    ? [el("p", "soft", "For newcomers whose invite reaches nobody, with that invite in place of INVITE:"),
        el("code", "command", access.join_command),
        el("p", "soft", `Who can use it: ${access.join_audience}.`)]
     : [el("p", "soft", "This node knows no address at which a newcomer could reach it.")]);
