@@ -204,7 +204,9 @@ class VirtualExchange(Exchange):
         self._network.mixed[self.me] += 1
         return vector
 
-    async def stream(self, peer: str, path: str, body: GrowingBody) -> None:
+    async def stream(
+        self, peer: str, path: str, body: GrowingBody, idle_timeout_s: float = STREAM_IDLE_TIMEOUT_S
+    ) -> None:
         await self._network.request(self.me, peer)
         _, _, _, fragment, version, digest, _ = path.split("/")
         content = self._network.contents[peer]
@@ -246,4 +248,4 @@ def _bytes_of(body: Body | None) -> bytes | bytearray | None:
         return body.read_bytes()
     if isinstance(body, FilePart):
         return body.path.read_bytes()[body.offset :][: body.num_bytes]
-    return body if isinstance(body, bytes | bytearray) else None
+    return bytes(body) if isinstance(body, memoryview) else body

@@ -1,6 +1,8 @@
 """The limits of a real `train`, watched at the interface of the owner's machine."""
 
 import json
+import os
+import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -9,13 +11,14 @@ import pytest
 from required_lab import required_lab
 from tiny_checkpoint import write_chats, write_checkpoint
 
-from benchmarks.harness.daemons import PATIENCE_S, Daemon, NodeProcess, PagedDaemon, wait_until
+from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, PagedDaemon, wait_until
 from benchmarks.links.interface_watch import watching_interface
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import page_port
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]
 
@@ -38,8 +41,9 @@ def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
         [node] = (tmp_path / "home").glob(".local/share/p2pdiloco/nodes/*")
 
         def limit(*flags: str) -> None:
-            command = Daemon(tmp_path / "limit", ["limit", *flags], home)
-            assert command.process.wait(PATIENCE_S) == 0, command.words()
+            command = [*home.prefix, *cli_command("limit", *flags)]
+            variables = {"HOME": str(tmp_path / "home"), "XDG_DATA_HOME": ""}
+            subprocess.run(command, env=os.environ | variables, timeout=PATIENCE_S, check=True)
 
         def node_status() -> JsonObject:
             port = wait_until("the node's page", lambda: page_port(node))
@@ -57,7 +61,9 @@ def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
         status = owner.until("its pause", lambda status: status["state"] == "paused")
         assert status["checkpoint"]["budget_bytes_per_day"] == 40e9
         assert not status["network"]["connected"]
-        friend.until("both to be gone", lambda s: sum(m["alive"] for m in s["members"]) == 1)
+        friend.until(
+            "the owner's node to leave", lambda s: sum(m["alive"] for m in s["members"]) == 1
+        )
         assert counted() == pytest.approx(sum(watch.samples[-1][2:]), rel=0.2)
 
         pid = (node / "lock").read_text()
@@ -66,6 +72,8 @@ def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
         assert node_status()["control"]["pause"]["cause"] == "traffic"
 
         limit("--traffic=none")
-        friend.until("both to be back", lambda s: sum(m["alive"] for m in s["members"]) == 3)
+        owner.until("its network", lambda status: status["network"]["connected"])
+        for each in (owner, friend):
+            each.until("both nodes", lambda s: sum(m["alive"] for m in s["members"]) == 2)
         assert watch.peak_bytes_per_s(WINDOW_S) <= 1e6 / 8
         assert "Traceback" not in owner.words()

@@ -260,12 +260,14 @@ class Exchange:
         data, _ = await self._get(peer, path, max_bytes, idle_timeout_s)
         return data
 
-    async def stream(self, peer: str, path: str, body: GrowingBody) -> None:
+    async def stream(
+        self, peer: str, path: str, body: GrowingBody, idle_timeout_s: float = STREAM_IDLE_TIMEOUT_S
+    ) -> None:
         """Fills `body` from a single response, unverified.
 
         Its readers get the bytes as they arrive.
         """
-        timeout = self._timeout(peer, body.num_bytes, STREAM_IDLE_TIMEOUT_S)
+        timeout = self._timeout(peer, body.num_bytes, idle_timeout_s)
         async with self._request("GET", peer, path, timeout) as response:
             await self._receive(peer, response, memoryview(body.data), _kind(path), body.grow_to)
 

@@ -5,15 +5,17 @@ from pathlib import Path
 
 import pytest
 from machines import start
-from tiny_run import Swarm, play_swarm
+from tiny_run import Swarm, new_run, play_swarm
 
 from benchmarks.harness.virtual_network import VirtualExchange
+from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_daemon.peers.client import Chunk
 
 
-def test_a_merge_crosses_the_link_once_even_if_one_of_the_two_was_away(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("defaults", [DEFAULTS, None], ids=["tree", "no tree"])
+def test_a_merge_crosses_the_link_once(
+    defaults: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine: set[str] = set()
     crossings: Counter[str] = Counter()
@@ -23,8 +25,10 @@ def test_a_merge_crosses_the_link_once_even_if_one_of_the_two_was_away(
         if receiver in machine and sender not in machine and "/merge/" in path:
             crossings[path.split("/")[5]] += 1
 
-    async def stream(self: VirtualExchange, peer: str, path: str, body: GrowingBody) -> None:
-        await real_stream(self, peer, path, body)
+    async def stream(
+        self: VirtualExchange, peer: str, path: str, body: GrowingBody, *rest: float
+    ) -> None:
+        await real_stream(self, peer, path, body, *rest)
         note(self.me, peer, path)
 
     async def fetch_chunk(self: VirtualExchange, donor: str, chunk: Chunk) -> None:
@@ -37,13 +41,9 @@ def test_a_merge_crosses_the_link_once_even_if_one_of_the_two_was_away(
         for name, sibling in (("first", "own"), ("own", "first")):
             swarm.nodes[name].shell.exchange.throttle.sibling = swarm.peer(sibling)
             machine.add(swarm.peer(name))
-        for name in ("first", "own"):
-            swarm.network.hung.add(swarm.peer(name))
-            await swarm.train(6)
-            swarm.network.hung.clear()
-            await swarm.train(20)
+        await swarm.train(40)
         assert len(crossings) > 10 and set(crossings.values()) == {1}
 
     monkeypatch.setattr(VirtualExchange, "stream", stream)
     monkeypatch.setattr(VirtualExchange, "fetch_chunk", fetch_chunk)
-    play_swarm(tmp_path, scenario)
+    play_swarm(tmp_path, scenario, new_run(defaults=defaults))
