@@ -38,7 +38,7 @@ IMPORTABLE = {
     "_posixshmem": ["shm_open", "shm_unlink"],
     "peft.tuners.lora.model": ["is_bnb_available", "is_bnb_4bit_available"],
     "sys": ["_current_frames"],
-    "argparse": ["_ActionsContainer"],
+    "argparse": ["_ActionsContainer", "_ArgumentGroup"],
     "torch": [
         *("_foreach_add_", "_foreach_copy_", "_foreach_lerp", "_foreach_lerp_"),
         *("_foreach_mul_", "_foreach_sub_", "_foreach_zero_"),
@@ -167,7 +167,6 @@ def test_a_library_still_reads_what_we_set_for_it(module: str) -> None:
     assert [text for text in IN_SOURCE[module] if text not in source] == []
 
 
-@pytest.mark.essential
 @pytest.mark.essential
 def test_these_tables_list_every_private_name_that_we_use() -> None:
     of_objects = [names for _, names in OF_OBJECTS.values()]
