@@ -14,12 +14,16 @@ from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 
 log = logging.getLogger(__name__)
 
 POLL_S = 2.0
 """The interval between polls of interfaces and connections, which take a millisecond."""
+
+PING_TIMEOUT_S = 3.0
+"""A connection counts as dead if a ping takes this long, plus a few round trips."""
 
 DIRECT_RETRY_S = (20.0, 600.0)
 """The first and the longest delay before another direct dial.
@@ -29,7 +33,7 @@ A dial may fail by chance and is worth repeating, but each attempt interrupts th
 
 
 async def close_dead_links(
-    control: P2pdClient, close_if_dead: Callable[[str], Coroutine[None, None, None]]
+    control: P2pdClient, test: Callable[[str], Coroutine[None, None, None]]
 ) -> None:
     """Tests the connection to each peer whenever this machine loses an address."""
     before: set[str] = set()
@@ -42,10 +46,19 @@ async def close_dead_links(
                 log.info("this machine lost its address %s", ", ".join(sorted(lost)))
                 async with asyncio.TaskGroup() as tasks:
                     for peer in await control.connections():
-                        tasks.create_task(close_if_dead(peer), name="is it dead")
+                        tasks.create_task(test(peer), name="is it dead")
         except* OSError as errors:  # No file can be opened, or p2pd is gone; see `Host.watch`.
             log.debug("cannot look after connections: %s", errors.exceptions[0])
         await asyncio.sleep(POLL_S)
+
+
+async def close_if_dead(control: P2pdClient, round_trips: RoundTrips, peer: str) -> None:
+    """Disconnects a peer that does not answer a ping.
+
+    p2pd would keep a dead connection for 40 s, and prefer it to a relayed one that works.
+    """
+    if not await round_trips.ping(control, peer, round_trips.timeout_s(peer, PING_TIMEOUT_S)):
+        await control.disconnect(peer)
 
 
 async def replace_relayed_links(

@@ -17,20 +17,23 @@ The exception is a *visitor*, who holds an invite and only tests the connection;
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from itertools import chain
 from typing import Any, NoReturn, Protocol
 
 import aiohttp
 from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
 
 from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco.bandwidth.relay_share import RelayLoad
 from p2pdiloco_bootstrap.libp2p import interfaces, paths
-from p2pdiloco_bootstrap.libp2p.connection_pruning import close_dead_links, replace_relayed_links
+from p2pdiloco_bootstrap.libp2p.connection_pruning import (
+    close_dead_links,
+    close_if_dead,
+    replace_relayed_links,
+)
 from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, Stream
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.dht import allow_for, dht_node, p2p_client, translated
@@ -46,43 +49,26 @@ from p2pdiloco_bootstrap.libp2p.host_options import (
     relay_addresses,
     why_tunnel_is_off,
 )
+from p2pdiloco_bootstrap.libp2p.http_server import http_server
 from p2pdiloco_bootstrap.libp2p.limits import raise_descriptor_limit
-from p2pdiloco_bootstrap.libp2p.local_networks import LocalNetworks
-from p2pdiloco_bootstrap.libp2p.meeting_points import MEETING_PROTOCOL, MeetingPoints, meeting_point
+from p2pdiloco_bootstrap.libp2p.meeting_points import MEETING_PROTOCOL, meeting_point
 from p2pdiloco_bootstrap.libp2p.neighbours import BootstrapStatus, Neighbours
 from p2pdiloco_bootstrap.libp2p.p2pd import NetworkDaemon, running_p2pd
-from p2pdiloco_bootstrap.libp2p.path_upgrades import upgrade_paths
+from p2pdiloco_bootstrap.libp2p.peer_distances import PeerDistances
 from p2pdiloco_bootstrap.libp2p.reach import PeerPath
 from p2pdiloco_bootstrap.libp2p.reachability import Reachability, one_per_family
 from p2pdiloco_bootstrap.libp2p.redial import Redialer
 from p2pdiloco_bootstrap.libp2p.relay import running_relay, stop_relaying
-from p2pdiloco_bootstrap.libp2p.serving import (
-    MAX_REQUESTS,
-    MAX_REQUESTS_PER_PEER,
-    counted,
-    current_sender,
-)
-from p2pdiloco_bootstrap.libp2p.streams import PackedStream, attach, new_session
+from p2pdiloco_bootstrap.libp2p.streams import HTTP_PROTOCOLS, StreamHandler, marked, new_session
 from p2pdiloco_bootstrap.libp2p.tcp_meter import TcpMeter
+from p2pdiloco_bootstrap.libp2p.tunnel_upkeep import TunnelUpkeep
 from p2pdiloco_bootstrap.libp2p.tunnelled_control import TunnelledControl, tunnel_for
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import OWN_RELAYS, is_free_relay, is_url
-from p2pdiloco_bootstrap.membership.visits import VISIT_HEADER
 
 log = logging.getLogger(__name__)
-
-HTTP_PROTOCOL = "/p2pdiloco/http/1"
-PACKED_PROTOCOL = "/p2pdiloco/packed-http/1"
-HTTP_PROTOCOLS = (PACKED_PROTOCOL, HTTP_PROTOCOL)
-"""The protocols for HTTP, with the preferred one first. Earlier releases speak only the last.
-
-The packed one compresses headers and control messages; see `packing`.
-"""
-
-PING_TIMEOUT_S = 3.0
-"""A connection counts as dead if a ping takes this long, plus a few round trips."""
 
 RELAYS_MAX = 4
 """The most dedicated relays that a host uses, since its record has no room for more addresses."""
@@ -94,23 +80,6 @@ ANNOUNCE_POLL_S = 2.0
 """How often the host checks whether its DHT record is out of date."""
 ANNOUNCE_RETRY_S = 5.0
 """The wait after a record could not be stored."""
-
-INTERFACES_POLL_S = 5.0
-"""A change of this machine's networks is noticed within this time."""
-
-MEMBERS_POLL_S = 0.5
-"""The tunnel treats a newcomer as a stranger for at most this long after its admission."""
-
-CONNECTIONS_PER_PEER = 2 * MAX_REQUESTS_PER_PEER
-CONNECTIONS = 2 * MAX_REQUESTS
-"""The most members' streams that are served at once, including idle ones. More are closed."""
-STRANGERS_CONNECTIONS = 128
-"""The most streams of peers that are not admitted yet.
-
-They are counted separately, so that they cannot crowd out the members.
-"""
-
-_SERVER_KEEP_ALIVE_S = 30.0
 
 
 class Directory(Protocol):
@@ -154,7 +123,7 @@ class Host:
         self._options = options
         self._daemon = daemon
         self._control = control
-        self._local_networks = LocalNetworks()
+        self._distances = PeerDistances(control, options.round_trips)
         self._p2p = p2p
         self._handshakes = handshakes
         self._session = new_session(self.open_stream, self.seek, options.throttle)
@@ -269,13 +238,7 @@ class Host:
 
     def distance_to(self, peer: str) -> Distance | None:
         """Returns the distance of a peer's shortest connection, or None if none is known yet."""
-        round_trip_s = self.round_trips.least(peer)
-        outer_ips = self._control.outer_ips()
-        distances = (
-            self._local_networks.distance_to(ip, round_trip_s, outer_ips)
-            for ip in self._control.remote_ips.get(peer, ())
-        )
-        return min(filter(None, distances), default=None)
+        return self._distances.to(peer)
 
     def distances(self) -> dict[str, Distance]:
         """Returns the distances of the connected peers, as far as they are known."""
@@ -362,7 +325,7 @@ class Host:
         except EOFError as error:
             raise ConnectionError("it hung up") from error
 
-    async def answer(self, protocol: str, handler: Callable[..., Awaitable[None]]) -> None:
+    async def answer(self, protocol: str, handler: StreamHandler) -> None:
         """Calls `handler(info, reader, writer)` for each stream of `protocol`, even from
         strangers."""
         async with asyncio.timeout(CONTROL_TIMEOUT_S):
@@ -371,43 +334,16 @@ class Host:
     @asynccontextmanager
     async def serving(self, app: web.Application) -> AsyncIterator[None]:
         """Serves `app` (from `serving.new_application`) to the peers that open a stream to us."""
-        if self._handshakes:
-            app.middlewares.insert(0, _members_only(self._handshakes))
-        runner = web.AppRunner(
-            app, shutdown_timeout=CLOSE_TIMEOUT_S, keepalive_timeout=_SERVER_KEEP_ALIVE_S,
-            access_log=None,
-        )  # fmt: skip
-        await runner.setup()
-        assert runner.server is not None
-        server = runner.server
-        of_members = Counter[str]()
-        of_strangers = Counter[str]()
-
-        async def on_stream(info: Any, *stream: Any) -> None:
-            peer = info.peer_id.to_base58()
-            open_streams = of_members
-            streams_max = CONNECTIONS
-            if not self._admits(peer):
-                open_streams = of_strangers
-                streams_max = STRANGERS_CONNECTIONS
-            if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= streams_max:
-                stream[1].transport.abort()  # `stream` is a reader and a writer.
-                return
-            current_sender.set(peer)
-            with counted(open_streams, peer):
-                marked = _marked(info.proto, stream)
-                await attach(server(), marked, self._options.throttle, peer).ended
-
-        try:
-            for protocol in HTTP_PROTOCOLS:
-                await self.answer(protocol, on_stream)
-            yield
-        finally:
-            with suppress(OSError):  # p2pd may be gone
-                async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                    for protocol in HTTP_PROTOCOLS:
-                        await translated(self._p2p.remove_binary_stream_handler(protocol))
-            await runner.cleanup()
+        async with http_server(app, self._handshakes, self._options.throttle) as on_stream:
+            try:
+                for protocol in HTTP_PROTOCOLS:
+                    await self.answer(protocol, on_stream)
+                yield
+            finally:
+                with suppress(OSError):  # p2pd may be gone
+                    async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                        for protocol in HTTP_PROTOCOLS:
+                            await translated(self._p2p.remove_binary_stream_handler(protocol))
 
     async def watch(self) -> NoReturn:
         """Raises `DaemonEnded` when p2pd exits or hangs, or the error of a background task."""
@@ -447,7 +383,7 @@ class Host:
 
     async def _open_to_member(self, peer: str) -> Stream:
         await self._require_member(peer)
-        return _marked(*await self._control.negotiate(peer, HTTP_PROTOCOLS))
+        return marked(*await self._control.negotiate(peer, HTTP_PROTOCOLS))
 
     async def _require_member(self, peer: str) -> None:
         if self._handshakes:
@@ -466,7 +402,8 @@ class Host:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._neighbours.maintain(), name="neighbours")
             tasks.create_task(self._redialer.run(), name="redial")
-            pruning = close_dead_links(self._control, self._close_if_dead)
+            test = partial(close_if_dead, self._control, self.round_trips)
+            pruning = close_dead_links(self._control, test)
             tasks.create_task(pruning, name="dead links")
             replacing = replace_relayed_links(self._control, self._dialer.latest, self.connect)
             tasks.create_task(replacing, name="relayed links")
@@ -474,58 +411,6 @@ class Host:
                 tasks.create_task(self._reachability.maintain(), name="reachability")
             if self._reachability or self._options.announced:
                 tasks.create_task(self._announce_changes(), name="new addresses")
-
-    async def _follow_interfaces(self) -> None:
-        while True:
-            try:
-                self._local_networks = LocalNetworks.read()
-            except OSError as error:
-                log.debug("cannot list the network interfaces: %s", error)
-            await asyncio.sleep(INTERFACES_POLL_S)
-
-    async def _maintain_tunnel(self) -> None:
-        """Runs the tunnel and the tasks around it, and tells it which peers to trust.
-
-        This starts before `_maintain`, because the first dial of a bootstrap peer may need the
-        tunnel.
-        """
-        assert self.tunnel
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.tunnel.run(), name="tunnel")
-            upgrades = upgrade_paths(
-                self._control, self.tunnel, self._dialer, self.connected_relays
-            )
-            tasks.create_task(upgrades, name="better paths")
-            if OWN_RELAYS in self._options.tunnel_relays:
-                points = MeetingPoints(
-                    self._control, self.tunnel, self._meeting_points, self._dialer.latest
-                )
-                tasks.create_task(points.maintain(), name="meeting points")
-            while True:
-                self.tunnel.set_members(self._peers_to_trust())
-                await asyncio.sleep(MEMBERS_POLL_S)
-
-    def _peers_to_trust(self) -> Iterable[str]:
-        """Returns the admitted peers and the visitors, or in an open run all connected peers."""
-        connected = self._control.last_connections
-        if self.gate is None:
-            return connected
-        visitors = (peer for peer in connected if peer in self.gate.visits)
-        return chain(visitors, filter(self.gate.admits, self.gate.certificates))
-
-    def _meeting_points(self) -> dict[str, str]:
-        """Returns the TCP address in use of each peer at which the run's tunnels can meet.
-
-        These peers are the connected dedicated relays, or else the first bootstrap peer.
-        """
-        first_statuses = self.bootstraps()[:1]
-        bootstrap_peers = [status.peer for status in first_statuses if self._admits(status.peer)]
-        return {
-            peer: address
-            for peer in self.connected_relays() or bootstrap_peers
-            for address in self._control.last_connections.get(peer, ())
-            if multiaddrs.is_plain_tcp(address)
-        }
 
     async def _reach(self, peer: str) -> None:
         """Dials a bootstrap peer or a relay, or raises ConnectionError.
@@ -541,19 +426,10 @@ class Host:
     async def _find(self, peer: str) -> None:
         """Looks up and dials a peer that a request did not reach, or raises ConnectionError."""
         if peer in await self._control.connections():
-            await self._close_if_dead(peer)
+            await close_if_dead(self._control, self.round_trips, peer)
         if self._directory:
             await self._directory.look_up(peer)
         await self.connect(peer)
-
-    async def _close_if_dead(self, peer: str) -> None:
-        """Disconnects a peer that does not answer a ping.
-
-        p2pd would keep a dead connection for 40 s, and prefer it to a relayed one that works.
-        """
-        trips = self.round_trips
-        if not await trips.ping(self._control, peer, trips.timeout_s(peer, PING_TIMEOUT_S)):
-            await self._control.disconnect(peer)
 
     async def _announce_changes(self) -> None:
         """Renews our record whenever our addresses, our relays in use or our uplink have
@@ -615,7 +491,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             stack.push_async_callback(_cancelled, host._maintenance[-1])
 
         maintain(daemon.kill_when_hung(control.connections), "p2pd watchdog")
-        maintain(host._follow_interfaces(), "interfaces")
+        maintain(host._distances.follow_interfaces(), "interfaces")
         if options.throttle:
             meter = TcpMeter(daemon.pid)
             metering = options.throttle.follow(meter, host.tunnel, control.remote_ports)
@@ -624,36 +500,17 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             maintain(handshakes.run(), "handshakes")
             await host.answer(ADMISSION_PROTOCOL, handshakes.answer)
         maintain(options.round_trips.measure(control, host._adapt_dht), "round trips")
-        if host.tunnel:
-            maintain(host._maintain_tunnel(), "tunnel")
+        if host.tunnel:  # The first dial of a bootstrap peer may need it.
+            upkeep = TunnelUpkeep(
+                options, control, host._dialer, host._neighbours, host.connected_relays
+            )
+            maintain(upkeep.run(), "tunnel")
         if OWN_RELAYS in options.tunnel_relays and options.reachability == "public":
             serving = meeting_point(host._admits, host._require_member)
             await host.answer(MEETING_PROTOCOL, await stack.enter_async_context(serving))
         await host._neighbours.refresh()
         maintain(host._maintain(), "host")
         yield host
-
-
-def _marked(protocol: str, stream: Stream) -> Stream:
-    """Marks a stream as a `PackedStream` if its protocol is the compressed one."""
-    return PackedStream(*stream) if protocol == PACKED_PROTOCOL else stream
-
-
-def _members_only(handshakes: Handshakes) -> Middleware:
-    """Returns a middleware that checks each request, since a connection outlasts a revocation."""
-
-    @web.middleware
-    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if VISIT_HEADER in request.headers:
-            return await handshakes.gate.visits.serve(current_sender.get(), request, handler)
-        refusal = await handshakes.check(current_sender.get())
-        if refusal:
-            response = web.Response(status=403, text=f"members only; refused: {refusal.value}")
-            response.force_close()
-            return response
-        return await handler(request)
-
-    return check
 
 
 async def _cancelled(task: asyncio.Task[None]) -> None:

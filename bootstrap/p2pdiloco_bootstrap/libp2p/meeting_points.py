@@ -18,7 +18,7 @@ from aiohttp import web
 
 from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, P2pdClient
 from p2pdiloco_bootstrap.libp2p.serving import counted
-from p2pdiloco_bootstrap.libp2p.streams import attach
+from p2pdiloco_bootstrap.libp2p.streams import StreamHandler, attach
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.tunnel.relay_server import CLIENTS_MAX, RelayServer
 from p2pdiloco_bootstrap.tunnel.supervisor import Mirror, OwnRelays, Tunnel
@@ -34,8 +34,6 @@ POLL_S = 0.5
 """How often a member looks for new meeting points among its host's known connections."""
 
 CHUNK_BYTES = 1 << 16
-
-StreamHandler = Callable[..., Awaitable[None]]
 
 
 @asynccontextmanager

@@ -20,6 +20,14 @@ from p2pdiloco_bootstrap.libp2p.throttle import Throttle
 from p2pdiloco_bootstrap.libp2p.throttled_stream import ThrottledStream
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
 
+HTTP_PROTOCOL = "/p2pdiloco/http/1"
+PACKED_PROTOCOL = "/p2pdiloco/packed-http/1"
+HTTP_PROTOCOLS = (PACKED_PROTOCOL, HTTP_PROTOCOL)
+"""The protocols for HTTP, with the preferred one first. Earlier releases speak only the last.
+
+The packed one compresses headers and control messages; see `packing`.
+"""
+
 OPEN_TIMEOUT_S = 10.0
 """The timeout for opening a stream, if the request sets no `sock_connect`.
 
@@ -36,6 +44,9 @@ _KEEP_ALIVE_S = 15.0
 """How long the client keeps an idle connection. It is less than the server's, so we hang up
 first."""
 
+StreamHandler = Callable[..., Awaitable[None]]
+"""Serves an incoming stream, given its description, its reader and its writer."""
+
 
 class PackedStream(NamedTuple):
     """A stream whose two ends have agreed on the compression in `packing.py`."""
@@ -49,6 +60,11 @@ class InvalidPeerId(ValueError, ConnectionError):
 
     Ids also come from other peers' messages, so this counts as an unreachable peer.
     """
+
+
+def marked(protocol: str, stream: Stream) -> Stream:
+    """Marks a stream as a `PackedStream` if its protocol is the compressed one."""
+    return PackedStream(*stream) if protocol == PACKED_PROTOCOL else stream
 
 
 def peer_url(peer: str, path: str) -> URL:

@@ -25,7 +25,6 @@ from p2pdiloco.bandwidth.capacity import CAPACITY_MAX, PROBES_MAX, Probe
 from p2pdiloco.errors import PeerError, UserError, one_line
 from p2pdiloco_bootstrap.libp2p.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
-from p2pdiloco_bootstrap.libp2p.host import HTTP_PROTOCOL
 from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
 from p2pdiloco_bootstrap.libp2p.p2pd_errors import WrongPeerError
 from p2pdiloco_bootstrap.libp2p.reachability import (
@@ -36,7 +35,7 @@ from p2pdiloco_bootstrap.libp2p.reachability import (
 )
 from p2pdiloco_bootstrap.libp2p.relay import reserve
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
-from p2pdiloco_bootstrap.libp2p.streams import new_session, peer_url
+from p2pdiloco_bootstrap.libp2p.streams import HTTP_PROTOCOL, new_session, peer_url
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import Identity

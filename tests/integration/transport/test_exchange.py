@@ -50,7 +50,7 @@ from p2pdiloco_bootstrap.libp2p.serving import (
     Traffic,
     serving_on_tcp,
 )
-from p2pdiloco_bootstrap.libp2p.streams import PackedStream, peer_url
+from p2pdiloco_bootstrap.libp2p.streams import HTTP_PROTOCOL, PackedStream, peer_url
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.peers import download
 from p2pdiloco_daemon.peers.client import Busy, Exchange, FetchFailed, Refused, Unreachable, asking
@@ -285,7 +285,7 @@ def test_streams_are_packed_unless_one_end_is_of_an_earlier_release(
 
     async def main() -> None:
         assert await is_packed(nodes[0], nodes[1])
-        monkeypatch.setattr(host_module, "HTTP_PROTOCOLS", (host_module.HTTP_PROTOCOL,))
+        monkeypatch.setattr(host_module, "HTTP_PROTOCOLS", (HTTP_PROTOCOL,))
         async with swarm.open_node("earlier") as earlier:
             assert not await is_packed(earlier, nodes[0])
             monkeypatch.undo()
