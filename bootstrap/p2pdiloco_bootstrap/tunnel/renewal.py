@@ -35,7 +35,9 @@ class Renewal:
             self._has_dial_failed = False
         lacks_home = has_relays and report.home_relay is None
         reaches_nobody = not report.links and (lacks_home or self._has_dial_failed)
-        is_failing = reaches_nobody or report.is_unreachable
+        # A transfer through the home relay can delay or displace our answer to a probe.
+        is_home_in_use = any(link.relay == report.home_relay for link in report.links)
+        is_failing = reaches_nobody or (report.is_unreachable and not is_home_in_use)
         is_working = bool(report.links) and not is_failing
         self._failing_since = _since(self._failing_since, is_failing, now)
         self._working_since = _since(self._working_since, is_working, now)

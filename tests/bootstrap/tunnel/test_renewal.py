@@ -10,6 +10,7 @@ from p2pdiloco_bootstrap.tunnel.renewal import Renewal
 LINK = LinkReport(key="ann", relay=None, remote_address=None, relayed_s=0, round_trip_ms=1, legs=())
 WAITING = Report(home_relay="a")
 LINKED = replace(WAITING, links=[LINK])
+BUSY = replace(WAITING, links=[replace(LINK, relay="a")], is_unreachable=True)
 
 
 def renewed_at(
@@ -38,8 +39,8 @@ def test_a_tunnel_that_reaches_nobody_is_renewed_less_and_less_often(
 
 @pytest.mark.parametrize(
     ("report", "dials_fail"),
-    [(WAITING, False), (LINKED, True), (Report(links=[LINK]), True)],
-    ids=["nobody to dial", "one peer is off", "a direct link outlasts the relays"],
+    [(WAITING, False), (LINKED, True), (Report(links=[LINK]), True), (BUSY, False)],
+    ids=["nobody to dial", "one peer is off", "a direct link outlasts the relays", "a busy relay"],
 )
 def test_other_tunnels_are_left_alone(report: Report, dials_fail: bool) -> None:
     assert renewed_at(Renewal(), report, range(1000), dials_fail) == []
