@@ -20,6 +20,7 @@ from aiohttp.typedefs import Handler
 
 from benchmarks.lab import Host
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.tunnel.relay_protocol import PING
 from p2pdiloco_bootstrap.tunnel.relay_server import Outbox, RelayServer
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ flush chain inet relay{port} input
 add rule inet relay{port} input iifname eth0 tcp dport {port} {verdict}
 """
 
+_PROBE_PADDING = bytes(1000)
+
 _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -49,7 +52,11 @@ class Fault(Enum):
     REFUSES = "refuses"
     HANGS = "hangs"
     DROPS_DATAGRAMS = "drops-datagrams"
+    ONLY_ECHOES = "only-echoes"
     VANISHES = "vanishes"
+    # With the last two, a relay works for iroh, but not for the tunnel's own client.
+    REFUSES_OUR_CLIENT = "refuses-our-client"
+    DROPS_PROBES = "drops-probes"
 
 
 class StandInRelay:
@@ -131,12 +138,25 @@ class _FallibleRelay(RelayServer):
             raise web.HTTPServiceUnavailable()
         if request.path == "/relay" and self._fault is Fault.HANGS:
             await asyncio.Event().wait()
+        is_our_client = "aiohttp" in request.headers.get("User-Agent", "")
+        if is_our_client and self._fault is Fault.REFUSES_OUR_CLIENT:
+            raise web.HTTPForbidden()
         return await handler(request)
 
     def _route(self, frame: bytes, sender: bytes, senders_outbox: Outbox) -> None:
-        is_ping = len(frame) < len(sender)  # A datagram begins with a key.
-        if self._fault is Fault.NONE or (self._fault is Fault.DROPS_DATAGRAMS and is_ping):
+        if self._passes(frame, sender):
             super()._route(frame, sender, senders_outbox)
+
+    def _passes(self, frame: bytes, sender: bytes) -> bool:
+        is_ping = frame.startswith(PING)
+        match self._fault:
+            case Fault.DROPS_DATAGRAMS:
+                return is_ping
+            case Fault.ONLY_ECHOES:
+                return is_ping or frame[1:].startswith(sender)
+            case Fault.DROPS_PROBES:
+                return not frame.endswith(_PROBE_PADDING)
+        return self._fault in (Fault.NONE, Fault.REFUSES_OUR_CLIENT)
 
     async def _tell_carried(self, _request: web.Request) -> web.Response:
         return web.json_response(self.carried_bytes)

@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 KEYS = {name: Identity.from_secret(name.encode().ljust(32)) for name in ("owner", "ann")}
 OWNER = KEYS["owner"].peer_id
+CLIENT_FAULTS = [Fault.REFUSES_OUR_CLIENT, Fault.DROPS_PROBES]
 
 
 @dataclass
@@ -85,8 +86,46 @@ def test_tunnels_meet_at_the_only_relay_that_works(homes: Homes, fault: Fault, w
     asyncio.run(main())
 
 
+@pytest.mark.parametrize(
+    ("fault", "is_everywhere"),
+    [
+        (Fault.REFUSES_OUR_CLIENT, False),
+        pytest.param(Fault.REFUSES_OUR_CLIENT, True, marks=pytest.mark.exhaustive),
+        pytest.param(Fault.DROPS_PROBES, True, marks=pytest.mark.exhaustive),
+    ],
+    ids=["one refuses", "all refuse", "all drop probes"],
+)
+def test_relays_that_fail_only_our_client_stay_in_use(
+    homes: Homes, caplog: pytest.LogCaptureFixture, fault: Fault, is_everywhere: bool
+) -> None:
+    caplog.set_level("INFO")
+    failing = homes.relay.urls if is_everywhere else [homes.owners_nearest]
+    for url in failing:
+        homes.relay.set_fault(url, fault)
+
+    async def main() -> None:
+        async with homes.tunnel("owner") as owner, homes.tunnel("ann") as ann:
+            await until(lambda: len(owner.report.client_faults) == len(failing))
+            await until(lambda: owner.home_relay in failing)
+            await dial_until_reached(ann)
+
+    asyncio.run(main())
+    assert "cannot be asked for peers" in caplog.text and "set aside" not in caplog.text
+
+
+def test_an_invalid_peer_id_is_rejected_without_a_search(homes: Homes) -> None:
+    async def main() -> None:
+        async with homes.tunnel("ann") as ann:
+            with pytest.raises(ConnectionError, match="32 bytes"):
+                await ann.dial("invalid")
+
+    asyncio.run(main())
+
+
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("fault", [each for each in Fault if each is not Fault.NONE])
+@pytest.mark.parametrize(
+    "fault", [each for each in Fault if each not in (Fault.NONE, *CLIENT_FAULTS)]
+)
 def test_a_home_relay_that_fails_is_left_and_later_used_again(homes: Homes, fault: Fault) -> None:
     nearest = homes.owners_nearest
 

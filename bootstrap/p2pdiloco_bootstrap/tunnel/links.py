@@ -143,13 +143,14 @@ class Links:
 
     async def _connect(self, key: str, was_absent: bool) -> iroh.Connection:
         """Looks for the peer at all relays at once, and dials it where it may be."""
+        peer = endpoint_id(key)  # This rejects an invalid key, for which a relay would hang up.
         connections: list[iroh.Connection] = []
         failures: list[Exception] = [ConnectionError("there is no relay to meet at")]
 
         async def connect_at(relay: str) -> None:
             try:
                 await self._relays.wait_for_peer(relay, key, was_absent)
-                connections.append(await self._shake_hands(key, relay))
+                connections.append(await self._shake_hands(peer, relay))
             except FAILURES as error:
                 failures.append(error)
                 return
@@ -163,8 +164,8 @@ class Links:
             raise failures[-1]
         return connections[0]
 
-    async def _shake_hands(self, key: str, relay: str) -> iroh.Connection:
-        address = iroh.EndpointAddr(endpoint_id(key), relay, [])
+    async def _shake_hands(self, peer: iroh.EndpointId, relay: str) -> iroh.Connection:
+        address = iroh.EndpointAddr(peer, relay, [])
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 return await self._endpoint.connect(address, TUNNEL_PROTOCOL)

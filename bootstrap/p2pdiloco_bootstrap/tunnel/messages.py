@@ -106,6 +106,8 @@ class Report:
     """The URL of the relay that has accepted us, and at which peers find us."""
     relay_faults: Mapping[str, str] = field(default_factory=dict)
     """Why each relay is set aside, by its URL."""
+    client_faults: Mapping[str, str] = field(default_factory=dict)
+    """Why our own client fails at each relay that works for iroh."""
     is_unreachable: bool = False
     """Whether the home relay works, but the child's endpoint does not answer through it."""
     outer_addresses: Sequence[str] = ()

@@ -6,8 +6,11 @@ The rest is therefore estimated. Each pair has the bytes sent and received, with
 
 from dataclasses import dataclass
 
-LOGIN_BYTES = (1100, 900)
-"""Connecting to a relay, logging in, and leaving."""
+ATTEMPT_BYTES = (300, 0)
+"""Trying to connect to a relay, which is all that is spent while the machine is offline."""
+
+LOGIN_BYTES = (800, 900)
+"""What logging in and leaving add, if the relay answers."""
 
 TLS_BYTES = (1500, 5000)
 """What TLS adds to a connection. Most of it is the server's certificates."""
@@ -17,6 +20,9 @@ FRAME_BYTES = 72
 
 FAILED_HANDSHAKE_BYTES = (10_000, 500)
 """The packets of a QUIC handshake that gets no answer, on one path."""
+
+TRIAL_ENDPOINT_BYTES = (6000, 4000)
+"""An endpoint's part in the trial of a relay: its pings, its logins and a handshake."""
 
 UPKEEP_BYTES_PER_S = (50, 40)
 """For each relay in use, the pings by which iroh times it and keeps its connection alive."""

@@ -6,8 +6,8 @@ relay fill a queue that stops the traffic to all others.
 """
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 import iroh
 
@@ -22,13 +22,16 @@ IDLE_S = 55.0
 class PeerSearch:
     """Sends the probes of all dials over one connection. It works only while `run` is running."""
 
-    def __init__(self, url: str, overhead: Overhead) -> None:
+    def __init__(self, url: str, overhead: Overhead, on_failure: Callable[[str], None]) -> None:
+        """Takes `on_failure`, which is called with the `url` whenever a connection fails."""
         self._url = url
         self._overhead = overhead
+        self._on_failure = on_failure
         self._secret = iroh.SecretKey.generate()
         self._answers: dict[str, asyncio.Event] = {}
         self._unsent: set[str] = set()
         self._has_unsent = asyncio.Event()
+        self._has_echo = asyncio.Event()
 
     @contextmanager
     def listening_for(self, key: str) -> Iterator[asyncio.Event]:
@@ -51,7 +54,7 @@ class PeerSearch:
             try:
                 await self._use_connection()
             except* (RelayError, OSError):
-                pass  # The peers are not found here. It is the checks that judge the relay.
+                self._on_failure(self._url)
 
     async def _use_connection(self) -> None:
         async with (
@@ -60,24 +63,33 @@ class PeerSearch:
             asyncio.TaskGroup() as tasks,
         ):
             login_timeout.reschedule(None)
-            tasks.create_task(self._read_answers(client), name="answers")
+            reading = tasks.create_task(self._read_answers(client), name="answers")
             await self._send_probes(client)
+            while await self._wait_for_probes():
+                await self._send_probes(client)
+            reading.cancel()
 
     async def _send_probes(self, client: RelayClient) -> None:
-        """Raises TimeoutError once the connection is idle, or a lost echo shows that it is dead."""
-        while True:
-            self._has_unsent.clear()
-            async with asyncio.timeout(DIAL_TIMEOUT_S):
-                while self._unsent:
-                    await client.send_probe(self._unsent.pop())
-                with self.listening_for(client.key) as echo:
-                    await client.send_echo()
-                    await echo.wait()
+        """Raises TimeoutError if a lost echo shows that the connection is dead."""
+        self._has_unsent.clear()
+        self._has_echo.clear()
+        async with asyncio.timeout(DIAL_TIMEOUT_S):
+            while self._unsent:
+                await client.send_probe(self._unsent.pop())
+            await client.send_echo()
+            await self._has_echo.wait()
+
+    async def _wait_for_probes(self) -> bool:
+        """Returns whether there is a new probe within `IDLE_S`."""
+        with suppress(TimeoutError):
             async with asyncio.timeout(IDLE_S):
                 await self._has_unsent.wait()
+        return self._has_unsent.is_set()
 
     async def _read_answers(self, client: RelayClient) -> None:
         while True:
             sender = await client.next_sender()
-            if sender in self._answers:
+            if sender == client.key:
+                self._has_echo.set()
+            elif sender in self._answers:
                 self._answers[sender].set()

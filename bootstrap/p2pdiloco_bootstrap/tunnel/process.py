@@ -84,6 +84,7 @@ class TunnelProcess:
         report = messages.Report(
             home_relay=health.home,
             relay_faults=health.faults,
+            client_faults=health.client_faults,
             is_unreachable=health.is_unreachable,
             outer_addresses=list(filter(is_outer, address.direct_addresses())),
             port=self._port,

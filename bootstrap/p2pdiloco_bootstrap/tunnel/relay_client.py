@@ -7,13 +7,20 @@ which any endpoint answers with the versions that it speaks (RFC 9000, section 6
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from http import HTTPStatus
 
 import aiohttp
 import iroh
 
 from p2pdiloco_bootstrap.tunnel import relay_protocol as protocol
-from p2pdiloco_bootstrap.tunnel.overhead import FRAME_BYTES, LOGIN_BYTES, TLS_BYTES, Overhead
+from p2pdiloco_bootstrap.tunnel.overhead import (
+    ATTEMPT_BYTES,
+    FRAME_BYTES,
+    LOGIN_BYTES,
+    TLS_BYTES,
+    Overhead,
+)
 
 CLOSE_TIMEOUT_S = 1.0
 
@@ -91,12 +98,11 @@ async def relay_client(
 
     The `secret` must not be the endpoint's, since a relay serves one connection for each key.
     """
-    overhead.add(LOGIN_BYTES)
-    if url.startswith("https:"):
-        overhead.add(TLS_BYTES)
+    overhead.add(ATTEMPT_BYTES)
+    count_login = partial(_count_login, overhead)
     try:
         async with (
-            aiohttp.ClientSession(middlewares=[_require_upgrade]) as session,
+            aiohttp.ClientSession(middlewares=[_require_upgrade, count_login]) as session,
             session.ws_connect(
                 f"{url.removesuffix('/')}/relay",
                 protocols=[protocol.PROTOCOL],
@@ -115,6 +121,16 @@ async def relay_client(
         raise RelayError("the name is not found") from error
     except (aiohttp.ClientError, OSError) as error:
         raise RelayError("connections fail") from error
+
+
+async def _count_login(
+    overhead: Overhead, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    response = await handler(request)
+    overhead.add(LOGIN_BYTES)
+    if request.is_ssl():
+        overhead.add(TLS_BYTES)
+    return response
 
 
 async def _require_upgrade(

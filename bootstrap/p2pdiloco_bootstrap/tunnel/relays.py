@@ -6,7 +6,7 @@ run's meeting points do, so it can be neither checked nor searched.
 
 import asyncio
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import iroh
@@ -15,14 +15,12 @@ from p2pdiloco_bootstrap.tunnel.binding import relay_config
 from p2pdiloco_bootstrap.tunnel.messages import DIAL_TIMEOUT_S
 from p2pdiloco_bootstrap.tunnel.overhead import UPKEEP_BYTES_PER_S, Overhead
 from p2pdiloco_bootstrap.tunnel.peer_search import PeerSearch
-from p2pdiloco_bootstrap.tunnel.relay_client import KeyDeniedError, RelayError, relay_client
+from p2pdiloco_bootstrap.tunnel.relay_checks import check_relay, works_for_iroh
+from p2pdiloco_bootstrap.tunnel.relay_client import KeyDeniedError, RelayError
 from p2pdiloco_bootstrap.tunnel.relay_health import RelayHealth
 
 POLL_S = 0.5
 """How often iroh is asked for its home relay."""
-
-CHECK_TIMEOUT_S = 7.0
-"""The time limit of a check, which takes up to seven round trips."""
 
 PROBE_AGAIN_S = 1.0
 """The first pause between the probes of a dial, for a peer that is just starting. It doubles."""
@@ -44,18 +42,18 @@ class Relays:
         self._overhead = overhead
         self._tasks = tasks
         self._secret = iroh.SecretKey.generate()
-        self._meeting_points: Collection[str] = ()
         self._denying: set[str] = set()
+        self._checking: set[str] = set()
         self._in_use: set[str] = set()
         self._searches: dict[str, PeerSearch] = {}
+        """The search at each relay that is not a meeting point."""
         self._is_configured = asyncio.Event()
 
     def configure(self, named: Sequence[str], meeting_points: Sequence[str]) -> None:
         self.urls = (*named, *meeting_points)
-        self._meeting_points = meeting_points
         self.health.set_relays(self.urls)
         for url in set(named) - self._searches.keys():
-            self._searches[url] = PeerSearch(url, self._overhead)
+            self._searches[url] = PeerSearch(url, self._overhead, self.health.note_failed_search)
             self._tasks.create_task(self._searches[url].run(), name="search")
         self._is_configured.set()
 
@@ -63,8 +61,9 @@ class Relays:
         await self._is_configured.wait()
         while True:
             await self._use(self.health.usable())
-            for url in self.health.take_due(time.monotonic()):
-                self._tasks.create_task(self._check(url), name="relay check")
+            for url in sorted(set(self.health.due(time.monotonic())) - self._checking):
+                self._checking.add(url)
+                self._tasks.create_task(self._judge(url), name="relay check")
             is_connected = await self._wait_until_connected()
             self.health.note_home(self._endpoint.addr().relay_url(), is_connected, time.monotonic())
             if is_connected:
@@ -77,23 +76,27 @@ class Relays:
         A peer that `was_absent` gets a single probe. A relay that is set aside is asked too, since
         the peer may have seen its recovery first.
         """
-        if not self._can_search(url):
+        if self._dials_without_search(url):
             return
         search = self._searches[url]
         pause_s = DIAL_TIMEOUT_S if was_absent else PROBE_AGAIN_S
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             with search.listening_for(key) as answer:
-                while self._can_search(url) and not answer.is_set():
+                while not (answer.is_set() or self._dials_without_search(url)):
                     search.probe(key)
                     with suppress(TimeoutError):
                         async with asyncio.timeout(pause_s):
                             await answer.wait()
                     pause_s *= 2
 
-    def _can_search(self, url: str) -> bool:
-        is_private = url not in self._searches or url in self._denying
-        does_only_iroh_connect = self.health.do_all_fail and self.health.home is not None
-        return not (is_private or does_only_iroh_connect)
+    def _dials_without_search(self, url: str) -> bool:
+        """Whether our client cannot ask for peers at a relay that may well work for iroh."""
+        return (
+            url not in self._searches
+            or url in self.health.client_faults
+            or (url in self._denying and url in self._in_use)
+            or (self.health.do_all_fail and self.health.home is not None)
+        )
 
     async def _use(self, urls: set[str]) -> None:
         for url in urls - self._in_use:
@@ -111,40 +114,27 @@ class Relays:
             return False
         return True
 
+    async def _judge(self, url: str) -> None:
+        await self._check(url)
+        if self.health.needs_trial(url, time.monotonic()):
+            # Only our own endpoint can try a private relay, so it gets that relay back.
+            is_private = url not in self._searches or url in self._denying
+            has_passed = is_private or await works_for_iroh(url, self._overhead)
+            self.health.note_trial(url, has_passed, time.monotonic())
+        self._checking.remove(url)
+
     async def _check(self, url: str) -> None:
         own_key = self._endpoint.id().to_bytes().hex()
         keys = [own_key] if url == self.health.home else []
         silent: set[str] = set()
+        fault = None
         try:
-            if url not in self._meeting_points:
+            if url in self._searches:
                 silent = await check_relay(url, keys, self._secret, self._overhead)
             self._denying.discard(url)
         except KeyDeniedError:
             self._denying.add(url)
         except RelayError as error:
-            self.health.note_failed(url, str(error), time.monotonic())
-            return
-        self.health.note_passed(url, time.monotonic(), is_endpoint_silent=bool(silent))
-
-
-async def check_relay(
-    url: str, keys: Collection[str], secret: iroh.SecretKey, overhead: Overhead
-) -> set[str]:
-    """Raises RelayError unless the relay takes a new connection, and passes a datagram on.
-
-    Returns those of `keys` that do not answer there.
-    """
-    client_key = secret.public().to_bytes().hex()
-    silent = {client_key, *keys}
-    fault = f"no answer within {CHECK_TIMEOUT_S:.0f} s"
-    with suppress(TimeoutError):
-        async with asyncio.timeout(CHECK_TIMEOUT_S), relay_client(url, secret, overhead) as client:
-            fault = "nothing is passed on"
-            await client.send_echo()
-            for key in keys:
-                await client.send_probe(key)
-            while silent:
-                silent.discard(await client.next_sender())
-    if client_key in silent:
-        raise RelayError(fault)
-    return silent
+            self._denying.discard(url)
+            fault = str(error)
+        self.health.note_check(url, fault, time.monotonic(), is_endpoint_silent=bool(silent))

@@ -23,6 +23,8 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from urllib.parse import urlsplit
 
+from yarl import URL
+
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, public_key_of
 from p2pdiloco_bootstrap.membership.relay_urls import server_of
@@ -50,8 +52,11 @@ RESTART_S = (0.5, 30.0)
 HEALTHY_S = 60.0
 """If a child has run for this long, the pause before a restart is reset."""
 
-RELAY_PATIENCE_S = 10.0
-"""A relay's silence becomes a problem after this long. It usually accepts us within 2 s."""
+RELAY_PATIENCE_S = 25.0
+"""The relays' silence becomes a problem after this long, or once all are set aside.
+
+A relay usually accepts us within 2 s, but getting past several that hang takes about 20.
+"""
 
 DIAL_LIMIT_S = 40.0
 """The time limit of a dial if the child hangs. A working child ends each dial sooner."""
@@ -162,7 +167,10 @@ class Tunnel:
         """Why the tunnel cannot make new links. It is None while a relay may still answer."""
         if self._failure:
             return self._failure
-        if self.home_relay or not self.urls or _now() < self._online_at + RELAY_PATIENCE_S:
+        if self.home_relay or not self.urls:
+            return None
+        do_all_fail = self.relay_faults.keys() >= set(self.urls)
+        if not do_all_fail and _now() < self._online_at + RELAY_PATIENCE_S:
             return None
         return f"no relay answers ({', '.join(map(server_of, self.urls))})"
 
@@ -346,7 +354,7 @@ class Tunnel:
                 self._start.listen_port,
                 report.port,
             )
-        self._tell_of_relays(report.relay_faults)
+        self._tell_of_relays(report)
         self._renewal.note_report(report, bool(self.urls or self._own_relays.urls), _now())
         for link in report.links:
             self._absent.note_link(link.key)
@@ -371,13 +379,20 @@ class Tunnel:
             dial.set_result(messages.Dialed(key=key, failure="the tunnel's process has ended"))
         self._dials.clear()
 
-    def _tell_of_relays(self, faults: Mapping[str, str]) -> None:
+    def _tell_of_relays(self, report: Report) -> None:
         """Logs the relays that have failed or recovered since the last report."""
         before = self.report.relay_faults
+        faults = report.relay_faults
         for url in sorted(faults.keys() - before.keys()):
             log.info("the relay %s is set aside: %s", server_of(url), faults[url])
         for url in sorted(before.keys() - faults.keys()):
             log.info("the relay %s is no longer set aside", server_of(url))
+        for url in sorted(report.client_faults.keys() - self.report.client_faults.keys()):
+            log.info(
+                "the relay %s works, but cannot be asked for peers (%s), so dials send more",
+                server_of(url),
+                report.client_faults[url],
+            )
 
     def _tell_of_problem(self) -> None:
         """Logs a new problem once, and logs when the tunnel works again."""
@@ -397,7 +412,7 @@ class Tunnel:
         named_mirrors = filter(None, map(_mirror_named_by, self.urls))
         mirrors = [*own.mirrors, *named_mirrors]
         settings = messages.Configure(
-            relays=list(map(_without_mirror, self.urls)),
+            relays=list(map(_as_in_iroh, self.urls)),
             meeting_points=list(own.urls.values()),
             mirrors=[(_key_of(each.peer), each.host, str(each.port)) for each in mirrors],
             outer_hosts=own.outer_hosts,
@@ -430,7 +445,7 @@ class Tunnel:
 
     def _name_of(self, reported_url: str) -> str:
         """Returns our name for a relay. A link that has no path yet is assumed to use the first."""
-        names = {_without_mirror(url): url for url in self.urls}
+        names = {_as_in_iroh(url): url for url in self.urls}
         names |= {url: peer for peer, url in self._own_relays.urls.items()}
         return names.get(reported_url) or next(iter(names.values()), "a former relay")
 
@@ -485,8 +500,9 @@ def _mirror_named_by(url: str) -> Mirror | None:
     return None
 
 
-def _without_mirror(url: str) -> str:
-    return url.partition("#")[0]
+def _as_in_iroh(url: str) -> str:
+    """Returns a relay's URL as iroh reports it, without a mirror or a default port."""
+    return str(URL(url).with_fragment(None))
 
 
 @lru_cache(KEYS_CACHED)

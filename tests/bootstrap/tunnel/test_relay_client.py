@@ -1,6 +1,7 @@
 """A check says why a relay fails. No endpoint is bound here: it would ask the router."""
 
 import asyncio
+import socket
 import ssl
 from datetime import datetime
 from pathlib import Path
@@ -15,11 +16,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.tunnel import relay_protocol as protocol
-from p2pdiloco_bootstrap.tunnel.overhead import Overhead
+from p2pdiloco_bootstrap.tunnel.overhead import ATTEMPT_BYTES, Overhead
 from p2pdiloco_bootstrap.tunnel.relay_server import RelayServer
 
 iroh: Any = pytest.importorskip("iroh")
-relays: Any = pytest.importorskip("p2pdiloco_bootstrap.tunnel.relays")
+checks: Any = pytest.importorskip("p2pdiloco_bootstrap.tunnel.relay_checks")
+client: Any = pytest.importorskip("p2pdiloco_bootstrap.tunnel.relay_client")
+searches: Any = pytest.importorskip("p2pdiloco_bootstrap.tunnel.peer_search")
 
 
 def check(app: web.Application, tls: ssl.SSLContext | None = None) -> None:
@@ -28,7 +31,7 @@ def check(app: web.Application, tls: ssl.SSLContext | None = None) -> None:
         await server.start_server(ssl=tls)
         try:
             url = str(server.make_url("/"))
-            await relays.check_relay(url, (), iroh.SecretKey.generate(), Overhead())
+            await checks.check_relay(url, (), iroh.SecretKey.generate(), Overhead())
         finally:
             await server.close()
 
@@ -43,7 +46,7 @@ def serving(handler: Handler) -> web.Application:
 
 def test_a_working_relay_passes_and_one_that_hangs_up_fails() -> None:
     check(RelayServer(lambda _peer: True).application())
-    with pytest.raises(relays.RelayError, match="closed early"):
+    with pytest.raises(client.RelayError, match="closed early"):
         check(RelayServer(lambda _peer: False).application())
 
 
@@ -54,20 +57,20 @@ def test_a_refusal_is_explained_and_a_redirect_is_not_followed(status: int, word
     async def refuse(_request: web.Request) -> web.Response:
         return web.Response(status=status, headers={"Location": "/elsewhere"})
 
-    with pytest.raises(relays.RelayError, match=words):
+    with pytest.raises(client.RelayError, match=words):
         check(serving(refuse))
 
 
 def test_a_relay_for_listed_keys_is_told_from_a_broken_one() -> None:
     async def deny(request: web.Request) -> web.StreamResponse:
-        socket = web.WebSocketResponse(protocols=[protocol.PROTOCOL])
-        await socket.prepare(request)
-        await socket.send_bytes(protocol.CHALLENGE + bytes(16))
-        await socket.receive()
-        await socket.send_bytes(protocol.DENIAL)
-        return socket
+        stream = web.WebSocketResponse(protocols=[protocol.PROTOCOL])
+        await stream.prepare(request)
+        await stream.send_bytes(protocol.CHALLENGE + bytes(16))
+        await stream.receive()
+        await stream.send_bytes(protocol.DENIAL)
+        return stream
 
-    with pytest.raises(relays.KeyDeniedError):
+    with pytest.raises(client.KeyDeniedError):
         check(serving(deny))
 
 
@@ -81,5 +84,23 @@ def test_a_certificate_of_an_unknown_authority_is_named(tmp_path: Path) -> None:
     (tmp_path / "relay.pem").write_bytes(certificate + secret)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "relay.pem")
-    with pytest.raises(relays.RelayError, match=r"certificate is not trusted.*inspect TLS"):
+    with pytest.raises(client.RelayError, match=r"certificate is not trusted.*inspect TLS"):
         check(RelayServer(lambda _peer: True).application(), tls)
+
+
+def test_a_search_that_cannot_connect_says_so_and_counts_no_login() -> None:
+    overhead = Overhead()
+
+    async def main(url: str) -> None:
+        failures = asyncio.Queue[str]()
+        search = searches.PeerSearch(url, overhead, failures.put_nowait)
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(search.run())
+            search.probe(bytes(32).hex())
+            assert await failures.get() == url
+            running.cancel()
+
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        asyncio.run(main(f"https://127.0.0.1:{closed.getsockname()[1]}/"))
+    assert overhead == Overhead(*ATTEMPT_BYTES)
