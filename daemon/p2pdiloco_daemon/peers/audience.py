@@ -19,7 +19,7 @@ MAPPING_S = 11.0
 """The longest wait for a port mapping. p2pd looks for a router with UPnP or NAT-PMP for 10 s."""
 RELAY_S = 40.0
 """The longest wait for a relay, which restarts its network process when it is claimed, and must
-then be dialed again."""
+then be dialed again. It also lets a tunnel get past relays that fail."""
 QUIET_S = 4.0
 """A tunnel usually reaches its relay within this time, so only a longer wait is mentioned."""
 POLL_S = 0.5
@@ -130,17 +130,19 @@ async def wait_for_audience(
     accepted the host's tunnel, or the router has mapped its port. `say` tells the user of the wait.
     """
     tunnel = host.tunnel if host.tunnel and host.tunnel.urls and not direct_only else None
+    now = asyncio.get_running_loop().time
+    started = now()
 
     def is_settled(audience: Audience) -> bool:
         if tunnel and not (tunnel.home_relay or tunnel.problem):
             return False
         if relays:
             return set(relays) <= set(multiaddrs.relays_in(audience.addresses))
-        return audience.is_open or audience.is_local or not host.may_use_upnp
+        may_get_port = host.may_use_upnp and now() < started + MAPPING_S
+        return audience.is_open or audience.is_local or not may_get_port
 
-    now = asyncio.get_running_loop().time
-    patience_s = RELAY_S if relays else MAPPING_S
-    deadline = now() + patience_s
+    patience_s = RELAY_S if relays or tunnel else MAPPING_S
+    deadline = started + patience_s
     tell_at: float | None = now() + (QUIET_S if tunnel else 0.0)
     audience = await present_audience(host, direct_only)
     while not is_settled(audience) and now() < deadline:

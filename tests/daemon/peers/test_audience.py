@@ -1,11 +1,15 @@
 """The owner is told who can use an invite, and when it is outdated."""
 
+import asyncio
 from ipaddress import ip_address
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.libp2p.interfaces import Interface
-from p2pdiloco_daemon.peers.audience import Audience, audience_of
+from p2pdiloco_daemon.peers.audience import MAPPING_S, Audience, audience_of, wait_for_audience
 
 LAN, VPN = "/ip4/192.168.1.2/tcp/8600", "/ip4/100.101.2.3/tcp/8600"
 PUBLIC, MOVED = "/ip4/44.128.1.2/tcp/8600", "/ip4/44.128.2.2/tcp/8600"
@@ -53,3 +57,30 @@ def test_an_invite_is_outdated_when_it_would_fail_somebody(
     earlier: tuple[str, ...], now: tuple[str, ...], is_outdated: bool
 ) -> None:
     assert audience(*now).outdates(audience(*earlier)) == is_outdated
+
+
+@pytest.mark.parametrize(
+    ("outcome", "after_s", "waited_s"),
+    [("home_relay", 2, 2), ("home_relay", 20, 20), ("problem", 7, MAPPING_S)],
+)
+def test_the_invite_waits_while_the_tunnel_gets_past_failing_relays(
+    outcome: str, after_s: float, waited_s: float
+) -> None:
+    async def addresses() -> list[str]:
+        return [f"{LAN}/p2p/me"]
+
+    url = "https://relay.example/"
+    tunnel = SimpleNamespace(urls=[url], home_relay=None, problem=None)
+    host: Any = SimpleNamespace(
+        tunnel=tunnel, entry_addresses=addresses, is_dialable=None, may_use_upnp=True
+    )
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        loop.call_later(after_s, setattr, tunnel, outcome, url)
+        found = await wait_for_audience(host, lambda _words: None)
+        assert found.is_open == (outcome == "home_relay")
+        assert loop.time() - started == pytest.approx(waited_s, abs=1)
+
+    run_virtual(main())
