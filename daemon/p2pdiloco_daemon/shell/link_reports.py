@@ -8,12 +8,14 @@ import logging
 from collections.abc import Iterable
 from math import inf
 
-from p2pdiloco.bandwidth.relay_share import Share, free_relay_share, tightest_share
-from p2pdiloco.bandwidth.uplink import SLOW_LINK, Uplink
+from p2pdiloco.bandwidth.relay_share import Share
+from p2pdiloco.bandwidth.uplink import Uplink
+from p2pdiloco.bandwidth.usable_uplink import UsableUplink
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.events import UplinkMeasured
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState
+from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.relay_urls import default_relays, is_url
 from p2pdiloco_daemon.peers.capacity import measure_capacity
@@ -25,9 +27,6 @@ USAGE_PERIOD_S = 2.0
 """The interval between two reports to the core."""
 DISTANCES_PERIOD_S = 1.0
 """A host lists its connections this often."""
-PROBED_SLOWER_MAX = 64
-"""A peer on a slow link is not probed if our uplink is more than this many times faster. The probe
-would measure that peer's queue instead of our uplink."""
 OBSERVER_WAIT_S = 10.0
 """A bootstrap peer lets the owner's node measure a new link first, or each would find half."""
 
@@ -37,81 +36,86 @@ logger = logging.getLogger(__name__)
 async def report_uplink_capacity(
     shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
 ) -> None:
-    """Keeps the core's uplink rate at the measured capacity, or at this node's share of a relay if
-    that is lower.
-
-    This task runs in adaptive runs. An observer does not pace its uploads by the result, because a
-    probe may show only the limit of one joining peer.
-    """
-    state = shell.node.state
-    now = asyncio.get_running_loop().time
-    is_observer = state.config.is_observer
-    uplink = Uplink(distances=traffic.uplink.distances) if is_observer else traffic.uplink
-    uplink.allow(traffic.uplink.allowed)
-    measured_mb_s = 0.0
-    share_mb_s = inf
-    behind_limiting_relay: set[str] = set()
-
-    def members() -> list[str]:
-        """Lists the recently heard members, except those that are too slow to probe."""
-        useful_mb_s = min(SLOW_LINK / 1e6, state.uplink_mb_s / PROBED_SLOWER_MAX)
-        heard = state.membership.recent_heartbeats(now())
-        return [member.peer for member, _ in heard if not 0 < member.uplink_mb_s < useful_mb_s]
-
-    def probed() -> list[str]:
-        """Lists the peers to probe.
-
-        No probe is sent through a free relay. Once there is a measurement, none is sent through the
-        limiting relay either, which it would only fill.
-        """
-        allowed = filter(network.may_send_bulk, members())
-        return [peer for peer in allowed if peer not in behind_limiting_relay or not measured_mb_s]
-
-    def announce(mb_s: float) -> None:
-        """Takes a measurement, and gives the core the lower of it and the relay's share."""
-        nonlocal measured_mb_s
-        measured_mb_s = mb_s
-        _report_rate(shell, share_mb_s if share_mb_s < (mb_s or inf) else mb_s)
-
-    def num_served() -> int:
-        """Counts the peers that use this node as their relay."""
-        load = network.host.relay_loads.get(state.me) if network.host else None
-        return len(load.users) if load else 0
-
+    """Keeps the core's uplink rate at that of a `UsableUplink`. This task runs in adaptive runs."""
+    reporter = _CapacityReporter(shell, traffic, network)
     async with asyncio.TaskGroup() as tasks:
-        direct = network.direct_peers
-        wait_s = OBSERVER_WAIT_S if is_observer else 0.0
-        probing = measure_capacity(exchange, uplink, probed, direct, announce, num_served, wait_s)
-        tasks.create_task(probing, name="probes")
-        tasks.create_task(_follow_distances(state, uplink, network), name="distances")
+        tasks.create_task(reporter.probe(exchange), name="probes")
+        tasks.create_task(reporter.follow_distances(), name="distances")
+        await reporter.follow_relays()
+
+
+class _CapacityReporter:
+    """Feeds probes and routes to a `UsableUplink`, and passes on what that decides."""
+
+    def __init__(self, shell: NodeShell, traffic: Traffic, network: Network) -> None:
+        self._shell = shell
+        self._state = shell.node.state
+        self._traffic = traffic
+        self._network = network
+        self._usable = UsableUplink(self._state.me)
+        self._uplink = traffic.uplink
+        if self._state.config.is_observer:
+            # Its uploads are not paced by probes, which may show only the limit of one newcomer.
+            self._uplink = Uplink(
+                allowed=traffic.uplink.allowed, distances=traffic.uplink.distances
+            )
+
+    async def probe(self, exchange: Exchange) -> None:
+        await measure_capacity(
+            exchange,
+            self._uplink,
+            self._probed,
+            self._network.direct_peers,
+            self._take_measurement,
+            self._num_served,
+            first_wait_s=OBSERVER_WAIT_S if self._state.config.is_observer else 0.0,
+        )
+
+    async def follow_distances(self) -> None:
+        while True:
+            _update_distances(self._state, self._uplink, self._network)
+            await asyncio.sleep(DISTANCES_PERIOD_S)
+
+    async def follow_relays(self) -> None:
         while True:
             await asyncio.sleep(USAGE_PERIOD_S)
-            uplink.allow(traffic.uplink.allowed)  # An observer's own `Uplink` follows the cap too.
-            host = network.host
-            if not host:
-                continue
-            host.uplink = 1e6 * measured_mb_s
-            routes = await network.routes() if host.relay_loads or host.tunnel else {}
-            routes = {peer: routes[peer] for peer in members() if peer in routes}
-            loads = host.relay_loads
-            observers = _separate_observers(state, loads)
-            at_own_relays = tightest_share(state.me, host.uplink, loads, routes, observers)
-            free_relays = default_relays() if host.tunnel else ()
-            at_free_relays = free_relay_share(host.uplink, routes, free_relays)
-            share = min(filter(None, (at_own_relays, at_free_relays)), default=None)
-            share_mb_s = share.rate / 1e6 if share else inf
-            behind_limiting_relay = {
-                peer for peer in routes if share and share.relay in routes[peer]
-            }
-            uplink.keep_within(1e6 * share_mb_s)
-            announce(measured_mb_s)
-            _tell_of_limit(traffic, share, state.me)
+            self._uplink.allow(self._traffic.uplink.allowed)  # An observer's follows the cap too.
+            if self._network.host:
+                await self._update_share(self._network.host)
 
+    async def _update_share(self, host: Host) -> None:
+        host.uplink = 1e6 * self._usable.measured_mb_s
+        routes = await self._network.routes() if host.relay_loads or host.tunnel else {}
+        self._usable.take_routes(
+            {peer: routes[peer] for peer in self._members() if peer in routes},
+            host.relay_loads,
+            observers=_separate_observers(self._state, host.relay_loads),
+            free_relays=default_relays() if host.tunnel else (),
+        )
+        share = self._usable.share
+        self._uplink.keep_within(share.rate if share else inf)
+        _report_rate(self._shell, self._usable.mb_s)
+        _tell_of_limit(self._traffic, share, self._state.me)
 
-async def _follow_distances(state: CoreState, uplink: Uplink, network: Network) -> None:
-    while True:
-        _update_distances(state, uplink, network)
-        await asyncio.sleep(DISTANCES_PERIOD_S)
+    def _take_measurement(self, mb_s: float) -> None:
+        self._usable.measured_mb_s = mb_s
+        _report_rate(self._shell, self._usable.mb_s)
+
+    def _members(self) -> list[str]:
+        """Lists the recently heard members, except those that are too slow to probe."""
+        heard = self._state.membership.recent_heartbeats(asyncio.get_running_loop().time())
+        return [each.peer for each, _ in heard if not self._usable.is_too_slow(each.uplink_mb_s)]
+
+    def _probed(self) -> list[str]:
+        """Lists the peers to probe. No probe is sent through a free relay."""
+        allowed = filter(self._network.may_send_bulk, self._members())
+        return list(filter(self._usable.may_probe, allowed))
+
+    def _num_served(self) -> int:
+        """Counts the peers that use this node as their relay."""
+        host = self._network.host
+        load = host.relay_loads.get(self._state.me) if host else None
+        return len(load.users) if load else 0
 
 
 def _update_distances(state: CoreState, uplink: Uplink, network: Network) -> None:
