@@ -264,17 +264,21 @@ class CapacityMeter:
         others = [other for other in shuffled if other in direct and other != peer]
         return Probe(peer, receivers=[peer, *others][:width])
 
+    def discard(self, probe: Probe, now: float) -> None:
+        """Charges a probe whose link has changed meanwhile, and drops its measurement."""
+        self._charge(probe, now)
+        self._probes.clear()
+
     def finish(self, probe: Probe, now: float) -> None:
         """Records a finished probe, charges it to the budget, and may end the measurement.
 
         The measurement ends once its best probe confirms the estimate or shows `CAPACITY_MAX`, or
         after `PROBES_MAX` probes.
         """
+        self._charge(probe, now)
         self._probes.append(probe)
-        self._probed_at = now
         best = max(self._probes, key=lambda each: each.rate or 0.0)
         rate = best.rate or 0.0
-        self._paid_at = max(self._paid_at, now) + self._cost_s(probe)
         if not self.estimate:
             self.latest = rate
         if self._confirms(rate) or rate == CAPACITY_MAX or len(self._probes) == PROBES_MAX:
@@ -305,6 +309,10 @@ class CapacityMeter:
             self._pause_s = min(PAUSE_GROWTH * self._pause_s, longest_s)
         self.latest = self.estimate
         self._alarm_pause_s = min(self._alarm_pause_s, self._pause_s / 2)
+
+    def _charge(self, probe: Probe, now: float) -> None:
+        self._probed_at = now
+        self._paid_at = max(self._paid_at, now) + self._cost_s(probe)
 
     def _cost_s(self, probe: Probe) -> float:
         """Returns the time in which the budget pays for the probe."""

@@ -46,21 +46,22 @@ async def measure_capacity(
     0. The next probe then waits for `first_wait_s`.
     """
     meters = {distance: CapacityMeter(random.Random()) for distance in Distance}
-    announced = 0.0
+    last_estimate = 0.0
 
     def announce_within_cap(estimate: float) -> None:
-        nonlocal announced
-        announced = min(filter(None, (estimate, uplink.allowed)), default=0.0)
-        announce(announced / 1e6)
+        nonlocal last_estimate
+        last_estimate = estimate
+        announce(min(filter(None, (estimate, uplink.allowed)), default=0.0) / 1e6)
 
     def width() -> int:
         return max(1, min(WIDTH_MAX, num_served()))
 
     distance = uplink.distances.farthest
+    allowed: float | None = None
     while True:
-        allowed = uplink.allowed
-        if allowed:
-            announce_within_cap(announced)
+        if uplink.allowed != allowed:
+            allowed = uplink.allowed
+            announce_within_cap(last_estimate)
         meter = meters[distance]
         await _measure(meter, exchange, uplink, members, direct_peers, announce_within_cap, width)
         has_moved = uplink.distances.farthest is not distance
@@ -115,6 +116,7 @@ async def _measure(
         with uplink.probing():
             await _run(probe, exchange)
         if not is_same_link():
+            meter.discard(probe, now())
             return
         meter.finish(probe, now())
         is_confirmed = probe.rate is not None and not meter.is_in_doubt

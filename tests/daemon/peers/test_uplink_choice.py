@@ -9,6 +9,7 @@ import aiohttp
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco.bandwidth.capacity import BUDGET_PER_S, CREDIT_S
 from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_daemon.peers.capacity import measure_capacity
@@ -105,6 +106,34 @@ def test_a_friend_that_comes_and_goes_costs_no_more_probes_than_one_that_stays()
                 await asyncio.sleep(10)
                 assert links.announced[-1] == pytest.approx(MB_S["friend"])
             assert links.probed["friend"] <= 1.2 * steady.probed["friend"]
+
+    run_virtual(main())
+
+
+def test_a_friend_that_vanishes_during_each_probe_cannot_exceed_the_budget() -> None:
+    async def main() -> None:
+        async with measured("boot") as links:
+            for _ in range(1000):
+                links.connect("boot", "friend")
+                before = links.probed["friend"]
+                for _ in range(20):
+                    await asyncio.sleep(0.1)
+                    if links.probed["friend"] > before:
+                        break
+                links.connect("boot")
+                await asyncio.sleep(2)
+            assert 0 < links.probed["friend"] < BUDGET_PER_S * (CREDIT_S + 2 * 3600)
+
+    run_virtual(main())
+
+
+def test_a_node_that_can_probe_nobody_follows_each_change_of_its_cap() -> None:
+    async def main() -> None:
+        async with measured() as links:
+            for allowed in (1e5, 1e6, 2e5, None):
+                links.uplink.allow(allowed)
+                await asyncio.sleep(2)
+            assert links.announced == [0.1, 1.0, 0.2, 0.0]
 
     run_virtual(main())
 
