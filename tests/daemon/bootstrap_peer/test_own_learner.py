@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
+from polling import until
 
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
@@ -85,12 +86,6 @@ class Machine:
             wanted = Presence.READY if is_up else Presence.EXPECTED
             await until(lambda: lender.callers and self.own.presence is wanted)
             yield lender
-
-
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(30):
-        while not holds():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 Scene = Callable[[Machine], Awaitable[None]]

@@ -1,10 +1,10 @@
 """The bootstrap peer and the owner's node find each other, and neither depends on the other."""
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from polling import until
 
 from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
@@ -12,12 +12,6 @@ from p2pdiloco_daemon.node import sibling
 from p2pdiloco_daemon.node.sibling import SiblingLink
 from p2pdiloco_daemon.storage.node_directory import SIBLING_SOCKET
 from p2pdiloco_daemon.system.waiting import in_background
-
-
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not holds():  # noqa: ASYNC110
-            await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("shares_cap", [False, True])
@@ -48,6 +42,8 @@ def test_a_sibling_that_stops_leaves_the_whole_cap(
 ) -> None:
     monkeypatch.setattr(sibling, "SILENT_S", 0.01)
     throttle = Throttle()
+    settings: list[bool] = []
+    monkeypatch.setattr(throttle, "set_shared", settings.append)
 
     async def main() -> None:
         async with SiblingLink(tmp_path, "node", throttle, shares_cap=True).listening():
@@ -55,9 +51,9 @@ def test_a_sibling_that_stops_leaves_the_whole_cap(
             for _ in range(2):
                 _, writer = await asyncio.open_unix_connection(path)
                 for words in (b"peer\n0.0\n", b"0.0\n"):  # It is suspended after each.
+                    settings.clear()
                     writer.write(words)
-                    await until(lambda: throttle._is_shared)
-                    await until(lambda: not throttle._is_shared)
+                    await until(lambda: True in settings and not settings[-1])
                 writer.write(last_words)
                 writer.transport.abort()
                 await until(lambda: throttle.sibling is None)
