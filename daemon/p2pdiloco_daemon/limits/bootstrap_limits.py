@@ -25,9 +25,8 @@ from p2pdiloco_daemon.storage.directories import is_owners, limits_directory
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.ownership import claim_directory
+from p2pdiloco_daemon.system.processes.child_command import LEAVE_S
 
-LEAVE_S = 10.0
-"""The time that the node of a killed `train` needs to exit."""
 POLL_S = 0.1
 
 
@@ -48,10 +47,9 @@ def prepare_limits(peer_directory: Path, run_id: str, given: Mapping[str, str]) 
     """Stores the limits that `bootstrap` or `train` was given, before any peer starts."""
     directory = limits_directory(peer_directory, run_id)
     with disk_access(directory):
-        claim_directory(
-            directory
-        )  # The node would take the peer's traffic count for a user's file.
-    if directory != peer_directory and (peer_directory / CONTROL_FILE).exists():
+        # Otherwise the node would take the peer's traffic count for a user's file.
+        claim_directory(directory)
+    if directory != peer_directory:
         _move_limits(peer_directory, directory)
     _store_changes(directory, given)
 
@@ -61,16 +59,18 @@ def _move_limits(peer_directory: Path, node_directory: Path) -> None:
     state = load_kept(peer_directory)
     texts = state.record.limits.texts()
     _store_changes(node_directory, {name: text for name, text in texts.items() if text})
-    save_usage(node_directory, state.bootstrap_usage, BOOTSTRAP_TRAFFIC_FILE)
+    if state.bootstrap_usage:
+        save_usage(node_directory, state.bootstrap_usage, BOOTSTRAP_TRAFFIC_FILE)
     with disk_access(peer_directory):
-        (peer_directory / CONTROL_FILE).unlink()
+        for name in (CONTROL_FILE, BOOTSTRAP_TRAFFIC_FILE):
+            (peer_directory / name).unlink(missing_ok=True)
 
 
 def _store_changes(directory: Path, texts: Mapping[str, str]) -> None:
     limits = load_record(directory).limits
     if limits.changed(texts, this_machine()) == limits:
         return
-    deadline = time.monotonic() + LEAVE_S
+    deadline = time.monotonic() + LEAVE_S  # The node of a killed `train` may still be leaving.
     while is_owners(directory) and is_in_use(directory):
         if time.monotonic() > deadline:
             raise UserError(

@@ -42,6 +42,7 @@ from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.directories import is_owners
+from p2pdiloco_daemon.storage.write_budget import own_budget
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 POLL_S = 1.0
@@ -143,6 +144,11 @@ class Controller:
     @property
     def upload_bytes_per_s(self) -> float | None:
         return self.limits.upload_bytes_per_s
+
+    @property
+    def write_bytes_per_day(self) -> int:
+        """This node's part of the write budget."""
+        return own_budget(self.limits.write_bytes_per_day, self.is_shared)
 
     def shown(self, status: Status, is_unconfirmed: bool = False) -> Status:
         """Returns the status with the limits added. A pause or a restart replaces its diagnosis.

@@ -63,7 +63,6 @@ from p2pdiloco_daemon.shell.pressure import measure_machine
 from p2pdiloco_daemon.status.progress_line import losses_of, send_losses, show_progress
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.write_budget import own_budget
 from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
@@ -195,7 +194,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
         unmap_whole_vectors()
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory = context.node_dir.directory
-        writes = own_budget(control.limits.write_bytes_per_day, control.is_shared)
+        writes = control.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
         provisioning = _provision(context, signed.spec, storage, workload)
         provisioner = await _until_stopped(provisioning, context.stop)

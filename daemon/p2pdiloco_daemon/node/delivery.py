@@ -57,7 +57,7 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
     async with AsyncExitStack() as stack:
         worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory = context.node_dir.directory
-        writes = context.control.limits.write_bytes_per_day
+        writes = context.control.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
         opening = open_node(context, signed, storage, context.options.wants_credit)
         node = await stack.enter_async_context(opening)

@@ -2,13 +2,13 @@
 
 import asyncio
 import json
-from collections.abc import Callable
 from datetime import date
 from pathlib import Path
 
 import msgpack
 import pytest
 from command_lines import bootstrap_options
+from polling import until
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.settings import Machine
@@ -59,12 +59,6 @@ def network_with(traffic: Traffic) -> Network:
     return Network(lambda: HostOptions(identity_path=Path("unused")), traffic)
 
 
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not holds():  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
-
-
 def test_bootstrap_takes_limits_and_keeps_its_abbreviation() -> None:
     options = bootstrap_options(["bootstrap", "a", "--writes=9GB/day", "--w", "3"])
     assert (options.limits, options.wait_for) == ({"writes": "9GB/day"}, 3)
@@ -97,6 +91,24 @@ def test_train_takes_over_the_limits_and_the_count_of_bootstrap_once(peer: Local
     limits = started(peer).limits
     assert limits.traffic and not limits.upload_bits_per_s
     assert sum(load_kept(node).total_usage.values()) == 5
+
+
+def test_traffic_from_before_any_limit_counts_under_train(peer: LocalPeer) -> None:
+    save_usage(peer.directory, {date.today(): 5}, BOOTSTRAP_TRAFFIC_FILE)
+    node = reserve_for_owner(peer.run_id, ())
+    started(peer, traffic="1GB/day")
+    assert sum(load_kept(node).total_usage.values()) == 5
+    save_usage(node, {date.today(): 9}, BOOTSTRAP_TRAFFIC_FILE)
+    started(peer)
+    assert sum(load_kept(node).total_usage.values()) == 9
+
+
+def test_only_the_owners_node_has_half_of_the_writes(peer: LocalPeer, tmp_path: Path) -> None:
+    node = reserve_for_owner(peer.run_id, ())
+    started(peer, writes="20GB/day")
+    for directory, expected in ((node, 10e9), (tmp_path, 20e9)):
+        control = Controller(directory, load_kept(node), Machine(1 << 34, 8))
+        assert control.write_bytes_per_day == expected
 
 
 def test_limits_are_not_changed_behind_a_running_node(
