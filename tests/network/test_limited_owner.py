@@ -1,4 +1,4 @@
-"""The limits of a real `train`, watched at the interface of the owner's machine."""
+"""The owner's limits with real processes: they hold at the interface, and cut nobody off."""
 
 import json
 import os
@@ -11,10 +11,18 @@ import pytest
 from required_lab import required_lab
 from tiny_checkpoint import write_chats, write_checkpoint
 
-from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, PagedDaemon, wait_until
+from benchmarks.harness.daemons import (
+    PATIENCE_S,
+    BootstrapProcess,
+    NodeProcess,
+    PagedDaemon,
+    wait_until,
+)
 from benchmarks.links.interface_watch import watching_interface
+from benchmarks.network.stand_in_relay import running_stand_in
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_bootstrap.membership.invite import PREFIX
+from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import page_port
@@ -77,3 +85,23 @@ def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
             each.until("both nodes", lambda s: sum(m["alive"] for m in s["members"]) == 2)
         assert watch.peak_bytes_per_s(WINDOW_S) <= 1e6 / 8
         assert "Traceback" not in owner.words()
+
+
+def test_a_limited_bootstrap_peer_relays_for_members_without_tunnels(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with required_lab() as lab, ExitStack() as stack:
+        relays = stack.enter_context(running_stand_in(lab.public("relay")))
+        monkeypatch.setenv(RELAYS_VARIABLE, ",".join(relays.urls))
+        options = ["--upload=5mbit", "--wait-for=3"]
+        owner = BootstrapProcess(tmp_path, lab.public("owner"), 8600, options=options)
+        stack.callback(owner.end)
+        friends = []
+        for name in ("ann", "bob"):
+            home = lab.behind_nat(name, symmetric=True)
+            friend = NodeProcess(tmp_path / name, owner.invite, machine=home, options=["--no-upnp"])
+            stack.callback(friend.end)
+            friends.append(friend)
+        for friend in friends:
+            friend.until("the other", lambda s: sum(m["alive"] for m in s["members"]) == 2)
+        assert "relays despite its limits" in owner.words()

@@ -18,6 +18,7 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.limits.decision import Situation, traffic_pause
 from p2pdiloco.limits.settings import Limits
 from p2pdiloco.limits.traffic import with_traffic
+from p2pdiloco_daemon.bootstrap_peer.relay_need import relay_when_needed
 from p2pdiloco_daemon.limits.controller import LIMITED_SAVE_S, POLL_S, UNLIMITED_SAVE_S
 from p2pdiloco_daemon.limits.files import (
     BOOTSTRAP_TRAFFIC_FILE,
@@ -35,7 +36,7 @@ from p2pdiloco_daemon.system.waiting import in_background
 
 _RELAYS_ANYWAY = (
     "members depend on this peer as their relay, and what it relays is counted but cannot be held "
-    "to --upload; give the run another relay with --meet-at or --relay"
+    "to --upload; give the run another relay with --relay"
 )
 
 logger = logging.getLogger(__name__)
@@ -74,7 +75,10 @@ class Limiter:
     async def limiting(self, network: Network) -> AsyncIterator[None]:
         """Limits the network during the block, and saves its traffic count at the end."""
         try:
-            async with in_background(self._poll(network), "limits"):
+            async with (
+                in_background(self._poll(network), "limits"),
+                in_background(relay_when_needed(network), "need for a relay"),
+            ):
                 yield
         finally:
             self._count(network.total_bytes())

@@ -177,8 +177,7 @@ class Network:
 
     @property
     def may_relay(self) -> bool:
-        """Whether this node may relay for others, which it does not under an upload or traffic
-        limit."""
+        """Whether this node may relay for others. Under a limit, it does so only if it must."""
         is_limited = self._is_traffic_limited or (self._throttle and self._throttle.cap)
         return self._must_relay or not is_limited
 
@@ -198,6 +197,11 @@ class Network:
         Such a node does not relay, because other members would then use up its allowance.
         """
         self._is_traffic_limited = is_limited
+        self._replace_unfit_host()
+
+    def require_relaying(self) -> None:
+        """Makes the hosts relay from now on, even under a limit."""
+        self._must_relay = True
         self._replace_unfit_host()
 
     def set_online(self, is_online: bool) -> None:
