@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from datetime import date
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import status
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.limits.files import load_record, note_page
+from p2pdiloco_daemon.limits.files import BOOTSTRAP_TRAFFIC_FILE, load_record, note_page, save_usage
 from p2pdiloco_daemon.service.job import RELAY
 from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.storage import directories
@@ -156,6 +157,17 @@ def test_status_shows_how_far_a_stopped_run_is_and_exits_as_before(capsys: Outpu
     with lock_directory(bootstrap_peer):
         assert main(["status"]) == 0
     assert "runs without a page" in capsys.readouterr().out
+
+
+def test_status_says_that_a_bootstrap_peer_without_a_page_is_out_of_traffic(capsys: Output) -> None:
+    bootstrap_peer = MONDAY.bootstrap_peer(4)
+    save_usage(bootstrap_peer, {date.today(): 2 * 10**9}, BOOTSTRAP_TRAFFIC_FILE)
+    for limit, state in (("1GB/month", "paused"), ("3GB/month", "serving")):
+        with lock_directory(bootstrap_peer):
+            assert main(["limit", f"--traffic={limit}"]) == 0
+            capsys.readouterr()
+            assert main(["status", "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["state"] == state
 
 
 def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(

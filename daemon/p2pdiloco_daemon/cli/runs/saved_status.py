@@ -1,13 +1,18 @@
 """Prints `p2pdiloco status` from a run's directories, for when no status page answers."""
 
 import json
+import time
+from contextlib import suppress
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
+from p2pdiloco.limits.decision import Pause, Situation, traffic_pause
 from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
 from p2pdiloco_daemon.export.freshness import newest_peer, saved_progress
+from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.node.saved_progress import SavedProgress
 from p2pdiloco_daemon.status.figures import JsonObject, plural
+from p2pdiloco_daemon.storage.directories import limits_directory
 from p2pdiloco_daemon.storage.local_runs import LocalRun, Need
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
@@ -47,12 +52,23 @@ def _has_ended_alone(run: LocalRun, saved: SavedProgress) -> bool:
     return saved.has_finished and not saved.is_final and not run.peer(Need.BOOTSTRAP_PEER)
 
 
+def _bootstrap_pause(run: LocalRun) -> Pause | None:
+    """Returns the pause that keeps the run's bootstrap peer offline, if there is one."""
+    peer = run.peer(Need.BOOTSTRAP_PEER)
+    assert peer
+    with suppress(UserError):  # The peer itself reports a damaged file.
+        kept = load_kept(limits_directory(peer.directory, run.id))
+        return traffic_pause(kept.record.limits, Situation(now=time.time(), usage=kept.total_usage))
+    return None
+
+
 def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
     """Returns the saved state as JSON, with the field names of a live status where they apply.
 
     `serves` says whether the run's bootstrap peer is running on this machine.
     """
     directory = saved.peer.directory
+    pause = _bootstrap_pause(run) if serves else None
     if saved.is_final:
         state = "finished"
         sentence = "The run is finished."
@@ -60,6 +76,9 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
         state = "finished"
         advice = how_to_confirm(directory, saved.peer.is_running)
         sentence = f"This node has finished, but no other machine has confirmed its model. {advice}"
+    elif pause:
+        state = "paused"
+        sentence = f"{pause.sentence} `p2pdiloco limit --traffic` allows more."
     elif serves:
         state = "serving"
         sentence = "The bootstrap peer runs without a page: it is starting, or follows no merges."
