@@ -1,0 +1,124 @@
+"""What each member gets from a run in which everybody keeps its own data.
+
+    python -m benchmarks.convergence.own_data FOLDER [CELL ...] [--seeds 1 2 3] [--defaults 0.6 0.7]
+
+FOLDER has banking77-train.csv, banking77-test.csv and gsm8k-train.jsonl. Honest members train an
+adapter on a Llama of 0.17 M parameters in the virtual swarm, with the spec that `train --own-data`
+drafts. Steps and payloads cost what those of SmolLM2-135M do, and merges take no processor time.
+A run ends after three times the tokens of all files.
+
+Each member is scored on test rows like its own. The *gap* is the largest excess of a member's loss
+over its loss under the *pooled* model, which one machine trains on all files. Times are multiples
+of what the summed throughput needs. Seed 0 is for tuning. Stored runs are skipped.
+"""
+
+import argparse
+import gc
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import product
+from pathlib import Path
+from statistics import mean
+from typing import Any
+
+import torch
+
+from benchmarks.convergence.own_data_cells import CELLS
+from benchmarks.convergence.own_data_job import OwnDataJob
+from benchmarks.convergence.own_data_swarm import run_swarm
+from benchmarks.harness import reporting
+from p2pdiloco.spec import DEFAULTS
+
+BASE = Path(tempfile.gettempdir()) / "p2pdiloco-own-data-base"
+POOLED = "pooled"
+RECIPES = ("0.6", DEFAULTS)
+COLUMNS = ("cell", "arm", "seeds", "gap", "by seed", "right, %", "by member", "time", "flagged")
+
+Runs = Mapping[str, Mapping[str, Any]]
+"""The figures of one arm of a cell, by seed."""
+
+
+def main() -> None:
+    options = _parse()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    results = reporting.read_json(options.out)
+    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
+        job = OwnDataJob(options.folder, BASE, Path(work))
+        gc.freeze()
+        arms = (POOLED, *options.defaults)
+        for name, seed, arm in product(options.cells or CELLS, options.seeds, arms):
+            key = _key(name, arm)
+            runs = results.setdefault(key, {})
+            if str(seed) in runs:
+                continue
+            runs[str(seed)], settings = _measure(job, name, arm, seed)
+            print(key, seed, runs[str(seed)], flush=True)
+            reporting.write_json(options.out, results, settings, key)
+    reporting.write_report(options.out, reporting.table(COLUMNS, _rows(results)))
+
+
+def gap(run: Mapping[str, Any], pooled: Mapping[str, Any]) -> float:
+    """Returns the largest excess of a member's loss over its loss under the pooled model."""
+    return float(max(a - b for a, b in zip(run["loss"], pooled["loss"], strict=True)))
+
+
+def _measure(
+    job: OwnDataJob, name: str, arm: str, seed: int
+) -> tuple[dict[str, Any], reporting.Settings]:
+    cell = CELLS[name]
+    if arm == POOLED:
+        return job.pooled(cell.files, seed), {"files": cell.files}
+    spec = job.spec(cell.files, arm, {"seed": seed})
+    return run_swarm(job, cell, spec), {"cell": cell, "spec": spec}
+
+
+def _key(name: str, arm: str) -> str:
+    """Returns where an arm is stored. Cells with the same files share their pooled runs."""
+    if arm == POOLED:
+        name = next(other for other, cell in CELLS.items() if cell.files == CELLS[name].files)
+    return f"{name}/{arm}"
+
+
+def _rows(results: Mapping[str, Runs]) -> Iterator[Sequence[object]]:
+    for name in CELLS:
+        recipes = [each for each in RECIPES if _key(name, each) in results]
+        if not recipes:
+            continue
+        pooled = results[_key(name, POOLED)]
+        yield name, POOLED, " ".join(pooled), "", "", *_accuracies(pooled), "", ""
+        for recipe in recipes:
+            runs = results[_key(name, recipe)]
+            time = mean(run["time"] for run in runs.values())
+            flagged = sum(len(run["flagged"]) for run in runs.values())
+            yield name, recipe, *_scores(runs, pooled), f"{time:.2f}", flagged
+
+
+def _scores(runs: Runs, pooled: Runs) -> tuple[str, ...]:
+    gaps = [gap(run, pooled[seed]) for seed, run in runs.items()]
+    by_seed = " ".join(f"{each:.2f}" for each in gaps)
+    return " ".join(runs), f"{mean(gaps):.2f}", by_seed, *_accuracies(runs)
+
+
+def _accuracies(runs: Runs) -> tuple[str, str]:
+    """Returns the mean accuracy, and that of each member."""
+    members = [mean(each) for each in zip(*(run["right"] for run in runs.values()), strict=True)]
+    return f"{mean(members):.1f}", " ".join(f"{each:.0f}" for each in members)
+
+
+def _parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("cells", nargs="*", metavar="CELL", help=", ".join(CELLS))
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
+    parser.add_argument("--defaults", nargs="+", choices=RECIPES, default=RECIPES)
+    parser.add_argument("--out", type=Path, default=reporting.RESULTS / "own_data")
+    options = parser.parse_args()
+    for name in options.cells:
+        if name not in CELLS:
+            parser.error(f"there is no cell {name}; choose from {', '.join(CELLS)}")
+    return options
+
+
+if __name__ == "__main__":
+    main()
