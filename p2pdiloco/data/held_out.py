@@ -14,6 +14,11 @@ HELD_OUT_SHARE = 0.02
 HELD_OUT_MAX = 256
 """The most held-out rows, where a split chat is one. Every node downloads and evaluates them."""
 
+OWN_ROWS_WANTED = 50
+SHARE_MAX = 0.1
+"""A member's own data holds out this many rows, if they are at most this share of it. They are all
+that the member can judge the model by, and give an accuracy a standard error of up to 7 points."""
+
 HELD_OUT_EXAMPLES_MAX = 16 * HELD_OUT_MAX
 """The most held-out examples, which matters only if chats are split into very many pieces."""
 
@@ -89,11 +94,14 @@ def hold_out(
     tokens_of: Callable[[bytes], bytes],
     text_width: int | None,
     num_examples_of: Callable[[bytes], int] = lambda _row: 1,
+    num_wanted: int = 0,
 ) -> list[bytes]:
     """Returns the rows to hold out, or none if the data cannot spare any.
 
-    Together with their copies, they are at most twice `HELD_OUT_SHARE` of the examples, or a single
-    one. `text_width` is the number of bytes per token if the rows are windows of text, else None.
+    Their share is `HELD_OUT_SHARE`, or up to `SHARE_MAX` if `num_wanted` rows need that. Together
+    with their copies, they are at most twice that share of the examples, or a single one.
+
+    `text_width` is the number of bytes per token if the rows are windows of text, else None.
     `num_examples_of` counts the pieces of a row that stands for a split chat.
     """
     rows = distinct(spool, DISTINCT_MIN)
@@ -101,7 +109,8 @@ def hold_out(
     rows_min = WINDOWS_MIN if is_much_text else DISTINCT_MIN
     if len(rows) < rows_min:
         return []
-    count = min(HELD_OUT_MAX, max(1, round(spool.num_rows * HELD_OUT_SHARE)))
+    share = max(HELD_OUT_SHARE, min(SHARE_MAX, num_wanted / spool.num_rows))
+    count = min(HELD_OUT_MAX, max(1, round(spool.num_rows * share)))
     candidates = list(dict.fromkeys(spread(spool, count)))
     copies = Copies(candidates, tokens_of)
     occurrences = Counter[bytes]()
@@ -115,7 +124,7 @@ def hold_out(
             examples_taken[candidate] += size
     occurrences_max = REPEATS_MAX * min(occurrences.values())
     chosen: set[bytes] = set()
-    num_left = max(1, 2 * HELD_OUT_SHARE * num_examples)
+    num_left = max(1, 2 * share * num_examples)
     room = HELD_OUT_EXAMPLES_MAX
     for row in sorted(candidates, key=occurrences.__getitem__):
         is_spare = occurrences[row] <= occurrences_max and examples_taken[row] <= num_left

@@ -21,9 +21,10 @@ import mmap
 import os
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TYPE_CHECKING, TypeVar, overload
@@ -36,6 +37,7 @@ from p2pdiloco.data.held_out import (
     DISTINCT_MIN,
     HELD_OUT_EXAMPLES_MAX,
     HELD_OUT_MAX,
+    OWN_ROWS_WANTED,
     Copies,
     distinct,
     hold_out,
@@ -47,9 +49,10 @@ from p2pdiloco.data.row_formats import PictureRowFormat, RowFormat
 from p2pdiloco.data.split_chats import GroupedRows, Row
 from p2pdiloco.data.spool import row_offsets
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.registry import DataFormat
-from p2pdiloco.spec.data import TOKENS_MAX
+from p2pdiloco.registry import DataFormat, load
+from p2pdiloco.spec.data import TOKENS_MAX, DataSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, shard_name
+from p2pdiloco.spec.task import TaskDefinition
 from p2pdiloco.spec.traits import TRAITS
 
 if TYPE_CHECKING:
@@ -197,6 +200,14 @@ class Shard(ShardFile[Example]):
         return self._format.decode(row)
 
 
+def shard_writer_for(task: TaskDefinition, data: DataSpec) -> Callable[..., ShardSummary]:
+    """Returns the task's `write_shards`. One from an extension decides itself what it holds out."""
+    writer: Callable[..., ShardSummary] = load(task.shard_writer)
+    if writer is write_shards and data.source == "own":
+        return partial(write_shards, num_held_out_wanted=OWN_ROWS_WANTED)
+    return writer
+
+
 def write_shards(
     examples: Iterable[Example],
     task: DataFormat,
@@ -205,6 +216,7 @@ def write_shards(
     folder: Path,
     max_tokens: int | None = None,
     validation: Iterable[Example] | None = None,
+    num_held_out_wanted: int = 0,
 ) -> ShardSummary:
     """Writes the held-out shard and the training shards. Equal input gives equal bytes.
 
@@ -232,7 +244,7 @@ def write_shards(
                 raise UserError(f"there is too little data for one example; {advice}")
             # The shards get their final names only once all of them are written.
             with TemporaryDirectory(dir=folder, prefix=".shards-") as staging:
-                summary = _write_shard_files(data, form, Path(staging), sample)
+                summary = _write_shard_files(data, form, Path(staging), sample, num_held_out_wanted)
                 for path in sorted(Path(staging).iterdir()):
                     path.replace(folder / path.name)
     except OSError as error:
@@ -303,7 +315,11 @@ def _num_shards(num_bytes: int, form: RowFormat) -> int:
 
 
 def _write_shard_files(
-    data: GroupedRows, form: RowFormat, folder: Path, validation: _ValidationSample | None
+    data: GroupedRows,
+    form: RowFormat,
+    folder: Path,
+    validation: _ValidationSample | None,
+    num_held_out_wanted: int,
 ) -> ShardSummary:
     """Writes the held-out shard, and divides the other rows among the training shards.
 
@@ -316,7 +332,9 @@ def _write_shard_files(
         copies = Copies((), form.tokens_of)  # Copies of these were left out during reading.
     else:
         text_width = None if form.has_mask else form.width
-        chosen = hold_out(data.spool, form.tokens_of, text_width, data.num_examples_of)
+        chosen = hold_out(
+            data.spool, form.tokens_of, text_width, data.num_examples_of, num_held_out_wanted
+        )
         held_out = data.examples_of(chosen)
         num_held_out_rows = len(chosen)
         copies = Copies(chosen, form.tokens_of)

@@ -31,7 +31,7 @@ from p2pdiloco.data.pictures.detection import find_pictures
 from p2pdiloco.data.pictures.reader import DEFAULT_QUESTION
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Answers, Example
-from p2pdiloco.data.shards import ShardSummary
+from p2pdiloco.data.shards import ShardSummary, shard_writer_for
 from p2pdiloco.data.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
@@ -50,7 +50,7 @@ from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
-from p2pdiloco.registry import TaskName, load
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import AdapterSpec, Footprint, GenesisSpec, Manifest
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.traits import task_traits
@@ -385,7 +385,7 @@ def _write_data(
         judge = Judge(kind, tokenizer)
         examples = judge.observed(chain([first], examples))
         limit = draft.data.max_tokens
-        write_shards: Callable[..., ShardSummary] = load(draft.task_definition.shard_writer)
+        write_shards = shard_writer_for(draft.task_definition, draft.data)
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
     _warn_about_data(inputs, model, judge, trainable)
     facts = _data_facts(inputs, data_set, written, first)

@@ -12,10 +12,10 @@ from p2pdiloco.data.losses import with_length_advice
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport, Progress
-from p2pdiloco.data.shards import ShardSummary
+from p2pdiloco.data.shards import shard_writer_for
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.registry import DataFormat, load
+from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.traits import TRAITS, definition_of_format
@@ -72,7 +72,7 @@ def _write_tokens(
     _, examples = preparation.examples(progress)
     examples = with_length_advice(examples, report)
     _make_empty(files.data)
-    write_shards: Callable[..., ShardSummary] = load(definition_of_format(kind).shard_writer)
+    write_shards = shard_writer_for(definition_of_format(kind), data)
     length = data.sequence_length
     made = write_shards(examples, kind, tokenizer, length, files.data, data.max_tokens)
     shutil.rmtree(segments, ignore_errors=True)

@@ -40,7 +40,7 @@ def test_max_tokens_limits_own_data_and_no_segment_stays(
     data = DataSpec(source="own", paths=(str(text),), max_tokens=129 * 1000)
     files = RunFiles.in_directory(tmp_path)
     lines = update_shards(data, "text", files, lambda *_: None)
-    assert lines[-1] == "980 examples with 126,420 tokens, 20 held out"
+    assert lines[-1] == "950 examples with 122,550 tokens, 50 held out"
     assert {path.name for path in files.root.iterdir()} == {"data", RECEIPT_FILE}
 
 
@@ -51,3 +51,17 @@ def test_a_member_whose_rows_are_all_too_long_learns_the_length_that_fits(tmp_pa
     data = DataSpec(source="own", paths=(str(chats),), tokenizer=str(base))
     with pytest.raises(UserError, match="--max-length 512 "):
         update_shards(data, "chat", RunFiles.in_directory(tmp_path), lambda *_: None)
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "words"),
+    [(60, "all of it is trained on"), (300, ", 30 held out"), (4000, ", 80 held out")],
+)
+def test_a_small_file_holds_out_a_tenth_or_says_that_it_cannot(
+    tmp_path: Path, num_rows: int, words: str
+) -> None:
+    text = tmp_path / "mine.txt"
+    text.write_text(" ".join(map(str, range(30_000))))
+    data = DataSpec(source="own", paths=(str(text),), sequence_length=32, max_tokens=33 * num_rows)
+    lines = update_shards(data, "text", RunFiles.in_directory(tmp_path), lambda *_: None)
+    assert words in lines[-1]
