@@ -17,7 +17,8 @@ frozen part that encodes pictures.
 means whole examples of different lengths, and a task without `has_sequences` classifies images.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -29,7 +30,7 @@ from p2pdiloco.planning.scaling import BATCH_FACTOR_MAX
 from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed
-from p2pdiloco.spec.genesis import PassMemory
+from p2pdiloco.spec.genesis import Cost, PassMemory
 
 Precision = Literal["float32", "bf16", "fp16", "4bit"]
 """`bf16`, `fp16`: products and the frozen base in that type; `4bit`: the base's linear layers and
@@ -58,6 +59,9 @@ LOGIT_COPIES = 3
 ATTENTION_GRADIENTS = 2
 """The matrices that unfused attention adds in its backward pass, each as large as one layer's
 attention weights."""
+
+MASKED_TOKENS_MAX = 8192
+"""The widest packed row or prefix tree whose attention may need a mask on a GPU."""
 
 RECOMPUTED_MARGIN = 1.1
 """The margin on the peak memory of a checkpointed pass.
@@ -112,7 +116,7 @@ class Preferences(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class TokenBudget:
-    """The most tokens, including padding, that fit one pass without gradient checkpointing."""
+    """The most tokens, including padding, that fit one pass."""
 
     num_tokens: int
     row_tokens_max: int
@@ -149,15 +153,20 @@ class Fit:
     budget: TokenBudget | None = None
     """If set, a pass takes more rows when they are shorter, and is checkpointed only if it exceeds
     this budget."""
+    checkpointed_budget: TokenBudget | None = None
+    """If set, a checkpointed pass may take several rows or a prefix tree. A row that exceeds even
+    this budget takes a pass alone."""
 
     def smaller(self) -> "Fit | None":
         """Returns the fit to try after running out of memory, or None if this is the smallest.
 
         The micro-batch is halved down to one row. Checkpointing is then turned on, and the budget
-        is halved. Last, the budget is dropped, so that every pass is checkpointed.
+        is halved. Last, the budgets are dropped, so that each row takes a checkpointed pass.
         """
         if self.micro_batch_size > 1:
             return self.at_most(self.micro_batch_size // 2)
+        if self.checkpointed_budget:
+            return replace(self, checkpointed_budget=None)
         if self.gradient_checkpointing:
             return replace(self, budget=None) if self.budget else None
         budget = self.budget
@@ -169,10 +178,16 @@ class Fit:
         """Returns this fit, reduced to at most `size` of the longest rows."""
         if size >= self.micro_batch_size:
             return self
-        budget = self.budget
-        if budget:
-            budget = replace(budget, num_tokens=size * budget.row_tokens_max)
-        return replace(self, micro_batch_size=size, budget=budget)
+
+        def reduced(budget: TokenBudget | None) -> TokenBudget | None:
+            return replace(budget, num_tokens=size * budget.row_tokens_max) if budget else None
+
+        return replace(
+            self,
+            micro_batch_size=size,
+            budget=reduced(self.budget),
+            checkpointed_budget=reduced(self.checkpointed_budget),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,38 +235,80 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
         while fit:
             allowed = _as_wanted(fit, spec, wanted)
             if leaves_spare(learner_bytes(spec, allowed, device.traits), device.free_bytes):
-                # A budget would vary the size and the checkpointing, which the owner has fixed.
-                is_fixed = wanted.micro_batch_size or wanted.gradient_checkpointing
-                return allowed if is_fixed else _with_budget(allowed, spec, device)
+                return _with_budgets(allowed, spec, device, wanted)
             fit = fit.smaller()
-    return smallest_fit(spec, wanted, device.traits)
+    return _with_budgets(smallest_fit(spec, wanted, device.traits), spec, device, wanted)
 
 
-def _with_budget(fit: Fit, spec: RunSpec, device: Device) -> Fit:
-    """Adds the largest token budget that the device has room for, if examples differ in length."""
+def _with_budgets(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+    """Adds the largest token budgets that the device has room for, if examples differ in length.
+
+    Budgets vary the micro-batch size and the checkpointing, unless the owner has fixed those.
+    """
     memory = _pass_memory(spec, fit.precision, device.traits)
-    if not (memory and spec.footprint and spec.traits.marks_answers):
+    if not (memory and spec.traits.marks_answers) or wanted.micro_batch_size:
         return fit
+    if not wanted.gradient_checkpointing:
+        fit = _with_plain_budget(fit, spec, device, memory)
+    if fit.gradient_checkpointing:
+        fit = _with_checkpointed_budget(fit, spec, device, memory)
+    return fit
+
+
+def _with_plain_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:
+    def fit_for(budget: TokenBudget) -> Fit:
+        size = max(1, budget.num_tokens // budget.row_tokens_max)
+        return replace(fit, micro_batch_size=size, budget=budget)
+
+    def has_room(budget: TokenBudget) -> bool:
+        return leaves_spare(learner_bytes(spec, fit_for(budget), device.traits), device.free_bytes)
+
+    useful = _useful_budget(spec, device, memory.padding_tokens, (memory.kept, memory.peak))
+    budget = _largest_budget(useful, has_room)
+    return fit_for(budget) if budget else fit
+
+
+def _with_checkpointed_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:
+    # A pass may always take the memory that the longest example needs anyway.
+    device_bytes = max(USABLE_SHARE * device.free_bytes, learner_bytes(spec, fit, device.traits))
+
+    def has_room(budget: TokenBudget) -> bool:
+        larger = replace(fit, checkpointed_budget=budget)
+        return learner_bytes(spec, larger, device.traits) <= device_bytes
+
+    costs = memory.checkpointed_kept, memory.checkpointed_peak
+    useful = _useful_budget(spec, device, memory.padding_tokens, costs)
+    useful = replace(useful, num_tokens=max(useful.num_tokens, useful.row_tokens_max))
+    return replace(fit, checkpointed_budget=_largest_budget(useful, has_room))
+
+
+def _useful_budget(
+    spec: RunSpec, device: Device, padding_tokens: int, costs: Sequence[Cost]
+) -> TokenBudget:
+    """Returns the budget beyond which the device gains no speed, for passes with these costs."""
+    assert spec.footprint
     longest = spec.footprint.example_tokens_max
-    padding = memory.padding_tokens * spec.traits.num_sequences
-    tokens_max = _size_max(spec, device) * longest
+    num_tokens = _size_max(spec, device) * longest
     if device.cpu_threads:
         # Each pass computes the common prefix once, and should have as many other tokens too.
         useful_tokens = max(device.cpu_threads * CPU_MICRO_BATCH_TOKENS, 2 * device.prefix_tokens)
-        tokens_max = min(tokens_max, useful_tokens)
-    pair_share = max(cost.per_pair / max(1, cost.per_token) for cost in (memory.kept, memory.peak))
+        num_tokens = min(num_tokens, useful_tokens)
+    pair_share = max(cost.per_pair / max(1, cost.per_token) for cost in costs)
+    num_sequences = spec.traits.num_sequences
+    padding = padding_tokens * num_sequences
+    return TokenBudget(num_tokens, longest, padding, pair_share, num_sequences)
 
-    def fit_for(num_tokens: int) -> Fit:
-        budget = TokenBudget(num_tokens, longest, padding, pair_share, spec.traits.num_sequences)
-        return replace(fit, micro_batch_size=max(1, num_tokens // longest), budget=budget)
 
-    def needed_bytes(num_tokens: int) -> int:
-        return learner_bytes(spec, fit_for(num_tokens), device.traits)
+def _largest_budget(
+    useful: TokenBudget, has_room: Callable[[TokenBudget], bool]
+) -> TokenBudget | None:
+    """Returns the largest budget up to `useful` that has room, or None if it would hold no row."""
 
-    usable_bytes = USABLE_SHARE * device.free_bytes
-    # The memory grows with the budget, so a bisection finds the largest budget that fits.
-    fitting_tokens = bisect_right(range(1, tokens_max + 1), usable_bytes, key=needed_bytes)
-    return fit_for(fitting_tokens) if fitting_tokens > padding else fit
+    def is_too_large(num_tokens: int) -> bool:
+        return not has_room(replace(useful, num_tokens=num_tokens))
+
+    num_tokens = bisect_left(range(1, useful.num_tokens + 1), True, key=is_too_large)
+    return replace(useful, num_tokens=num_tokens) if num_tokens > useful.padding_tokens else None
 
 
 def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU) -> Fit:
@@ -297,6 +354,9 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
         if fit.budget:
             budget_bytes = _measured_bytes(spec, measured, fit.budget.num_tokens, False, traits)
             passes = max(passes, budget_bytes)
+        if fit.checkpointed_budget:
+            num_tokens = fit.checkpointed_budget.num_tokens
+            passes = max(passes, _measured_bytes(spec, measured, num_tokens, True, traits))
         passes += _unpacked_bytes(spec, fit.precision, traits)
     else:
         is_half = product_type(fit.precision, traits) in HALVES

@@ -76,6 +76,7 @@ class ChangeReporter:
             fit.micro_batch_size < last.micro_batch_size
             or (fit.gradient_checkpointing and not last.gradient_checkpointing)
             or (last.budget and not fit.budget)
+            or (last.checkpointed_budget and not fit.checkpointed_budget)
         )
         return "a step ran out of memory" if has_shrunk else "there is memory for it again"
 

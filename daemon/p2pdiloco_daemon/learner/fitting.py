@@ -124,7 +124,7 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
         device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
     fit = _plan(spec.model_copy(update={"inner": inner}), device, wanted, start)
     # Sharded ranks must all make the same number of passes, so they get no token budget.
-    return replace(fit, budget=None) if start.is_sharded else fit
+    return replace(fit, budget=None, checkpointed_budget=None) if start.is_sharded else fit
 
 
 def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:
