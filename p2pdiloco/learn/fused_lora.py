@@ -37,13 +37,13 @@ def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list[
             if layer is not head and _is_fusable(layer):
                 hooks.enter_context(layer.register_forward_pre_hook(partial(record_input, name)))
         run_pass()
-    sharing: dict[tuple[str, int], list[torch.nn.Module]] = {}
+    sharing: dict[tuple[str, Tensor], list[torch.nn.Module]] = {}
     for name, (first_input, *later_inputs) in inputs.items():
         if not later_inputs:  # a layer that is called more than once joins no group
             parent = name.rpartition(".")[0]
-            siblings = sharing.setdefault((parent, id(first_input)), [])
+            siblings = sharing.setdefault((parent, first_input), [])
             siblings.append(model.get_submodule(name))
-    return [Group(layers) for layers in sharing.values()]
+    return [Group(layers, shared.dtype) for (_, shared), layers in sharing.items()]
 
 
 def _is_fusable(layer: Any) -> bool:
@@ -60,7 +60,8 @@ def _is_fusable(layer: Any) -> bool:
 class Group:
     """LoRA layers that share an input. The first one that is called computes the outputs of all."""
 
-    def __init__(self, layers: Sequence[Any]) -> None:
+    def __init__(self, layers: Sequence[Any], input_type: torch.dtype) -> None:
+        self.input_type = input_type
         self._layers = layers
         (self._adapter,) = layers[0].active_adapters
         self._input: Tensor | None = None
@@ -70,6 +71,15 @@ class Group:
     def forwards(self) -> dict[torch.nn.Module, Forward]:
         """Returns the function that replaces each layer's `forward`."""
         return {layer: partial(self._forward, n) for n, layer in enumerate(self._layers)}
+
+    def factors(self) -> tuple[list[torch.nn.Linear], list[torch.nn.Linear]]:
+        """Returns the modules of all A matrices, and those of all B matrices.
+
+        They are looked up each time, since DPO's reference exchanges them.
+        """
+        all_a = [layer.lora_A[self._adapter] for layer in self._layers]
+        all_b = [layer.lora_B[self._adapter] for layer in self._layers]
+        return all_a, all_b
 
     def forget(self) -> None:
         """Drops the outputs of a failed pass, which would keep all its activations alive."""
@@ -88,9 +98,8 @@ class Group:
         return output
 
     def _outputs(self, layer_input: Tensor) -> list[Tensor]:
-        # The matrices are looked up each time, since DPO's reference exchanges them.
-        matrices = [layer.lora_A[self._adapter].weight for layer in self._layers]
-        matrices += [layer.lora_B[self._adapter].weight for layer in self._layers]
+        all_a, all_b = self.factors()
+        matrices = [each.weight for each in (*all_a, *all_b)]
         device_type = layer_input.device.type
         is_autocast = torch.is_autocast_enabled(device_type)
         dtype = torch.get_autocast_dtype(device_type) if is_autocast else matrices[0].dtype

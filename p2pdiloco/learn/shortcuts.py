@@ -9,9 +9,11 @@ returns an *objection*, a reason for the log, or None if they agree. A model tha
 takes the plain path. All ranks of a sharded model must run a probe together.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from itertools import chain
 from types import ModuleType
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -44,6 +46,10 @@ _SINGLE_ROUNDING = 1e-3
 """The largest relative distance that rounding in float32 causes between two gradients."""
 _HALF_ROUNDING = 0.25
 """The largest relative distance that rounding in 16 bits causes between two gradients."""
+_LAYER_HALF_ROUNDING = 0.05
+"""The same for a single layer, in which rounding does not accumulate."""
+_LAYER_TOKENS = 16
+"""The inputs with which a single layer is probed. A device may have other kernels for fewer."""
 _GRADIENTS_DIFFER = "a test pass gave different gradients"
 _PROBE_ERRORS = (
     MemoryError,
@@ -151,7 +157,51 @@ class Kernels:
                 self._forwards |= group.forwards()
         with self.applied():
             fused = _ProbePass.of(model, [example], matrices)
-        return None if fused.equals(plain[0], model) else _GRADIENTS_DIFFER
+        is_exact = fused.equals(plain[0], model) and all(
+            _is_exact_with_random_b(group, model) for group in _one_of_each_shape(self._groups)
+        )
+        return None if is_exact else _GRADIENTS_DIFFER
+
+
+def _one_of_each_shape(groups: Sequence[Group]) -> list[Group]:
+    by_shapes = {}
+    for group in groups:
+        shapes = tuple(each.weight.shape for each in chain(*group.factors()))
+        by_shapes[shapes] = group
+    return list(by_shapes.values())
+
+
+@torch.enable_grad()
+def _is_exact_with_random_b(group: Group, model: PreTrainedModel) -> bool:
+    """Returns whether a group of fused layers gives peft's outputs, and each of its gradients.
+
+    A pass of the model cannot show that: a new adapter's B is zero, and so is the gradient of A.
+    """
+    generator = torch.Generator().manual_seed(0)
+    all_a, all_b = group.factors()
+
+    def random(*shape: int) -> Tensor:
+        return torch.randn(shape, generator=generator).to(model.device)
+
+    inputs = random(1, _LAYER_TOKENS, all_a[0].in_features).to(group.input_type).requires_grad_()
+    grad_outputs = random(1, _LAYER_TOKENS, sum(b.out_features for b in all_b))
+
+    def run(forwards: Iterable[Forward]) -> _ProbePass:
+        outputs = torch.cat([each(inputs) for each in forwards], -1).float()
+        trained = [each.weight for each in (*all_a, *all_b) if each.weight.requires_grad]
+        with torch.autocast(model.device.type, enabled=False):
+            gradients = torch.autograd.grad(outputs, [inputs, *trained], grad_outputs)
+        return _ProbePass(outputs.detach(), [each.float() for each in gradients])
+
+    with ExitStack() as undo:
+        undo.callback(group.forget)
+        for b in all_b:
+            # At this size, the adapter adds about as much to the output as the base does.
+            values = random(*b.weight.shape) / math.sqrt(b.in_features)
+            undo.enter_context(patched(b, "weight", torch.nn.Parameter(values.to(b.weight.dtype))))
+        replacements = group.forwards()
+        expected = run(layer.forward for layer in replacements)
+        return run(replacements.values()).equals(expected, model, _LAYER_HALF_ROUNDING)
 
 
 @contextmanager
@@ -300,14 +350,16 @@ class _ProbePass:
         joined = [torch.cat([each.flatten() for each in grad_matrices])] if matrices else []
         return _ProbePass(logits_nv.detach(), [grad_inputs[0].float(), *joined])
 
-    def equals(self, expected: "_ProbePass", model: PreTrainedModel) -> bool:
+    def equals(
+        self, expected: "_ProbePass", model: PreTrainedModel, half_rounding: float = _HALF_ROUNDING
+    ) -> bool:
         """Returns whether the two passes agree within the rounding of the model's precision."""
         is_float32 = (
             model.dtype == torch.float32
             and not traits_of(model.device).has_tf32
             and not torch.is_autocast_enabled(model.device.type)
         )
-        rounding = _SINGLE_ROUNDING if is_float32 else _HALF_ROUNDING
+        rounding = _SINGLE_ROUNDING if is_float32 else half_rounding
         pairs = zip(
             (self.logits, *self.gradients), (expected.logits, *expected.gradients), strict=True
         )

@@ -22,7 +22,7 @@ from transformers.models.llama import modeling_llama
 
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn import fused_rotation
+from p2pdiloco.learn import fused_lora, fused_rotation
 from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.exact_match import loss_and_matches
 from p2pdiloco.learn.expert_load import ExpertCounter
@@ -30,9 +30,10 @@ from p2pdiloco.learn.fused_lora import find_groups
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
-from p2pdiloco.models.adapters import without_adapter
+from p2pdiloco.models.adapters import add_adapter, without_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fit import Fit, TokenBudget
+from p2pdiloco.spec import AdapterSpec
 
 EXHAUSTIVE = pytest.mark.exhaustive
 EXAMPLES = chats(130, [12, 30, 5, 20])
@@ -188,6 +189,30 @@ def test_a_wrong_kernel_is_noticed_and_left_out(monkeypatch: pytest.MonkeyPatch)
     assert remarks == {
         "layers are not fused, so steps are slower: a test pass gave different gradients"
     }
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("wrong", [None, *range(-6, 0)])
+def test_a_wrong_gradient_of_any_matrix_is_noticed_in_a_new_adapter(
+    wrong: int | None, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The last six gradients of attention's group are those of its three A and three B."""
+    right = fused_lora._Products.backward
+
+    def backward(context: Any, *grad_outputs: torch.Tensor) -> tuple[Any, ...]:
+        gradients = right(context, *grad_outputs)
+        if wrong and len(grad_outputs) == 3:
+            gradients[wrong].mul_(0.9)
+        return gradients
+
+    monkeypatch.setattr(fused_lora._Products, "backward", staticmethod(backward))
+    model = tiny_model().to(dtype)
+    add_adapter(model, AdapterSpec(), 0)
+    before = set(model.parameters())
+    with torch.autocast("cpu", enabled=dtype == torch.bfloat16):
+        assert bool(Kernels(model).objection) == bool(wrong)
+    assert set(model.parameters()) == before
+    assert not any(each.any() for name, each in model.named_parameters() if ".lora_B." in name)
 
 
 def test_a_model_that_ignores_the_mask_or_the_positions_of_a_tree_gets_none() -> None:
