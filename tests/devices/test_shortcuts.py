@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import torch
 from exact_steps import (
     adapted,
     chats,
@@ -65,6 +66,16 @@ def test_each_family_rounds_in_bf16_as_transformers_does(
         assert rounding_ratio(loop, adapted(on_cpu.train())) <= 1.5
     assert loop._takes_trees == FAMILIES[kind].packs
     assert is_fused(loop) == (FAMILIES[kind].packs or not fit.gradient_checkpointing)
+
+
+@pytest.mark.usefixtures("ledger")
+def test_the_mac_of_these_tests_refuses_a_product_into_a_view() -> None:
+    square = torch.ones(4, 4, device=DEVICE)
+    for view in (square.repeat(2, 1)[4:], square.repeat(1, 2)[:, :4]):
+        with pytest.raises(RuntimeError, match="into a view"):
+            view.addmm_(square, square)
+        with pytest.raises(RuntimeError, match="into a view"):
+            torch.mm(square, square, out=view)
 
 
 def test_a_layer_takes_at_most_115_operations(ledger: Ledger) -> None:
