@@ -49,7 +49,7 @@ $(BIN)/pip:
 # torch comes first and alone, so that whichever build of it was chosen (CPU or CUDA) stays.
 $(VENV)/installed: pyproject.toml constraints.txt | $(BIN)/pip
 	$(PIP) install --quiet "pip>=25.1"
-	$(PIP) install --quiet --constraint constraints.txt torch==2.13.0
+	$(PIP) install --quiet --constraint constraints.txt torch
 	$(PIP) install --quiet --constraint constraints.txt --editable .
 	@touch $@
 

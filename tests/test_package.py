@@ -96,7 +96,27 @@ def test_bitsandbytes_is_required_exactly_where_it_has_wheels(
 
 
 def test_the_pins_are_versions_that_users_may_get() -> None:
-    assert [r for r in REQUIREMENTS if r.name in PINS and PINS[r.name] not in r.specifier] == []
+    linux = {"sys_platform": "linux"}
+    required = [r for r in REQUIREMENTS if not r.marker or r.marker.evaluate(linux)]
+    assert [r for r in required if r.name in PINS and PINS[r.name] not in r.specifier] == []
+
+
+@pytest.mark.parametrize(
+    ("system", "kernel", "allowed"),
+    [
+        ("linux", "#1 SMP", ["2.13.0"]),
+        ("darwin", "Darwin Kernel Version 23.0.0", ["2.14.0", "2.16.0"]),
+        ("darwin", "Darwin Kernel Version 22.6.0", ["2.11.0", "2.13.0", "2.14.0", "2.16.0"]),
+    ],
+)
+def test_no_pin_holds_a_mac_to_a_faulty_torch(system: str, kernel: str, allowed: list[str]) -> None:
+    constraints = re.findall(r"^torch==.*", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
+    facts = {"sys_platform": system, "platform_version": kernel}
+    releases = ["2.11.0", "2.13.0", "2.14.0", "2.16.0"]
+    for each in (*REQUIREMENTS, *map(Requirement, constraints)):
+        if each.name == "torch" and (not each.marker or each.marker.evaluate(facts)):
+            releases = list(each.specifier.filter(releases))
+    assert releases == allowed
 
 
 @pytest.mark.essential
