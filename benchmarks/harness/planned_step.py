@@ -11,12 +11,13 @@ import numpy as np
 
 from benchmarks.harness.stand_in_device import DEVICE, LEDGER
 from p2pdiloco.data.records import Example
+from p2pdiloco.learn import inner_loop
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.shortcuts import Kernels
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.experts import balance_on_request
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.fit import MASKED_TOKENS_MAX, Fit
 from p2pdiloco.models.frozen_experts import num_packable_values
 from p2pdiloco.models.pass_memory import measure_passes
 from p2pdiloco.models.presets import config_table, num_parameters, parameter_shapes
@@ -82,7 +83,10 @@ def plain_path() -> Iterator[None]:
 
 def peak_bytes(spec: RunSpec, fit: Fit) -> int:
     """Returns the peak of loading and training. The second pass of its second step finds moments
-    and gradients, and has packed rows if the model takes them."""
+    and gradients, and has packed rows if the model takes them.
+
+    Those rows stand for the widest tree with a mask, which the plan must cover. So they are packed
+    even at lengths at which a learner would not."""
     assert spec.footprint
     gc.collect()
     LEDGER.peak_bytes = before = LEDGER.used_bytes
@@ -91,5 +95,6 @@ def peak_bytes(spec: RunSpec, fit: Fit) -> int:
     assert loop.step().tokens
     row = [length // 2] * 2 if loop._packs else [length]
     lengths[:] = [length] + row * (2 * fit.micro_batch_size - 1)
-    assert loop.step().tokens and loop.fit == fit
+    with patch.object(inner_loop, "PACKED_TOKENS_MAX", MASKED_TOKENS_MAX):
+        assert loop.step().tokens and loop.fit == fit
     return LEDGER.peak_bytes - before

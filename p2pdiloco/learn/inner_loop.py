@@ -13,6 +13,7 @@ Shapes: B sequences, S tokens.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from importlib.util import find_spec
@@ -26,14 +27,15 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import StoreError, TooLittleMemoryError, install_command
+from p2pdiloco.learn import branch_attention
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.layout import Layout, tree_rules
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import Objective, batch_loss
 from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Batch, Row, objection_to_packing, pack
-from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
+from p2pdiloco.learn.shortcuts import Kernels, Shortcuts, objection_to_branches, objection_to_trees
 from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
-from p2pdiloco.models.fit import Fit, product_type
+from p2pdiloco.models.fit import Fit, TokenBudget, product_type
 from p2pdiloco.models.frozen_ends import keep_embedding_on_host
 from p2pdiloco.models.loader import repeat_grouped_heads
 from p2pdiloco.optim.fragments import Fragment
@@ -57,6 +59,10 @@ OVERHEAD_PASSES = 2
 TIMED_PREFIX_TOKENS_MAX = 128
 """The longest common prefix that is timed. The cost of a longer one is extrapolated, which keeps
 the warm-up short."""
+
+PACKED_TOKENS_MAX = 1024
+"""The longest example that is packed on a GPU. A packed row needs a mask, with which attention
+computes all its pairs. For longer ones, that costs more than the padding that it saves."""
 
 FORGET_SHAPES_STEPS = 32
 """The interval at which a device that caches a graph for each shape frees those graphs. Compiling
@@ -284,6 +290,9 @@ class InnerLoop(MicroBatchLoop[Row]):
     loop starts with whole batches, in the precision that `bf16` selects.
     """
 
+    shortcuts = Shortcuts()
+    """A comparison with the plain path may replace this before the first step."""
+
     def __init__(
         self,
         model: torch.nn.Module,
@@ -334,8 +343,10 @@ class InnerLoop(MicroBatchLoop[Row]):
         `prefix_tokens` that examples have in common. The weights, the moments and the stream stay
         as they are.
         """
-        shares_prefix = bool(prefix_tokens and self._layout.trees)
-        takes_more_rows = self.fit.budget and (shares_prefix or self._traits.kind != "cpu")
+        pass_tokens = max((each.num_tokens for each in self._budgets if each), default=0)
+        has_room = self.fit.micro_batch_size > 1 or prefix_tokens < pass_tokens
+        shares_prefix = bool(prefix_tokens and has_room and self._layout.trees)
+        takes_more_rows = pass_tokens and (shares_prefix or self._traits.kind != "cpu")
         # If each example takes a pass of its own anyway, a larger batch saves nothing.
         if self.fit.micro_batch_size == 1 and not takes_more_rows:
             return 0.0
@@ -372,14 +383,16 @@ class InnerLoop(MicroBatchLoop[Row]):
     def _draw(self) -> Sequence[Row]:
         """Returns the next batch, packed into fewer rows if the objective and model allow it."""
         rows = super()._draw()
-        if not self._objective.packs_rows:
+        if not (self._objective.packs_rows and self.shortcuts.packing):
             return rows
-        examples = [example for (example,) in rows]
+        widths = list(map(self._layout.width, rows))
+        is_gpu = self._traits.kind != "cpu"
+        num_unpacked = sum(is_gpu and width > PACKED_TOKENS_MAX for width in widths)
+        packed = list(rows[:num_unpacked])
+        examples = [example for (example,) in rows[num_unpacked:]]
         budget = self._planned.budget
         # Short examples must not be packed into rows beyond the budget.
-        widths = map(self._layout.width, rows)
-        num_long = sum(not budget.num_rows(width) for width in widths) if budget else 0
-        packed: list[Row] = []
+        num_long = sum(not budget.num_rows(each) for each in widths[num_unpacked:]) if budget else 0
         for group in (examples[:num_long], examples[num_long:]):
             if group:
                 packed += pack(group)
@@ -387,7 +400,9 @@ class InnerLoop(MicroBatchLoop[Row]):
         return packed if len(packed) < len(rows) and self._packs else rows
 
     def _accumulate(self, examples: Sequence[Row]) -> float:
-        with self._kernels.applied():
+        kernels = self._kernels.applied() if self.shortcuts.kernels else nullcontext()
+        branches = branch_attention.applied(self.model) if self._takes_branches else nullcontext()
+        with kernels, branches:
             return super()._accumulate(examples)
 
     def _passes(self, examples: Sequence[Row]) -> Iterator[tuple[Sequence[Row], float]]:
@@ -395,15 +410,21 @@ class InnerLoop(MicroBatchLoop[Row]):
 
         If the fit has a token budget, only the passes that exceed it use gradient checkpointing.
         """
-        budget = self.fit.budget
+        has_budget = any(self._budgets)
         # With a budget, the rank gets all its rows at once, and the layout cuts them into passes.
-        size = len(examples) if budget else self.fit.micro_batch_size
+        size = len(examples) if has_budget else self.fit.micro_batch_size
         for rows, factor in self.parallelism.micro_batches(examples, size):
-            for planned in self._layout.passes(rows, budget):
-                if budget and self.fit.gradient_checkpointing:
+            for planned in self._layout.passes(rows, *self._budgets):
+                if has_budget and self.fit.gradient_checkpointing:
                     for layer in self._layers:
                         vars(layer)["gradient_checkpointing"] = planned.is_beyond_budget
                 yield planned.rows, factor
+
+    @property
+    def _budgets(self) -> tuple[TokenBudget | None, TokenBudget | None]:
+        """The token budgets of a plain pass and of a checkpointed one."""
+        fit = self.fit
+        return fit.budget, fit.checkpointed_budget if fit.gradient_checkpointing else None
 
     @property
     def _layout(self) -> Layout:
@@ -411,8 +432,10 @@ class InnerLoop(MicroBatchLoop[Row]):
         width_multiple = WIDTH_MULTIPLE if self._traits.caches_shapes else 1
         if not self._takes_trees:
             return Layout(width_multiple)
-        skips_masked_pairs = self._kernels.skips_masked_pairs
-        rules = tree_rules(self.model, self._objective.num_sequences, skips_masked_pairs)
+        skips_masked_pairs = self.shortcuts.kernels and self._kernels.skips_masked_pairs
+        rules = tree_rules(
+            self.model, self._objective.num_sequences, skips_masked_pairs, self._takes_branches
+        )
         return Layout(width_multiple, rules)
 
     @cached_property
@@ -423,7 +446,21 @@ class InnerLoop(MicroBatchLoop[Row]):
     @cached_property
     def _takes_trees(self) -> bool:
         is_known = isinstance(self.model, PreTrainedModel)
-        return is_known and self._objective.takes_trees and self._can_share_prefixes()
+        is_wanted = self.shortcuts.trees and self._objective.takes_trees
+        return is_known and is_wanted and self._can_share_prefixes()
+
+    @cached_property
+    def _takes_branches(self) -> bool:
+        """Whether attention can compute a tree branch by branch, without its mask."""
+        if not (self.shortcuts.branch_attention and self._takes_trees):
+            return False
+        if not branch_attention.is_supported(self.model):
+            return False
+        with self._precision.autocast():
+            objection = objection_to_branches(self.model)
+        if objection:
+            self.remarks.add(f"attention needs a mask for a common prefix: {objection}")
+        return objection is None
 
     @cached_property
     def _packs(self) -> bool:

@@ -8,17 +8,20 @@ are computed once; its tokens are called *nodes*. A *plain* row or pass has no t
 A tree saves the products of shared tokens and of padding. However, where attention computes every
 pair of tokens in a row, a wide tree costs more than it saves. The examples then form several
 narrower trees.
+
+A checkpointed pass has a budget of its own, which is many times larger.
 """
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, pairwise
 from statistics import median_low
 
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
+from p2pdiloco.learn import branch_attention
 from p2pdiloco.learn.packing import Row
 from p2pdiloco.learn.prefix_tree import Tree, by_prefix, common_length, nodes_max
 from p2pdiloco.models.fit import TokenBudget
@@ -41,6 +44,10 @@ This applies where attention skips masked pairs. Their only cost is then the mas
 layers share.
 """
 
+CHECKPOINTED_COST = 1.5
+"""The cost of a checkpointed pass over that of a plain one. Under an adapter, the backward pass
+costs as much as the forward pass, which checkpointing repeats."""
+
 GAIN_MIN = 0.03
 """The least share of a step's cost that trees must save to be worth their masks."""
 
@@ -56,6 +63,8 @@ class Pass:
     width: int
     is_beyond_budget: bool = False
     """Whether the pass exceeds the token budget, and so is checkpointed if the fit allows that."""
+    mean_depth: float | None = None
+    """If the rows are trees, about how many ancestors a node has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,22 +78,37 @@ class TreeRules:
     """The fixed cost of a pass. The unit of all costs is the matrix products of one token."""
     pair_cost: float
     """The cost of each pair of tokens in a row."""
+    attends_by_branch: bool = False
+    """Whether trees may take `branch_attention.py` instead of a mask."""
 
-    def cost(self, passes: Sequence[Pass], *, is_causal: bool = False) -> float:
-        """Returns the estimated cost of these passes.
+    def cost(self, passes: Sequence[Pass]) -> float:
+        """Returns the estimated cost of these passes."""
+        total = 0.0
+        for each in passes:
+            num_tokens = len(each.rows) * each.width
+            once = self.pass_tokens + num_tokens + self.pair_cost * self._num_pairs(each)
+            total += CHECKPOINTED_COST * once if each.is_beyond_budget else once
+        return total
 
-        `is_causal` means that they have no mask, so fused attention skips the half of the pairs
-        that lie in the future.
-        """
-        pair_cost = self.pair_cost / 2 if is_causal else self.pair_cost
-        fixed_cost = len(passes) * self.pass_tokens
-        token_cost = sum(
-            len(each.rows) * each.width * (1 + pair_cost * each.width) for each in passes
-        )
-        return fixed_cost + token_cost
+    def _num_pairs(self, planned: Pass) -> float:
+        """Returns the cost of a pass's attention, in pairs of tokens."""
+        num_rows = len(planned.rows)
+        num_tokens = num_rows * planned.width
+        num_examples = sum(map(len, planned.rows))
+        all_pairs = num_tokens * planned.width
+        if planned.mean_depth is None:
+            # With one example in each row there is no mask, and fused attention skips the future.
+            return all_pairs / 2 if num_examples == num_rows else all_pairs
+        num_calls = num_examples * self.num_sequences
+        is_cheaper = branch_attention.is_cheaper(num_calls, num_rows, planned.width)
+        if self.attends_by_branch and is_cheaper:
+            return num_tokens * planned.mean_depth + num_calls * branch_attention.CALL_PAIRS
+        return all_pairs
 
 
-def tree_rules(model: PreTrainedModel, num_sequences: int, skips_masked_pairs: bool) -> TreeRules:
+def tree_rules(
+    model: PreTrainedModel, num_sequences: int, skips_masked_pairs: bool, attends_by_branch: bool
+) -> TreeRules:
     """Returns the rules for a model on its present device."""
     hidden_size = model.get_input_embeddings().weight.shape[1]
     num_layers = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
@@ -94,6 +118,7 @@ def tree_rules(model: PreTrainedModel, num_sequences: int, skips_masked_pairs: b
         num_sequences,
         pass_tokens=CPU_PASS_TOKENS if model.device.type == "cpu" else PADDING_TOKENS_MAX,
         pair_cost=1 / (pairs_per_hidden * hidden_size),
+        attends_by_branch=attends_by_branch,
     )
 
 
@@ -109,21 +134,43 @@ class Layout:
         """Returns the padded length of a plain row, in tokens."""
         return self._padded(max(1, sum(len(example.tokens) - 1 for example in row)))
 
-    def passes(self, rows: Sequence[Row], budget: TokenBudget | None) -> list[Pass]:
+    def passes(
+        self,
+        rows: Sequence[Row],
+        budget: TokenBudget | None,
+        checkpointed_budget: TokenBudget | None = None,
+    ) -> list[Pass]:
         """Plans the passes for rows that are sorted widest first.
 
-        Without a budget, there is one pass. With one, each row that exceeds it gets a pass of its
-        own, and the other rows share passes.
+        Without any budget, there is one pass. Otherwise the rows that exceed `budget` are
+        checkpointed. The others join them if that is cheaper, as with a long common prefix.
         """
-        if budget is None:
+        if budget is None and checkpointed_budget is None:
             return self._within_own_size(Pass(rows, max(map(self.width, rows))))
+        long_rows, short_passes = self._fill_budget(rows, budget)
+        apart = self._checkpointed(long_rows, checkpointed_budget) + short_passes
+        if not (self.trees and checkpointed_budget and short_passes):
+            return apart
+        together = self._checkpointed(rows, checkpointed_budget)
+        return min(apart, together, key=self.trees.cost)
+
+    def _checkpointed(self, rows: Sequence[Row], budget: TokenBudget | None) -> list[Pass]:
+        """Plans checkpointed passes. A row that exceeds even their budget gets one of its own."""
+        long_rows, shared = self._fill_budget(rows, budget)
+        alone: list[Pass] = []
+        for row in long_rows:
+            alone += self._within_own_size(Pass([row], self.width(row)))
+        return [replace(each, is_beyond_budget=True) for each in alone + shared]
+
+    def _fill_budget(
+        self, rows: Sequence[Row], budget: TokenBudget | None
+    ) -> tuple[Sequence[Row], list[Pass]]:
+        """Returns the rows that exceed the budget, and the cheapest passes for the others."""
+        if budget is None:
+            return rows, []
         num_long = sum(not budget.num_rows(self.width(row)) for row in rows)
-        short_passes = list(self._cut(rows[num_long:], budget))
-        planned: list[Pass] = []
-        for row in rows[:num_long]:
-            long_pass = Pass([row], self.width(row), is_beyond_budget=True)
-            planned += self._within_own_size(long_pass)
-        return planned + self._cheapest(short_passes, budget)
+        plain = list(self._cut(rows[num_long:], budget))
+        return rows[:num_long], self._cheapest(plain, budget)
 
     def _cut(self, rows: Sequence[Row], budget: TokenBudget) -> Iterator[Pass]:
         """Cuts sorted rows into plain passes that keep to the budget and need little padding."""
@@ -148,8 +195,7 @@ class Layout:
             pair_share=2 * self.trees.pair_cost,
             num_sequences=self.trees.num_sequences,
         )
-        (chosen,) = self._cheapest([plain], own_size)
-        return [Pass(chosen.rows, chosen.width, plain.is_beyond_budget)]
+        return self._cheapest([plain], own_size)
 
     def _cheapest(self, plain: list[Pass], budget: TokenBudget) -> list[Pass]:
         """Returns the cheapest of the plain passes and of several ways to merge them into trees.
@@ -161,11 +207,10 @@ class Layout:
         rows = [row for each in plain for row in each.rows]
         branches = branches_of(list(chain(*rows)), self.trees.num_sequences)
         cheapest = plain
-        # With one example in each row, the plain passes need no mask.
-        is_unpacked = len(rows) == len(branches)
-        cost_to_beat = (1 - GAIN_MIN) * self.trees.cost(plain, is_causal=is_unpacked)
+        cost_to_beat = (1 - GAIN_MIN) * self.trees.cost(plain)
+        mean_depth = _mean_depth(branches)
         for width in self._widths(branches, budget):
-            passes = list(self._cut_trees(fill(branches, width), budget))
+            passes = list(self._cut_trees(fill(branches, width), budget, mean_depth))
             if len(passes) > len(plain):
                 continue
             cost = self.trees.cost(passes)
@@ -185,13 +230,15 @@ class Layout:
             # The 1 makes even a small width shrink, which rounding up would otherwise prevent.
             width = math.ceil(width / _WIDTH_STEP) - 1
 
-    def _cut_trees(self, trees: list[tuple[Tree, int]], budget: TokenBudget) -> Iterator[Pass]:
+    def _cut_trees(
+        self, trees: list[tuple[Tree, int]], budget: TokenBudget, mean_depth: float
+    ) -> Iterator[Pass]:
         """Cuts trees, which are given with their widths, into passes that keep to the budget."""
         trees = sorted(trees, key=lambda each: -each[1])
         while trees:
             width = self._padded(trees[0][1])
             count = budget.num_trees(width)
-            yield Pass([tree for tree, _ in trees[:count]], width)
+            yield Pass([tree for tree, _ in trees[:count]], width, mean_depth=mean_depth)
             trees = trees[count:]
 
     def _padded(self, width: int) -> int:
@@ -229,6 +276,12 @@ def branches_of(examples: Sequence[Example], num_sequences: int = 1) -> list[Bra
         branches.append(Branch(examples[index], alone, added))
         previous = first
     return branches
+
+
+def _mean_depth(branches: Sequence[Branch]) -> float:
+    """Returns the mean number of a node's ancestors, in one tree of all branches."""
+    num_pairs = sum(each.added * (each.alone - each.added / 2) for each in branches)
+    return num_pairs / max(1, sum(each.added for each in branches))
 
 
 def fill(branches: Sequence[Branch], width_max: int) -> list[tuple[Tree, int]]:

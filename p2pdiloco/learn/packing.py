@@ -6,7 +6,7 @@ the model. `objection_to_packing` tests whether a model keeps the examples of a 
 
 transformers keeps the examples of a row apart where their `position_ids` start again at 0, as long
 as it gets no `attention_mask`. Padding is on the right, where a causal model never looks.
-A row may also be a prefix tree, which brings its own mask.
+A row may also be a prefix tree, which brings its own mask or its branches.
 
 Shapes, as the suffixes of tensors' names give them: B rows, S tokens, N targets, H hidden, V
 vocabulary.
@@ -26,6 +26,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import one_line
+from p2pdiloco.learn.branch_attention import Branches, find_branches
 from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.prefix_tree import Integers, Tree, attention_mask, merge
 from p2pdiloco.models.accelerators import traits_of
@@ -64,6 +65,8 @@ class Batch:
     """If the rows are trees, the index at which each token's descendants end; see `Nodes.ends`."""
     other_inputs: Mapping[str, Any] = field(default_factory=dict)
     """Further arguments of the model, such as those for the pictures in the rows."""
+    branches: Branches | None = None
+    """The trees' branches, if attention takes those instead of a mask."""
 
 
 def pack(examples: Sequence[Example]) -> list[Row]:
@@ -142,7 +145,8 @@ def _collate_trees(model: torch.nn.Module, rows: Sequence[Row]) -> Batch:
     parts = [inputs, np.concatenate(targets), np.concatenate(wanted), positions, counts, ends]
     inputs_bs, targets_n, wanted_n, positions_bs, counts_bs, ends_bs = _uploaded(model, parts)
     real_bs = counts_bs if expert_modules(model) else None
-    return Batch(inputs_bs, targets_n, wanted_n, positions_bs, real_bs, ends_bs)
+    branches = find_branches(model, trees, width)
+    return Batch(inputs_bs, targets_n, wanted_n, positions_bs, real_bs, ends_bs, branches=branches)
 
 
 def _padded_width(model: torch.nn.Module, width: int) -> int:
@@ -174,8 +178,11 @@ def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | floa
     outside of training mode, so that a held-out loss is pure cross-entropy.
     """
     coefficient = balancing_coefficient(model) if model.training else 0.0
-    mask = None
-    if batch.ends_bs is not None and batch.positions_bs is not None:
+    mask: Tensor | dict[str, Tensor] | None = None
+    if batch.branches:
+        # Given a mask, transformers makes none. An empty one fails in any layer that would use it.
+        mask = batch.inputs_bs.new_empty((1, 1, 0, 0), dtype=torch.bool)
+    elif batch.ends_bs is not None and batch.positions_bs is not None:
         mask = attention_mask(model, batch.ends_bs, batch.positions_bs)
     # The routers' counts go in as `attention_mask`, which is where the balancing loss reads them.
     # For packed rows and trees, a hook then gives the layers the real mask.
@@ -183,6 +190,7 @@ def forward(model: PreTrainedModel, batch: Batch) -> tuple[Tensor, Tensor | floa
         "position_ids": batch.positions_bs,
         "attention_mask": mask if batch.real_bs is None else batch.real_bs,
         "output_router_logits": True if coefficient else None,
+        "branches": batch.branches,
     }
     options = {name: value for name, value in given.items() if value is not None}
     with ExitStack() as hooks:

@@ -92,7 +92,7 @@ def attention_mask(
     index_s = torch.arange(ends_bs.shape[1], device=ends_bs.device)
     # Entry [b, i, j] says whether query i sees key j, which it does if j <= i < ends[j].
     is_ancestor_bss = (index_s <= index_s[:, None]) & (index_s[:, None] < ends_bs[:, None])
-    if not _has_sliding_layers(model):
+    if not has_sliding_layers(model):
         return _as_mask(model, is_ancestor_bss)
     window = model.config.get_text_config().sliding_window
     is_near_bss = positions_bs[:, None] > positions_bs[..., None] - window
@@ -124,7 +124,7 @@ def nodes_max(model: PreTrainedModel) -> int:
     does not reproduce.
     """
     config = model.config.get_text_config()
-    windows = () if _has_sliding_layers(model) else _WINDOW_KEYS
+    windows = () if has_sliding_layers(model) else _WINDOW_KEYS
     limits = [getattr(config, key, None) for key in (*windows, "max_position_embeddings")]
     rope = getattr(config, "rope_parameters", None) or {}
     if rope.get("rope_type") == "longrope":  # a longer example would change all others' rotation
@@ -133,7 +133,7 @@ def nodes_max(model: PreTrainedModel) -> int:
     return min([NODES_MAX, *valid_limits])
 
 
-def _has_sliding_layers(model: PreTrainedModel) -> bool:
+def has_sliding_layers(model: PreTrainedModel) -> bool:
     """Returns whether some layers have a sliding window, and any others have full attention."""
     layer_types = set(getattr(model.config.get_text_config(), "layer_types", None) or ())
     return layer_types - {_FULL} == {_SLIDING}

@@ -2,7 +2,8 @@
 
 There are two shortcuts. `Kernels` replaces attention on a CPU, and the LoRA layers, norms and
 rotary embeddings of a model with an adapter, by faster forms. A *prefix tree* computes the common
-beginning of several examples once, which `objection_to_trees` allows or forbids.
+beginning of several examples once, which `objection_to_trees` allows or forbids. On a GPU,
+`objection_to_branches` decides whether such a tree can do without a mask.
 
 A *probe* compares the logits and gradients of a short pass with those of transformers' own pass. It
 returns an *objection*, a reason for the log, or None if they agree. A model that fails the probe
@@ -24,7 +25,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import one_line
-from p2pdiloco.learn import cpu_attention
+from p2pdiloco.learn import branch_attention, cpu_attention
 from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.fused_lora import Forward, Group, find_groups
 from p2pdiloco.learn.fused_norm import norm_forwards
@@ -66,6 +67,16 @@ _TREE_OBJECTIONS: WeakKeyDictionary[torch.nn.Module, str | None] = WeakKeyDictio
 _COMPILED: WeakSet[torch.nn.Module] = WeakSet()
 _KERNELS: WeakKeyDictionary[torch.nn.Module, ref["Kernels"]] = WeakKeyDictionary()
 """The kernels of each model that is being trained."""
+
+
+@dataclass(frozen=True, slots=True)
+class Shortcuts:
+    """The shortcuts that a loop may take, each only if its probe has no objection."""
+
+    kernels: bool = True
+    trees: bool = True
+    packing: bool = True
+    branch_attention: bool = True
 
 
 def leave_to_compiler(model: torch.nn.Module) -> None:
@@ -242,6 +253,20 @@ def objection_to_trees(model: PreTrainedModel) -> str | None:
                 return _failure(error)
             _TREE_OBJECTIONS[model] = _failure(error)
     return _TREE_OBJECTIONS[model]
+
+
+def objection_to_branches(model: PreTrainedModel) -> str | None:
+    """Probes a model that takes trees, and returns why it needs their masks, if it does.
+
+    The caller must use the same autocast as in the model's passes, since that selects the kernel.
+    """
+    if model in _COMPILED:
+        return "the layers would be compiled anew for each tree"
+    try:
+        with branch_attention.applied(model, call_pairs=0):
+            return _probe_trees(model)
+    except _PROBE_ERRORS as error:
+        return _failure(error)
 
 
 def _probe_trees(model: PreTrainedModel) -> str | None:
