@@ -1,5 +1,6 @@
 """On a device, too, a step with all shortcuts has the loss and the gradients of transformers."""
 
+import gc
 from pathlib import Path
 
 import pytest
@@ -15,10 +16,12 @@ from exact_steps import (
 
 from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
+from p2pdiloco.learn import packing
 from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.shortcuts import Shortcuts
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.devices import AMPERE, MPS
-from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.devices import AMPERE, MPS, VOLTA, DeviceTraits
+from p2pdiloco.models.fit import Fit, Precision, TokenBudget
 
 EXAMPLES = chats(130, [12, 30, 5, 20])
 
@@ -76,6 +79,51 @@ def test_the_mac_of_these_tests_refuses_a_product_into_a_view() -> None:
             view.addmm_(square, square)
         with pytest.raises(RuntimeError, match="into a view"):
             torch.mm(square, square, out=view)
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.parametrize(
+    ("kind", "row"),
+    [
+        pytest.param("qwen3", AMPERE, id="qwen3"),
+        pytest.param("llama", VOLTA, id="llama", marks=pytest.mark.exhaustive),
+        *(
+            pytest.param(kind, AMPERE, id=kind, marks=pytest.mark.exhaustive)
+            for kind in ("qwen3_moe", "phi3", "ministral3")
+        ),
+    ],
+)
+def test_long_chats_take_one_checkpointed_tree_without_a_mask(
+    kind: str, row: DeviceTraits, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    examples = chats(700, [101, 121, 81])
+    fit = Fit("float32", 1, True, TokenBudget(200, 820), TokenBudget(2000, 820))
+    with imitating(row):
+        model = adapted(FAMILIES[kind].model(num_hidden_layers=2)).to(DEVICE)
+        loop = loop_of(model, examples, fit)
+        assert loop._takes_branches
+        monkeypatch.delattr(packing, "attention_mask")
+        assert require_exact_step(loop, transformers_loss(model, examples)) == [(1, 1000)]
+    assert not loop.remarks
+
+
+@pytest.mark.parametrize("checkpoints", [pytest.param(False, marks=pytest.mark.exhaustive), True])
+def test_branches_keep_no_copies_of_their_prefix(checkpoints: bool, ledger: Ledger) -> None:
+    """A tree takes no more memory than the plain path does for one row of its width."""
+
+    def peak_bytes(own_tokens: list[int], shortcuts: Shortcuts) -> int:
+        model = FAMILIES["llama"].model(num_hidden_layers=2, num_key_value_heads=2).bfloat16()
+        fit = Fit("bf16", 10, checkpoints)
+        loop = loop_of(adapted(model).to(DEVICE), chats(1600, own_tokens), fit)
+        loop.shortcuts = shortcuts
+        gc.collect()
+        ledger.peak_bytes = before = ledger.used_bytes
+        loop.step()
+        assert not loop.remarks
+        return ledger.peak_bytes - before
+
+    with imitating(AMPERE):
+        assert peak_bytes([11] * 10, Shortcuts()) <= peak_bytes([101], Shortcuts(kernels=False))
 
 
 def test_a_layer_takes_at_most_115_operations(ledger: Ledger) -> None:

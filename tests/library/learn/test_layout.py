@@ -1,6 +1,7 @@
 """Trees hold each sequence once, stay within the memory plan, and are chosen by their cost."""
 
 from collections import Counter
+from dataclasses import replace
 from itertools import chain
 
 import numpy as np
@@ -16,13 +17,14 @@ from p2pdiloco.models.fit import TokenBudget
 
 CPU = TreeRules(8192, num_sequences=1, pass_tokens=32, pair_cost=0.0)
 CARD = TreeRules(8192, num_sequences=1, pass_tokens=512, pair_cost=1 / 1152)
+BY_BRANCH = replace(CARD, pair_cost=1 / 5120, attends_by_branch=True)
 ROOMY = TokenBudget(1 << 16, 4096)
 SEQUENCES = st.lists(st.lists(st.sampled_from([0, 1, 256]), min_size=2, max_size=12), min_size=1)
 
 
-def laid_out(examples: list[Example], rules: TreeRules, budget: TokenBudget | None) -> list[Pass]:
+def laid_out(examples: list[Example], rules: TreeRules, *budgets: TokenBudget | None) -> list[Pass]:
     rows = [[each] for each in sorted(examples, key=lambda each: -len(each.tokens))]
-    return Layout(trees=rules).passes(rows, budget)
+    return Layout(trees=rules).passes(rows, *budgets)
 
 
 @settings(max_examples=60, derandomize=True, deadline=None)
@@ -57,6 +59,42 @@ def test_passes_hold_each_example_once_and_keep_the_budget(
 def test_a_long_prefix_is_computed_once(rules: TreeRules, budget: TokenBudget | None) -> None:
     (planned,) = laid_out(chats(230, [21] * 4), rules, budget)
     assert (len(planned.rows), planned.width) == (1, 230 + 4 * 20)
+
+
+@settings(max_examples=60, derandomize=True, deadline=None)
+@given(SEQUENCES, st.integers(0, 20), st.integers(4, 60), st.sampled_from([CPU, BY_BRANCH]))
+def test_only_an_example_by_itself_exceeds_the_checkpointed_budget(
+    sequences: list[list[int]], plain_tokens: int, checkpointed_tokens: int, rules: TreeRules
+) -> None:
+    examples = [Example(np.array(each), np.ones(len(each), np.bool_)) for each in sequences]
+    budget = TokenBudget(plain_tokens, 12) if plain_tokens else None
+    taken = []
+    for each in laid_out(examples, rules, budget, TokenBudget(checkpointed_tokens, 12)):
+        own = list(chain(*each.rows))
+        taken += own
+        if each.is_beyond_budget:
+            assert len(each.rows) * each.width <= checkpointed_tokens or len(own) == 1
+        else:
+            assert len(each.rows) * each.width <= plain_tokens
+    assert sorted(map(id, taken)) == sorted(map(id, examples))
+
+
+@pytest.mark.parametrize(
+    ("plain_tokens", "is_checkpointed"), [(223, True), (1200, True), (1800, False)]
+)
+def test_a_tree_is_checkpointed_if_it_fits_only_so(
+    plain_tokens: int, is_checkpointed: bool
+) -> None:
+    budgets = TokenBudget(plain_tokens, 4096), TokenBudget(4096, 4096)
+    (planned,) = laid_out(chats(1000, [101] * 8), BY_BRANCH, *budgets)
+    assert (len(planned.rows), planned.width) == (1, 1800)
+    assert planned.is_beyond_budget == is_checkpointed
+
+
+def test_checkpointed_rows_share_a_pass_without_trees_too() -> None:
+    rows = [[each] for each in chats(0, [1001] * 6)]
+    passes = Layout().passes(rows, TokenBudget(223, 4096), TokenBudget(4096, 4096))
+    assert [len(each.rows) for each in passes] == [4, 2]
 
 
 def test_where_masked_pairs_cost_many_examples_make_several_trees() -> None:
