@@ -36,7 +36,9 @@ def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list[
         for name, layer in model.named_modules():
             if layer is not head and _is_fusable(layer):
                 hooks.enter_context(layer.register_forward_pre_hook(partial(record_input, name)))
-        run_pass()
+        # A checkpointed layer runs again in the backward pass, which is no second call.
+        with model.register_forward_hook(lambda *_: hooks.close()):
+            run_pass()
     sharing: dict[tuple[str, Tensor], list[torch.nn.Module]] = {}
     for name, (first_input, *later_inputs) in inputs.items():
         if not later_inputs:  # a layer that is called more than once joins no group

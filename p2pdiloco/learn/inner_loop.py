@@ -117,7 +117,7 @@ class FittedLoop(LocalModel):
     def _probe_kernels(self) -> Kernels:
         """Probes a language model's fused kernels, and adds a remark if they cannot be used."""
         with self._precision.autocast():
-            kernels = Kernels(self.model, is_checkpointed=self.fit.gradient_checkpointing)
+            kernels = Kernels(self.model)
         if kernels.objection:
             self.remarks.add(f"layers are not fused, so steps are slower: {kernels.objection}")
         return kernels
@@ -317,8 +317,8 @@ class InnerLoop(MicroBatchLoop[Row]):
         has_delta_rule = any(type(m).__name__.endswith("GatedDeltaNet") for m in model.modules())
         if has_delta_rule and self._traits.speeds_up_linear_attention and not find_spec("fla"):
             self.remarks.add(
-                "this model's linear attention runs as a slow loop; to speed it up, run: "
-                + install_command("flash-linear-attention")
+                "this model's linear attention runs as a slow loop; to speed it up, make sure that "
+                "gcc or clang is installed, and run: " + install_command("flash-linear-attention")
             )
         self._stream = stream
         self._dealt = stream if isinstance(stream, DealtStream) else None

@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor
 from transformers import PreTrainedModel
+from transformers.modeling_layers import GradientCheckpointingLayer
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import one_line
@@ -91,13 +92,8 @@ class Kernels:
     them.
     """
 
-    def __init__(self, model: PreTrainedModel, *, is_checkpointed: bool = False) -> None:
-        """Probes the model. The caller must use the same autocast as in the model's passes.
-
-        A recurrent model that needs checkpointing is not probed. The probe runs without
-        checkpointing, and a recurrent layer pads its few tokens to a whole chunk, which may not
-        fit.
-        """
+    def __init__(self, model: PreTrainedModel) -> None:
+        """Probes the model. The caller must use the same autocast as in the model's passes."""
         self._model = model
         self._attention = cpu_attention.CpuAttention()
         self._groups: list[Group] = []
@@ -106,9 +102,7 @@ class Kernels:
         self.objection: str | None = None
         """The reason why the model's own layers are used instead, if they are."""
         is_adapted = bool(_adapter_matrices(model))
-        if is_checkpointed and is_recurrent(model):
-            self.objection = "testing them on a recurrent model takes more memory than training"
-        elif is_adapted or cpu_attention.is_supported(model):
+        if is_adapted or cpu_attention.is_supported(model):
             try:
                 self.objection = self._probe(is_adapted)
             except _PROBE_ERRORS as error:
@@ -310,6 +304,16 @@ def _ignores_positions(model: PreTrainedModel, tree: Tree, logits_nv: Tensor) ->
     return torch.equal(logits_bsv[0].index_select(0, batch.wanted_n).float(), logits_nv)
 
 
+def _keep_checkpointing(model: PreTrainedModel) -> None:
+    """Makes checkpointed layers stay so within `eval_mode`, and leaves their parts' dropout off.
+
+    A recurrent layer pads a probe's few tokens to a whole chunk, which may not fit otherwise.
+    """
+    for layer in model.modules():
+        if isinstance(layer, GradientCheckpointingLayer):
+            layer.training = layer.gradient_checkpointing
+
+
 def _failure(error: Exception) -> str:
     return f"a test pass failed ({one_line(error)})"
 
@@ -366,6 +370,8 @@ class _ProbePass:
             torch.compiler.set_stance("force_eager"),
             model.get_input_embeddings().register_forward_hook(nudge),
         ):
+            if is_recurrent(model):
+                _keep_checkpointing(model)
             logits_nv = forward(model, batch)[0][0].index_select(0, batch.wanted_n).float()
             loss = torch.nn.functional.cross_entropy(logits_nv, batch.targets_n)
             with torch.autocast(model.device.type, enabled=False):

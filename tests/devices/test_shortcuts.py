@@ -53,7 +53,7 @@ def test_each_family_is_exact_in_float32(kind: str, fit: Fit, tmp_path: Path) ->
         loop = loop_of(model, EXAMPLES, fit)
         shapes = require_exact_step(loop, transformers_loss(model, EXAMPLES))
     assert [rows for rows, _ in shapes] == [1 if FAMILIES[kind].packs else 4]
-    assert is_fused(loop) == (FAMILIES[kind].packs or not fit.gradient_checkpointing)
+    assert is_fused(loop)
 
 
 @pytest.mark.usefixtures("ledger")
@@ -68,7 +68,7 @@ def test_each_family_rounds_in_bf16_as_transformers_does(
         loop = loop_of(model, EXAMPLES, fit)
         assert rounding_ratio(loop, adapted(on_cpu.train())) <= 1.5
     assert loop._takes_trees == FAMILIES[kind].packs
-    assert is_fused(loop) == (FAMILIES[kind].packs or not fit.gradient_checkpointing)
+    assert is_fused(loop)
 
 
 @pytest.mark.usefixtures("ledger")

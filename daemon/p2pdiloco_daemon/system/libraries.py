@@ -1,6 +1,7 @@
 """Configures the Hugging Face libraries and torch, in the processes that load models."""
 
 import os
+import shutil
 import sys
 import warnings
 from collections.abc import Callable
@@ -36,7 +37,7 @@ def quiet_libraries() -> None:
     """Silences the libraries, except for errors, and for progress bars on a terminal.
 
     p2pdiloco itself checks the things that they warn of. This also keeps them from downloading
-    kernels, and from compiling any while there is no cache.
+    kernels, and from compiling any while there is no cache or no compiler.
     """
     import torch  # Both are imported late, because they take seconds.
     from transformers.utils import logging
@@ -48,6 +49,7 @@ def quiet_libraries() -> None:
         logging.disable_progress_bar()
     logging.set_tqdm_hook(_without_loading_bar)
     _refuse_hub_kernels()
+    _hide_kernels_without_compiler()
     if os.environ.get(_KERNELS_VARIABLE) == NO_CACHE:
         # bitsandbytes would try to compile at each call, fail, and hide that.
         torch.compiler.set_stance("force_eager")
@@ -71,6 +73,15 @@ def _without_loading_bar(
     Download bars belong to the hub client, and so they stay.
     """
     return make_bar(*arguments, **(options | {"disable": True}))
+
+
+def _hide_kernels_without_compiler() -> None:
+    """Hides flash-linear-attention if Triton would find no C compiler, and so fail in each pass.
+
+    transformers then takes its own loop, and the learner says how to speed that up.
+    """
+    if not (os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")):
+        sys.modules.setdefault("fla", None)  # type: ignore[arg-type]  # None fails its import
 
 
 def _refuse_hub_kernels() -> None:

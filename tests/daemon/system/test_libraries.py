@@ -3,9 +3,13 @@ compiles only with a cache."""
 
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+
+from p2pdiloco_daemon.system import libraries
 
 SCRIPT = """
 import sys
@@ -67,3 +71,18 @@ def test_no_kernel_is_downloaded_or_compiled_without_a_cache(
         "compiles without a cache: 0",
         "compiles with one: 1",
     ], done.stderr
+
+
+@pytest.mark.parametrize(("program", "is_found"), [("gcc", True), ("clang", True), ("ls", False)])
+def test_the_kernels_of_linear_attention_are_found_only_with_a_compiler(
+    program: str, is_found: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "fla.py").touch()
+    (tmp_path / program).touch(0o755)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CC", raising=False)
+    with patch.dict(sys.modules):
+        sys.modules.pop("fla", None)
+        libraries._hide_kernels_without_compiler()
+        assert bool(find_spec("fla")) == is_found

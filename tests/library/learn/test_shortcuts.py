@@ -58,8 +58,6 @@ def test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix(
         assert (shapes, remarks) == ([TREE], set())
     else:
         expected = {"a common prefix is computed for each example"}
-        if checkpoints:
-            expected.add("layers are not fused, so steps are slower")
         assert shapes == [(4, 159)]
         assert {remark.partition(":")[0] for remark in remarks} == expected
 
@@ -73,8 +71,7 @@ def test_each_family_is_exact_in_4_bits(kind: str, checkpoints: bool, tmp_path: 
     model = adapted(load_checkpoint(str(tmp_path), "4bit").train())
     shapes, remarks = step(model, Fit("4bit", 4, checkpoints))
     assert (shapes == [TREE]) == FAMILIES[kind].packs
-    is_fused = not any("fused" in remark for remark in remarks)
-    assert is_fused == (FAMILIES[kind].packs or not checkpoints)
+    assert not any("fused" in remark for remark in remarks)
 
 
 @pytest.mark.parametrize("kind", ["llama", pytest.param("gemma3_text", marks=EXHAUSTIVE)])
