@@ -106,9 +106,21 @@ class Group:
         is_autocast = torch.is_autocast_enabled(device_type)
         dtype = torch.get_autocast_dtype(device_type) if is_autocast else matrices[0].dtype
         projections = [_Projection.of(layer, self._adapter, dtype) for layer in self._layers]
-        outputs = list(_Products.apply(layer_input.to(dtype), projections, *matrices))  # type: ignore[no-untyped-call]
-        for n, projection in enumerate(projections):
-            if projection.weight_oi is None:
+        # A GPU is short of bandwidth, so the adapters add into the outputs of a 4-bit base. But a
+        # lone projection may end a checkpointed layer, which is not repeated beyond its last saved
+        # tensor. Its base therefore comes last.
+        adds_in_place = len(self._layers) > 1 and not layer_input.is_cpu
+        bases = [
+            layer.base_layer(layer_input)
+            if adds_in_place and projection.weight_oi is None
+            else None
+            for layer, projection in zip(self._layers, projections, strict=True)
+        ]
+        outputs = list(_Products.apply(layer_input.to(dtype), projections, *bases, *matrices))  # type: ignore[no-untyped-call]
+        for n, (projection, base_output) in enumerate(zip(projections, bases, strict=True)):
+            if base_output is not None:
+                outputs[n] = outputs[n].to(base_output.dtype)
+            elif projection.weight_oi is None:
                 base_output = self._layers[n].base_layer(layer_input)
                 outputs[n] = (base_output + outputs[n]).to(base_output.dtype)
         return outputs
@@ -136,24 +148,31 @@ class _Projection:
 class _Products(torch.autograd.Function):
     """Computes x W' + b + scale x A' B' for each projection, where ' is the transpose.
 
-    `matrices` holds all A matrices, and then all B matrices. Each product is written into a whole
+    `tensors` holds each projection's x W' + b if that is known, or else None, then all A matrices,
+    and then all B matrices. A known value is overwritten. Each product is written into a whole
     tensor, since some releases of torch for a Mac get a product into a slice wrong.
     """
 
     @staticmethod
     def forward(
-        context: Any, input_i: Tensor, projections: Sequence[_Projection], *matrices: Tensor
+        context: Any, input_i: Tensor, projections: Sequence[_Projection], *tensors: Any
     ) -> tuple[Tensor, ...]:
+        bases = tensors[: len(projections)]
+        matrices = tensors[len(projections) :]
         input_ni = _rows(input_i)
         all_a = matrices[: len(projections)]
         ranks = [a.shape[0] for a in all_a]
         a_ri, *all_b = _cast([_join(all_a, 0), *matrices[len(projections) :]], input_i.dtype)
         low_nr = torch.mm(a_ri, input_ni.T).T
         outputs = []
-        for projection, b, low in zip(projections, all_b, _split(low_nr, ranks, 1), strict=True):
-            output_o = input_i.new_empty(*input_i.shape[:-1], b.shape[0])
+        lows = _split(low_nr, ranks, 1)
+        for projection, base_o, b, low in zip(projections, bases, all_b, lows, strict=True):
+            if base_o is None:
+                output_o = input_i.new_empty(*input_i.shape[:-1], b.shape[0])
+            else:
+                output_o = base_o.detach().to(input_i.dtype).contiguous()
             output_no = _rows(output_o)
-            output_no.addmm_(low, b.T, beta=0, alpha=projection.scale)
+            output_no.addmm_(low, b.T, beta=0 if base_o is None else 1, alpha=projection.scale)
             if projection.weight_oi is not None:
                 output_no.addmm_(input_ni, projection.weight_oi.T)
             if projection.bias_o is not None:
@@ -187,15 +206,18 @@ class _Products(torch.autograd.Function):
             for projection, grad_no in zip(projections, grad_outputs, strict=True):
                 if projection.weight_oi is not None:
                     grad_input_ni.addmm_(grad_no, projection.weight_oi)
+        needs_grad = context.needs_input_grad[2:]
+        grad_bases = [each if needs_grad[n] else None for n, each in enumerate(gradients)]
         if input_ni is None:  # The A matrices are frozen.
             return (
                 grad_input_i,
                 None,
+                *grad_bases,
                 *(None for _ in projections),
                 *_cast(grad_all_b, trained_type),
             )
         grad_all_a = _split(torch.mm(grad_low_nr.T, input_ni), ranks, 0)
-        return grad_input_i, None, *_cast([*grad_all_a, *grad_all_b], trained_type)
+        return grad_input_i, None, *grad_bases, *_cast([*grad_all_a, *grad_all_b], trained_type)
 
 
 def _rows(values: Tensor) -> Tensor:

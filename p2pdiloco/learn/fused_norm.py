@@ -1,7 +1,7 @@
 """Computes frozen RMS normalization in fewer operations, and keeps only its input.
 
 Each architecture has its own class for it, so a layer is recognized by what it computes. torch's
-`rms_norm` is fused on CUDA alone.
+`rms_norm` takes over on the devices where it is fused.
 
 Shapes: H values that are normalized together.
 """
@@ -13,11 +13,13 @@ import torch
 from torch import Tensor
 
 from p2pdiloco.learn.fused_lora import Forward
+from p2pdiloco.models.accelerators import traits_of
 
 _OFFSETS = (0, 1)
 """The numbers that an architecture may add to the weight: Llama adds 0, and Gemma adds 1."""
 _TOLERANCE_EPSILONS = 8
 """The tolerance between our result and the layer's own, in epsilons of their type."""
+_TORCH_FUSES = torch.__version__ >= "2.9"
 
 
 def norm_forwards(model: torch.nn.Module) -> dict[torch.nn.Module, Forward]:
@@ -65,10 +67,19 @@ def _forward(layer: Any, offset: int, values_h: Tensor, *others: Any, **options:
     output_h: Tensor
     if others or options or values_h.dtype != layer.weight.dtype:
         output_h = type(layer).forward(layer, values_h, *others, **options)
+    elif not offset and _has_kernel(values_h):
+        # The kernel takes the gain in the values' type, which would round an offset. It computes
+        # in float32 by itself, so autocast's copy is needless.
+        with torch.autocast(values_h.device.type, enabled=False):
+            output_h = torch.rms_norm(values_h, layer.weight.shape, layer.weight, _epsilon(layer))
     else:
         gain_h = layer.weight.float() + offset if offset else layer.weight
         output_h = _Norm.apply(values_h, gain_h, _epsilon(layer))  # type: ignore[no-untyped-call]
     return output_h
+
+
+def _has_kernel(values_h: Tensor) -> bool:
+    return _TORCH_FUSES and not values_h.is_cpu and traits_of(values_h.device).fuses_norm
 
 
 class _Norm(torch.autograd.Function):

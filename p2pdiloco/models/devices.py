@@ -43,6 +43,8 @@ class DeviceTraits:
     speeds_up_linear_attention: bool = False
     """Whether to recommend flash-linear-attention. Its kernels need Triton, which uses no tensor
     cores before Ampere."""
+    fuses_norm: bool = False
+    """Whether torch's `rms_norm` is one kernel in each direction, from torch 2.9 on."""
 
     @property
     def half(self) -> FloatType:
@@ -68,7 +70,7 @@ CPU = DeviceTraits(
 """Any CPU. Its flags do not tell whether bf16 is faster, so a learner measures that. The heap waste
 is that of glibc 2.36, as `doctor --device cpu` shows it."""
 
-_CUDA = DeviceTraits("cuda", has_float64=True, fuses_adamw=True, pins_memory=True)
+_CUDA = DeviceTraits("cuda", has_float64=True, fuses_adamw=True, pins_memory=True, fuses_norm=True)
 
 AMPERE = replace(
     _CUDA,

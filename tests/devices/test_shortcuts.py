@@ -2,6 +2,7 @@
 
 import gc
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -124,6 +125,31 @@ def test_branches_keep_no_copies_of_their_prefix(checkpoints: bool, ledger: Ledg
 
     with imitating(AMPERE):
         assert peak_bytes([11] * 10, Shortcuts()) <= peak_bytes([101], Shortcuts(kernels=False))
+
+
+def test_a_4_bit_layer_on_a_card_passes_over_its_activations_seldom(
+    ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A norm is one operation, and no sum follows the products of a group's adapters."""
+    FAMILIES["llama"].model(num_hidden_layers=1).save_pretrained(tmp_path)
+    names: list[str] = []
+
+    def execute(op: Any, *args: Any, **options: Any) -> Any:
+        names.append(op._opname)
+        return op(*args, **options)
+
+    with imitating(AMPERE):
+        model = adapted(load_checkpoint(str(tmp_path), "4bit", DEVICE))
+        loop = loop_of(model, EXAMPLES, Fit("4bit", 4))
+        with loop._kernels.applied(), torch.autocast(DEVICE, torch.bfloat16):
+            monkeypatch.setattr(ledger, "execute", execute)
+            layer = model.model.layers[0]
+            hidden = torch.ones(1, 8, 64, dtype=torch.bfloat16, device=DEVICE)
+            names.clear()
+            hidden = layer.post_attention_layernorm(hidden)
+            assert names == ["rms_norm"]
+            layer.mlp.gate_proj(hidden)
+            assert names[-3:] == ["mm", "addmm", "addmm"]
 
 
 def test_a_layer_takes_at_most_115_operations(ledger: Ledger) -> None:
