@@ -413,7 +413,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         has_budget = any(self._budgets)
         # With a budget, the rank gets all its rows at once, and the layout cuts them into passes.
         size = len(examples) if has_budget else self.fit.micro_batch_size
-        for rows, factor in self.parallelism.micro_batches(examples, size):
+        for rows, factor in self.parallelism.micro_batches(examples, size, self._layout.width):
             for planned in self._layout.passes(rows, *self._budgets):
                 if has_budget and self.fit.gradient_checkpointing:
                     for layer in self._layers:

@@ -1,11 +1,11 @@
 """Data parallelism among a learner's ranks, which gives the same gradient as a single device.
 
-Every rank draws the whole batch and computes every n-th example of it. The ranks are those of
+Every rank draws the whole batch and computes its own share of it. The ranks are those of
 torch.distributed's default group, which must also accept CPU tensors.
 """
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import TypeVar
 
 import torch
@@ -21,6 +21,24 @@ _NORM_EPSILON = 1e-6
 """The epsilon of `torch.nn.utils.clip_grad_norm_`."""
 
 
+def deal(examples: Sequence[E], cost: Callable[[E], int], num_ranks: int) -> list[list[E]]:
+    """Gives each example to the rank that has the least work so far.
+
+    With the costliest examples first, the slowest rank takes at most a third longer than it must.
+    """
+    shares: list[list[E]] = [[] for _ in range(num_ranks)]
+    loads = [0] * num_ranks
+    for example in examples:
+        rank = loads.index(min(loads))
+        shares[rank].append(example)
+        loads[rank] += cost(example)
+    return shares
+
+
+def _equal_cost(_example: object) -> int:
+    return 1
+
+
 class Parallelism:
     """The interface of data parallelism, and its implementation for a single device."""
 
@@ -33,9 +51,12 @@ class Parallelism:
         return True
 
     def micro_batches(
-        self, examples: Sequence[E], size: int
+        self, examples: Sequence[E], size: int, cost: Callable[[E], int] = _equal_cost
     ) -> Iterator[tuple[Sequence[E], float]]:
-        """Yields this rank's micro-batches, each with a factor for its loss."""
+        """Yields this rank's micro-batches, each with a factor for its loss.
+
+        `cost` returns an example's work, and must do so alike on all ranks.
+        """
         for first in range(0, len(examples), size):
             yield examples[first : first + size], 1.0
 
@@ -63,9 +84,10 @@ class _Group(Parallelism):
         return bool(extremes[0] == -extremes[1])
 
     def micro_batches(
-        self, examples: Sequence[E], size: int
+        self, examples: Sequence[E], size: int, cost: Callable[[E], int] = _equal_cost
     ) -> Iterator[tuple[Sequence[E], float]]:
-        return super().micro_batches(examples[self._rank :: self._size], size)
+        shares = deal(examples, cost, self._size)
+        return super().micro_batches(shares[self._rank], size)
 
 
 class Replicas(_Group):
@@ -96,12 +118,13 @@ class Shards(_Group):
     can_repeat = False
 
     def micro_batches(
-        self, examples: Sequence[E], size: int
+        self, examples: Sequence[E], size: int, cost: Callable[[E], int] = _equal_cost
     ) -> Iterator[tuple[Sequence[E], float]]:
         """Yields this rank's micro-batches, each with a factor for its loss.
 
         Every pass gathers weights from all ranks, so a rank with fewer examples adds a pass with a
-        factor of 0. The usual factor turns FSDP's mean over the ranks into a sum.
+        factor of 0. The usual factor turns FSDP's mean over the ranks into a sum. The ranks
+        wait for each other in every pass, so they take the examples in turn, whatever their cost.
         """
         own = [part for part, _ in super().micro_batches(examples, size)]
         num_passes = math.ceil(len(examples) / (self._size * size))
