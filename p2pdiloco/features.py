@@ -107,6 +107,10 @@ class Features:
     """The digests of states are made with BLAKE3."""
     sends_grids: bool
     """Sparse contributions and merges of a high density have the form of `compress/grid.py`."""
+    quantizes_scales: bool
+    """A base that is quantized as it loads has 8-bit scales: QLoRA's double quantization."""
+    avoids_emulated_bf16: bool
+    """A GPU without room for float32 quantizes the base rather than emulate bf16."""
 
 
 @cache
@@ -158,4 +162,6 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         spreader_streams=plans_rounds and since("0.7"),
         uses_blake3=since("0.7"),
         sends_grids=since("0.7"),
+        quantizes_scales=since("0.7"),
+        avoids_emulated_bf16=since("0.7"),
     )

@@ -146,7 +146,7 @@ def learn(bootstrap_peer: Path, arm: str) -> dict[str, Any]:
     with imitating(row):
         (watcher := threading.Thread(target=watch)).start()
         try:
-            trainer = task.trainer(task.model(fit.precision, DEVICE), "member", DEVICE, fit)
+            trainer = task.trainer(task.fitted_model(fit, DEVICE), "member", DEVICE, fit)
         finally:
             is_loaded.set()
             watcher.join()

@@ -23,6 +23,7 @@ from p2pdiloco.models.pass_memory import measure_passes
 from p2pdiloco.models.presets import config_table, num_parameters, parameter_shapes
 from p2pdiloco.models.probes import _footprint
 from p2pdiloco.models.skeleton import load_skeleton
+from p2pdiloco.models.streaming import streaming_layers
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, GenesisSpec, Manifest, RunSpec, TensorLayout
@@ -66,7 +67,13 @@ def run_of(base: Path, length: int) -> RunSpec:
 
 def loop_of(spec: RunSpec, fit: Fit, lengths: Sequence[int], device: str = DEVICE) -> InnerLoop:
     assert spec.adapter
-    model = load_checkpoint(str(spec.model.checkpoint), fit.precision, device)
+    with streaming_layers(fit.num_streamed_layers):
+        model = load_checkpoint(
+            str(spec.model.checkpoint),
+            fit.precision,
+            device,
+            quantizes_scales=spec.features.quantizes_scales,
+        )
     add_adapter(model, spec.adapter, spec.seed, has_one_rank=spec.features.has_one_rank)
     balance_on_request(model)
     fragments = plan_fragments(parameter_shapes(model), 1, ())

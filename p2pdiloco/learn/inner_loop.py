@@ -32,6 +32,7 @@ from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.layout import Layout, tree_rules
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import Objective, batch_loss
+from p2pdiloco.learn.offloading import enable_offloading
 from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Batch, Row, objection_to_packing, pack
 from p2pdiloco.learn.shortcuts import Kernels, Shortcuts, objection_to_branches, objection_to_trees
 from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
@@ -192,7 +193,10 @@ class FittedLoop(LocalModel):
     def _adopt(self, fit: Fit) -> None:
         """Switches to this fit, but leaves out gradient checkpointing if the model lacks it."""
         if fit.gradient_checkpointing and self.model.supports_gradient_checkpointing:
-            self.model.activation_checkpointing_enable()
+            if fit.offloads_activations:
+                enable_offloading(self.model)
+            else:
+                self.model.activation_checkpointing_enable()
             self.fit = fit
         else:
             self.fit = replace(fit, gradient_checkpointing=False)

@@ -1,11 +1,12 @@
 """Decides whether a machine can train a run, and up to which length of an example.
 
-A machine can train a run if its free memory holds a node with the learner's smallest fit. Memory is
-left spare only where there is a choice: `fit.plan_fit` does so when it picks a faster fit, and
-`Capacity.length_max` when it names a length.
+A machine can train a run if its free memory holds a node with one of the learner's fits. A GPU that
+is too small needs RAM for what the learner offloads. Memory is left spare only where there is a
+choice: `plan_fit` does so when it picks a faster fit, and `Capacity.length_max` when it names a
+length.
 
 The owner's check, the list of who can join and a node's admission all ask `Capacity`. The learner
-falls back to the same smallest fit, so it has a plan wherever they find no shortage.
+falls back to the same fits, so it has a plan wherever they find no shortage.
 """
 
 import math
@@ -36,17 +37,34 @@ class MemoryEstimate:
     """The memory of a rollout worker that shares the first device."""
     unquantized: "MemoryEstimate | None" = None
     """The estimate for a 16-bit base, if these figures are for the node's fallback to 4 bits."""
+    offloading: tuple["MemoryEstimate", ...] = ()
+    """The estimates for the fits that move ever more from the GPU to RAM."""
+    offloaded_bytes: int = 0
+    """The part of `other_bytes` that such a fit has moved."""
+    num_streamed_layers: int = 0
 
     def given(self, gpu_bytes: float = math.inf, host_bytes: float = math.inf) -> "MemoryEstimate":
         """Returns the estimate that applies on a machine with this much free memory.
 
-        That is the unquantized estimate if it fits, and otherwise this one. Without arguments, it
-        is always the unquantized one.
+        That is the unquantized estimate if it fits. Otherwise it is the one that offloads the least
+        among those that the GPU holds, or else the smallest. Without arguments, it is always the
+        unquantized one.
         """
         plain = self.unquantized or self
         if leaves_spare(plain.gpu_bytes, gpu_bytes) and leaves_spare(plain.host_bytes, host_bytes):
             return plain
-        return self
+        estimates = (self, *self.offloading)
+        return next((each for each in estimates if each.gpu_bytes <= gpu_bytes), estimates[-1])
+
+    @property
+    def savings(self) -> str:
+        """The means by which the node saves memory, in words, or an empty string."""
+        means = ["a 4-bit base"] if self.unquantized else []
+        if self.num_streamed_layers:
+            means.append(f"{self.num_streamed_layers} of the layers streamed from RAM")
+        elif self.offloaded_bytes:
+            means.append("activations offloaded to RAM")
+        return " and ".join(means)
 
     @property
     def host_bytes(self) -> int:
@@ -85,8 +103,8 @@ class Shortage:
     kind: Literal["gpu", "host", "limit"]
     needed_bytes: int
     free_bytes: int
-    is_quantized: bool
-    """Whether the need is that of a node that has fallen back to a 4-bit base."""
+    savings: str
+    """The `MemoryEstimate.savings` that the need already allows for."""
     gpu: str = ""
 
 
@@ -103,9 +121,9 @@ class Capacity:
     """The best traits that a device of this kind can have."""
 
     def needs(self, spec: RunSpec) -> MemoryEstimate:
-        """Returns the node's needs, with a 4-bit base only if it would fall back to one here."""
+        """Returns the node's needs, with only those savings that it would fall back to here."""
         estimate = self.estimate(spec, self.traits)
-        if self.free.gpu_bytes:
+        if self.free.gpu_bytes and estimate.gpu_bytes:
             return estimate.given(gpu_bytes=min(self.free.gpu_bytes.values()))
         return estimate.given(host_bytes=self.free.host_bytes)
 
@@ -113,16 +131,17 @@ class Capacity:
         """Returns what the machine lacks for the run's longest example, or None if that fits."""
         free = self.free
         needs = self.needs(spec)
-        is_quantized = needs.unquantized is not None
         for gpu, free_bytes in free.gpu_bytes.items():
             if needs.gpu_bytes > free_bytes:
-                return Shortage("gpu", needs.gpu_bytes, free_bytes, is_quantized, gpu)
+                return Shortage("gpu", needs.gpu_bytes, free_bytes, needs.savings, gpu)
         if needs.host_bytes > max(free.host_bytes, free.reclaimable_bytes):
-            return Shortage("host", needs.host_bytes, free.host_bytes, is_quantized)
+            return Shortage("host", needs.host_bytes, free.host_bytes, needs.savings)
         if free.limit_bytes:
             least_bytes = self.estimate(spec, self.traits).host_bytes_min
+            if needs.offloaded_bytes:
+                least_bytes = needs.host_bytes
             if least_bytes > free.limit_bytes:
-                return Shortage("limit", least_bytes, free.limit_bytes, is_quantized)
+                return Shortage("limit", least_bytes, free.limit_bytes, needs.savings)
         return None
 
     def admits(self, spec: RunSpec) -> bool:
@@ -131,7 +150,10 @@ class Capacity:
         A shortage that is due only to the device's kernels deserves a warning, but keeps nobody
         out, because the table of devices may underrate a GPU.
         """
-        at_best = replace(self, traits=self.hopeful_traits)
+        best = self.hopeful_traits
+        if self.traits.shares_host_memory:  # An integrated GPU gains nothing by offloading.
+            best = replace(best, shares_host_memory=True)
+        at_best = replace(self, traits=best)
         return self.shortage(spec) is None or at_best.shortage(spec) is None
 
     def length_max(self, spec: RunSpec, wanted: int | None = None) -> int | None:

@@ -107,11 +107,13 @@ def load_checkpoint(
     genesis: GenesisSpec | None = None,
     *,
     keeps_towers: bool = False,
+    quantizes_scales: bool = False,
 ) -> PreTrainedModel:
     """Loads a language model in training mode, without its towers unless `keeps_towers` is set.
 
     `warn` is called if the checkpoint has tensors that the model does not use. Given the `genesis`
-    of a signed run, this builds the same model as the owner had.
+    of a signed run, this builds the same model as the owner had. `quantizes_scales` is the run's
+    feature of that name.
     """
     config = load_config(source)
     # If the run's config has another model type, the owner built only the checkpoint's text model.
@@ -123,7 +125,9 @@ def load_checkpoint(
         if not keeps_towers:
             drop_towers(model, trained)
 
-    model = load_weights(kind, source, config, precision, device, warn, trim=trim)
+    model = load_weights(
+        kind, source, config, precision, device, warn, trim=trim, quantizes_scales=quantizes_scales
+    )
     state_own_head(model)
     return model
 
@@ -156,6 +160,7 @@ def load_weights(
     warn: Callable[[str], None],
     new_modules: Collection[str] = (),
     trim: Callable[[PreTrainedModel], None] = lambda _: None,
+    quantizes_scales: bool = False,
 ) -> PreTrainedModel:
     """Loads a checkpoint with `kind`, an auto class of transformers, in the given precision.
 
@@ -185,7 +190,7 @@ def load_weights(
             dtype=dtype,
             config=config,
             device_map=device,
-            quantization_config=four_bit.nf4(new_modules) if quantizes else None,
+            quantization_config=four_bit.nf4(new_modules, quantizes_scales) if quantizes else None,
             use_safetensors=True,
             ignore_mismatched_sizes=True,  # `require_whole` reports them.
             output_loading_info=True,

@@ -25,6 +25,8 @@ class ConfigSizes:
     """The size of an embedding with a vector for each token and layer."""
     num_positions: int = 0
     """The length of a language model's context."""
+    has_windows: bool = False
+    """Whether some layers attend only within a window or a chunk, for which they need a mask."""
 
     @property
     def num_end_values(self) -> int:
@@ -61,4 +63,5 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
         reads_weights=sizes.get("model_type") in ("mamba", "falcon_mamba", "jamba", "zamba"),
         num_table_values=size("num_hidden_layers") * table_values,
         num_positions=size("max_position_embeddings", "n_positions"),
+        has_windows=bool(size("sliding_window", "attention_chunk_size")),
     )

@@ -17,6 +17,7 @@ frozen part that encodes pictures.
 means whole examples of different lengths, and a task without `has_sequences` classifies images.
 """
 
+import sys
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -41,8 +42,8 @@ BF16_MIN_PARAMETERS = 5_000_000
 
 NF4_BYTES_PER_PARAMETER = 0.57
 """The size of a parameter in NF4: four bits, and a float32 scale for every 64 parameters."""
-EXPERT_BYTES_PER_PARAMETER = 0.516
-"""The size of a quantized expert's parameter, which is smaller because its scales have 8 bits."""
+DOUBLE_NF4_BYTES_PER_PARAMETER = 0.516
+"""The size under double quantization, whose scales have 8 bits. Experts always have it."""
 UNPACKED_VALUES = 1 << 26
 """The most values of experts that are dequantized at once, unless a single expert has more."""
 
@@ -62,6 +63,8 @@ attention weights."""
 
 MASKED_TOKENS_MAX = 8192
 """The widest packed row or prefix tree whose attention may need a mask on a GPU."""
+MASK_BYTES_PER_PAIR = 5
+"""The most that a mask takes for a pair of tokens: a boolean, and attention's copy in float32."""
 
 RECOMPUTED_MARGIN = 1.1
 """The margin on the peak memory of a checkpointed pass.
@@ -112,6 +115,8 @@ class Preferences(BaseModel):
     compiles: bool = False
     may_quantize: bool = True
     """False where the node cannot use a 4-bit base: without bitsandbytes, with shards or vLLM."""
+    may_stream: bool = True
+    """False on a node that also generates text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +161,10 @@ class Fit:
     checkpointed_budget: TokenBudget | None = None
     """If set, a checkpointed pass may take several rows or a prefix tree. A row that exceeds even
     this budget takes a pass alone."""
+    offloads_activations: bool = False
+    """Whether a checkpointed pass keeps the layers' inputs in RAM."""
+    num_streamed_layers: int = 0
+    """The layers of a 4-bit base that stay in RAM, and are copied to the GPU for each use."""
 
     def smaller(self) -> "Fit | None":
         """Returns the fit to try after running out of memory, or None if this is the smallest.
@@ -201,6 +210,8 @@ class Device:
     traits: DeviceTraits = CPU
     prefix_tokens: int = 0
     """The usual length of the prefix that the learner's examples have in common."""
+    host_bytes: int = sys.maxsize
+    """The RAM that is free for offloaded activations and streamed layers."""
 
 
 def leaves_spare(needed_bytes: float, free_bytes: float) -> bool:
@@ -215,14 +226,80 @@ def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: i
     """
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
-    fallbacks = _fallbacks(spec, wanted, device.traits)
     for _ in range(num_failures):
-        fit = fit.at_most(spec.inner.batch_size)
-        # Once the sizes are used up, the fit moves to the first fallback, or from there to the
-        # last.
-        next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
-        fit = fit.smaller() or replace(fit, precision=next_precision)
+        fit = _after_failure(fit.at_most(spec.inner.batch_size), spec, device, wanted)
     return fit
+
+
+def offloaded_fits(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Fit]:
+    """Returns the fits below `smallest_fit`, each of which moves more from the GPU to RAM."""
+    if objection_to_offloading(spec, wanted, traits):
+        return []
+    offloaded = replace(smallest_fit(spec, wanted, traits), offloads_activations=True)
+    if objection_to_streaming(spec, wanted, traits):
+        return [offloaded]
+    counts = range(config_sizes(spec).num_layers + 1)
+    return [replace(offloaded, num_streamed_layers=count) for count in counts]
+
+
+def objection_to_offloading(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> str | None:
+    """Returns why the learner cannot move anything from its device to RAM, if it cannot."""
+    if traits.shares_host_memory:
+        return "this device has no memory of its own"
+    if spec.traits.rolls_out:
+        return "RL generates text, which needs the whole model for each token"
+    if not spec.traits.has_sequences:
+        return "that is built for language models only"
+    memory = pass_memory(spec, smallest_fit(spec, wanted, traits).precision, traits)
+    if memory is None or not config_sizes(spec).num_layers:
+        return "the run's spec does not say how much memory its layers take"
+    if memory.checkpointed_kept == memory.kept:
+        return "this architecture has no gradient checkpointing"
+    if wanted.gradient_checkpointing is False:
+        return "--gradient-checkpointing is off"
+    if wanted.compiles:
+        return "--compile is on"
+    return None
+
+
+def objection_to_streaming(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> str | None:
+    """Returns why a learner that can offload activations cannot stream layers, if it cannot."""
+    if not wanted.may_stream:
+        return "--rollouts generates text, which needs the whole model for each token"
+    if not spec.adapter:
+        return "the run trains all weights"
+    if smallest_fit(spec, wanted, traits).precision != "4bit":
+        return "the base is not held in 4 bits"
+    return None
+
+
+def skips_16_bits(spec: RunSpec, traits: DeviceTraits) -> bool:
+    """Returns whether a GPU prefers 4 bits, as it would emulate bf16 without fused attention."""
+    is_emulated = "fp16" in traits.fuses_attention and traits.half not in traits.fuses_attention
+    return is_emulated and spec.features.avoids_emulated_bf16
+
+
+def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+    """Returns the fit for a new learner, after one has run out of memory with this fit."""
+    fallbacks = _fallbacks(spec, wanted, device.traits)
+    if fit.precision != fallbacks[-1]:
+        next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
+        return fit.smaller() or replace(fit, precision=next_precision)
+    smallest = smallest_fit(spec, wanted, device.traits)
+    if fit.micro_batch_size > smallest.micro_batch_size or not fit.gradient_checkpointing:
+        return fit.smaller() or fit
+    # A learner drops its budgets before it gives up, so even one row at a time was too much.
+    failed = replace(fit, budget=None, checkpointed_budget=None)
+    device = replace(device, free_bytes=learner_bytes(spec, failed, device.traits))
+    lower = [
+        each
+        for each in offloaded_fits(spec, wanted, device.traits)
+        if _fits_host(each, spec, device)
+        and learner_bytes(spec, each, device.traits) < device.free_bytes
+    ]
+    if not lower:
+        return fit.smaller() or fit
+    return _with_budgets(_first_with_spare(lower, spec, device), spec, device, wanted)
 
 
 def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
@@ -237,7 +314,34 @@ def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
             if leaves_spare(learner_bytes(spec, allowed, device.traits), device.free_bytes):
                 return _with_budgets(allowed, spec, device, wanted)
             fit = fit.smaller()
-    return _with_budgets(smallest_fit(spec, wanted, device.traits), spec, device, wanted)
+    return _with_budgets(_fit_with_ram(spec, device, wanted), spec, device, wanted)
+
+
+def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+    """Returns the fit for a device on which even `smallest_fit` leaves no memory spare.
+
+    The node was admitted for the first fit that its GPU holds, so that one needs no spare RAM.
+    Streaming slows every pass, so it never begins just to leave memory spare.
+    """
+    traits = device.traits
+    fits = [smallest_fit(spec, wanted, traits), *offloaded_fits(spec, wanted, traits)]
+    held = [each for each in fits if learner_bytes(spec, each, traits) <= device.free_bytes]
+    unstreamed = [each for each in held if not each.num_streamed_layers]
+    candidates = unstreamed or held or fits
+    affordable = [each for each in candidates[1:] if _fits_host(each, spec, device)]
+    return _first_with_spare([candidates[0], *affordable], spec, device)
+
+
+def _fits_host(fit: Fit, spec: RunSpec, device: Device) -> bool:
+    return leaves_spare(offloaded_bytes(spec, fit, device.traits), device.host_bytes)
+
+
+def _first_with_spare(fits: Sequence[Fit], spec: RunSpec, device: Device) -> Fit:
+    """Returns the first fit that leaves memory spare on the device, or else the smallest."""
+    for fit in fits:
+        if leaves_spare(learner_bytes(spec, fit, device.traits), device.free_bytes):
+            return fit
+    return min(fits, key=lambda fit: learner_bytes(spec, fit, device.traits))
 
 
 def _with_budgets(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
@@ -245,10 +349,11 @@ def _with_budgets(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) 
 
     Budgets vary the micro-batch size and the checkpointing, unless the owner has fixed those.
     """
-    memory = _pass_memory(spec, fit.precision, device.traits)
+    memory = pass_memory(spec, fit.precision, device.traits)
     if not (memory and spec.traits.marks_answers) or wanted.micro_batch_size:
         return fit
-    if not wanted.gradient_checkpointing:
+    # Each pass copies all streamed layers, so a few large passes beat many small ones.
+    if not (wanted.gradient_checkpointing or fit.num_streamed_layers):
         fit = _with_plain_budget(fit, spec, device, memory)
     if fit.gradient_checkpointing:
         fit = _with_checkpointed_budget(fit, spec, device, memory)
@@ -271,10 +376,12 @@ def _with_plain_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemo
 def _with_checkpointed_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:
     # A pass may always take the memory that the longest example needs anyway.
     device_bytes = max(USABLE_SHARE * device.free_bytes, learner_bytes(spec, fit, device.traits))
+    host_bytes = max(USABLE_SHARE * device.host_bytes, offloaded_bytes(spec, fit, device.traits))
 
     def has_room(budget: TokenBudget) -> bool:
         larger = replace(fit, checkpointed_budget=budget)
-        return learner_bytes(spec, larger, device.traits) <= device_bytes
+        fits_device = learner_bytes(spec, larger, device.traits) <= device_bytes
+        return fits_device and offloaded_bytes(spec, larger, device.traits) <= host_bytes
 
     costs = memory.checkpointed_kept, memory.checkpointed_peak
     useful = _useful_budget(spec, device, memory.padding_tokens, costs)
@@ -312,7 +419,7 @@ def _largest_budget(
 
 
 def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU) -> Fit:
-    """Returns the fit with the least memory among those that the owner allows."""
+    """Returns the smallest fit that the owner allows, among those that move nothing to RAM."""
     wanted = _for_rl(spec, wanted)
     precision = _fallbacks(spec, wanted, traits)[-1]
     return _as_wanted(Fit(precision, 1, gradient_checkpointing=True), spec, wanted)
@@ -333,7 +440,7 @@ def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list
         half_bytes = learner_bytes(spec, Fit(traits.half, 1, gradient_checkpointing=True), traits)
         packed_bytes = learner_bytes(spec, Fit("4bit", 1, gradient_checkpointing=True), traits)
         if packed_bytes < USABLE_SHARE * half_bytes:
-            return [traits.half, "4bit"]
+            return ["4bit"] if skips_16_bits(spec, traits) else [traits.half, "4bit"]
     return [traits.half]
 
 
@@ -344,20 +451,14 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
 
     The peak is reached either while the model loads, or during a pass.
     """
-    state = state_bytes(spec, fit.precision, traits)
+    streamed = _streamed_bytes(spec, fit)
+    state = state_bytes(spec, fit.precision, traits) - streamed
     if spec.genesis is None or spec.footprint is None:
         return state
-    measured = _pass_memory(spec, fit.precision, traits)
+    measured = pass_memory(spec, fit.precision, traits)
     if measured:
-        num_tokens = fit.micro_batch_size * spec.footprint.example_tokens_max
-        passes = _measured_bytes(spec, measured, num_tokens, fit.gradient_checkpointing, traits)
-        if fit.budget:
-            budget_bytes = _measured_bytes(spec, measured, fit.budget.num_tokens, False, traits)
-            passes = max(passes, budget_bytes)
-        if fit.checkpointed_budget:
-            num_tokens = fit.checkpointed_budget.num_tokens
-            passes = max(passes, _measured_bytes(spec, measured, num_tokens, True, traits))
-        passes += _unpacked_bytes(spec, fit.precision, traits)
+        passes = _largest_pass_bytes(spec, fit, measured, traits)
+        passes += _unpacked_bytes(spec, fit, traits)
     else:
         is_half = product_type(fit.precision, traits) in HALVES
         if is_half:
@@ -373,8 +474,21 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     loading = state - tables
     if fit.precision == "4bit":  # a layer's experts arrive in 16 bits, before the adapter is made
         arriving = 2 * spec.footprint.num_expert_parameters // max(1, config_sizes(spec).num_layers)
-        loading = max(loading, frozen_bytes(spec, "4bit", traits) - tables + arriving)
+        loading = max(loading, frozen_bytes(spec, "4bit", traits) - streamed - tables + arriving)
     return max(loading, state + passes - on_host)
+
+
+def offloaded_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
+    """Returns the RAM that a fit's offloaded activations and streamed layers take."""
+    streamed = _streamed_bytes(spec, fit)
+    memory = pass_memory(spec, fit.precision, traits)
+    if not (fit.offloads_activations and memory and spec.footprint):
+        return streamed
+    num_tokens = fit.micro_batch_size * spec.footprint.example_tokens_max
+    if fit.checkpointed_budget:
+        num_tokens = max(num_tokens, fit.checkpointed_budget.num_tokens)
+    # All that a pass keeps is an upper bound, which also holds if layers have several inputs.
+    return streamed + num_tokens * memory.checkpointed_kept.per_token
 
 
 def state_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU) -> int:
@@ -407,10 +521,8 @@ def frozen_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU
     else:
         num_in_half = 0
     num_in_float32 = num_unquantized - num_in_half
-    packed_bytes = (
-        num_quantized * NF4_BYTES_PER_PARAMETER + num_in_experts * EXPERT_BYTES_PER_PARAMETER
-    )
-    return 4 * num_in_float32 + 2 * num_in_half + int(packed_bytes)
+    packed_bytes = _packed_bytes(spec, num_quantized, num_in_experts)
+    return 4 * num_in_float32 + 2 * num_in_half + packed_bytes
 
 
 def host_embedding_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
@@ -512,13 +624,89 @@ def _useful_size(spec: RunSpec, device: Device) -> int:
     return max(1, num_tokens // spec.footprint.example_tokens_max)
 
 
-def _pass_memory(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> PassMemory | None:
+def pass_memory(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> PassMemory | None:
     """Returns the owner's measurement of a pass for this precision and attention, if the run has
     one."""
     product = product_type(precision, traits)
     wanted = product in HALVES, product in traits.fuses_attention
     passes = spec.footprint.passes if spec.footprint else ()
     return next((each for each in passes if (each.is_half, each.is_fused) == wanted), None)
+
+
+def _packed_bytes(spec: RunSpec, num_in_matrices: int, num_in_experts: int) -> int:
+    """Returns the size of so many values in 4 bits. A 4-bit checkpoint keeps its own scales."""
+    assert spec.footprint
+    is_double = spec.features.quantizes_scales and spec.traits.has_sequences
+    per_value = NF4_BYTES_PER_PARAMETER
+    if is_double and not spec.footprint.base_is_4bit:
+        per_value = DOUBLE_NF4_BYTES_PER_PARAMETER
+    return int(num_in_matrices * per_value + num_in_experts * DOUBLE_NF4_BYTES_PER_PARAMETER)
+
+
+def _streamed_bytes(spec: RunSpec, fit: Fit) -> int:
+    """Returns the part of `frozen_bytes` that the streamed layers hold. A tower is not streamed."""
+    footprint = spec.footprint
+    if not (fit.num_streamed_layers and footprint):
+        return 0
+    num_in_tower = footprint.tower.num_parameters if footprint.tower else 0
+    num_in_matrices = max(0, footprint.num_quantizable_parameters - num_in_tower)
+    all_layers = _packed_bytes(spec, num_in_matrices, footprint.num_expert_parameters)
+    return all_layers * fit.num_streamed_layers // config_sizes(spec).num_layers
+
+
+def _largest_pass_bytes(spec: RunSpec, fit: Fit, memory: PassMemory, traits: DeviceTraits) -> int:
+    """Returns the peak of the fit's passes: that of its longest rows, and those of its budgets."""
+    assert spec.footprint
+    if fit.offloads_activations:
+        memory = _reduced(memory, per_token=_layer_input_bytes(spec, memory))
+    num_tokens = fit.micro_batch_size * spec.footprint.example_tokens_max
+    peaks = []
+    if _has_unmasked_rows(spec, fit, memory, traits):
+        unmasked = _reduced(memory, per_pair=MASK_BYTES_PER_PAIR)
+        peaks.append(_measured_bytes(spec, unmasked, num_tokens, True, traits))
+        num_tokens = MASKED_TOKENS_MAX
+    peaks.append(_measured_bytes(spec, memory, num_tokens, fit.gradient_checkpointing, traits))
+    for budget, checkpoints in ((fit.budget, False), (fit.checkpointed_budget, True)):
+        if budget:
+            peaks.append(_measured_bytes(spec, memory, budget.num_tokens, checkpoints, traits))
+    return max(peaks)
+
+
+def _layer_input_bytes(spec: RunSpec, memory: PassMemory) -> int:
+    """Returns the size of one token's inputs to all layers, which offloading takes off the GPU.
+
+    The input of the layer that is recomputed returns. It takes the place of that layer's output,
+    which the measurement counts, but which a recomputation does not keep.
+    """
+    sizes = config_sizes(spec)
+    bytes_per_value = 2 if memory.is_half and spec.adapter else 4
+    return bytes_per_value * sizes.num_layers * sizes.width
+
+
+def _has_unmasked_rows(spec: RunSpec, fit: Fit, memory: PassMemory, traits: DeviceTraits) -> bool:
+    """Returns whether the longest example needs no mask, although the measurement includes one."""
+    assert spec.footprint
+    is_alone = fit.micro_batch_size == 1 and spec.footprint.example_tokens_max > MASKED_TOKENS_MAX
+    is_causal = not (config_sizes(spec).has_windows or spec.footprint.tower)
+    is_fused = memory.checkpointed_peak.per_pair <= MASK_BYTES_PER_PAIR and traits.kind != "cpu"
+    return fit.gradient_checkpointing and is_alone and is_causal and is_fused
+
+
+def _reduced(memory: PassMemory, per_token: int = 0, per_pair: int = 0) -> PassMemory:
+    """Returns the measurement with these bytes taken off the costs of a checkpointed pass."""
+
+    def reduced(cost: Cost) -> Cost:
+        return Cost(
+            fixed=cost.fixed,
+            per_token=max(0, cost.per_token - per_token),
+            per_pair=max(0, cost.per_pair - per_pair),
+        )
+
+    costs = {
+        "checkpointed_kept": reduced(memory.checkpointed_kept),
+        "checkpointed_peak": reduced(memory.checkpointed_peak),
+    }
+    return memory.model_copy(update=costs)
 
 
 def _measured_bytes(
@@ -554,18 +742,20 @@ def _tower_pass_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits)
     return int(tower.fused_pass_bytes * (HALF_BASE_SHARE if product in HALVES else 1))
 
 
-def _unpacked_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
+def _unpacked_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
     """Returns the memory for dequantizing one matrix or one block of experts to 16 bits.
 
-    If products are in float32, this includes a float32 copy.
+    If products are in float32, this includes a float32 copy. Streaming adds the 4-bit copy.
     """
-    if precision != "4bit" or not spec.footprint:
+    if fit.precision != "4bit" or not spec.footprint:
         return 0
     depth = max(1, config_sizes(spec).num_layers)
     matrix = spec.footprint.num_quantizable_parameters // depth // 3  # one of an MLP
     block = min(UNPACKED_VALUES, spec.footprint.num_expert_parameters // depth)
     bytes_per_value = 2 if traits.precision in HALVES else 6
-    return bytes_per_value * max(matrix, block)
+    num_values = max(matrix, block)
+    arriving = _packed_bytes(spec, num_values, 0) if fit.num_streamed_layers else 0
+    return bytes_per_value * num_values + arriving
 
 
 def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTraits) -> int:

@@ -37,10 +37,13 @@ def is_4bit(config: PretrainedConfig) -> bool:
     return bool(quantization_of(config).get("load_in_4bit"))
 
 
-def nf4(exempt: Collection[str]) -> BitsAndBytesConfig:
+def nf4(exempt: Collection[str], quantizes_scales: bool = False) -> BitsAndBytesConfig:
     """Returns the settings that quantize a checkpoint while it is loaded."""
     return BitsAndBytesConfig(
-        load_in_4bit=True, bnb_4bit_quant_type="nf4", llm_int8_skip_modules=list(exempt) or None
+        load_in_4bit=True,
+        bnb_4bit_quant_type="nf4",
+        bnb_4bit_use_double_quant=quantizes_scales,
+        llm_int8_skip_modules=list(exempt) or None,
     )
 
 

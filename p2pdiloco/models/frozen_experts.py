@@ -22,6 +22,7 @@ from transformers.integrations.moe import _grouped_mm
 
 from p2pdiloco.models.experts import expert_modules
 from p2pdiloco.models.fit import UNPACKED_VALUES
+from p2pdiloco.models.streaming import PackedWeight
 
 _RANK_MULTIPLE = 8
 """The multiple to which a rank is padded, as rows of a grouped product must be multiples of 16
@@ -77,15 +78,16 @@ def _pack(experts: Any, name: str, stack: Tensor) -> Any:
     packed = torch.nn.Parameter(packed_bytes, requires_grad=False)
     # peft reads the shape from `ds_shape`. Without the flag, transformers would draw new values.
     vars(packed).update(ds_shape=stack.shape, _is_hf_initialized=True)
-    quant_states = vars(experts).setdefault("quant_states", {})
-    quant_states[name] = [state for _, state in parts]
+    blocks = zip(torch.split(packed_bytes, experts_per_block), parts, strict=True)
+    stacks = vars(experts).setdefault("packed_stacks", {})
+    stacks[name] = [PackedWeight(values.view(-1, 1), state) for values, (_, state) in blocks]
     experts.forward = partial(_forward, experts)
     return packed
 
 
 def _forward_adapted(wrapper: Any, *inputs: Tensor, **named: Tensor) -> Any:
     experts = wrapper.get_base_layer()
-    is_quantized = hasattr(experts, "quant_states")
+    is_quantized = hasattr(experts, "packed_stacks")
     is_grouped = experts.config._experts_implementation != "eager" or is_quantized
     if wrapper.disable_adapters or wrapper.merged or not is_grouped:
         return type(wrapper).forward(wrapper, *inputs, **named)
@@ -98,7 +100,7 @@ def _forward(experts: Any, *inputs: Tensor, adapters: Sequence[Any] = (), **name
 
     The tokens are sorted by expert, so that each projection is one grouped product.
     """
-    if not (adapters or hasattr(experts, "quant_states")):
+    if not (adapters or hasattr(experts, "packed_stacks")):
         return type(experts).forward(experts, *inputs, **named)
     hidden_th, chosen_tk, weights_tk = *inputs, *named.values()
     chosen_n, order_n = chosen_tk.flatten().sort()
@@ -128,13 +130,13 @@ def _forward(experts: Any, *inputs: Tensor, adapters: Sequence[Any] = (), **name
 
 def _base_product(experts: Any, name: str, rows_ni: Tensor, ends_e: Tensor) -> Any:
     stack = getattr(experts, name)
-    if not hasattr(experts, "quant_states"):
+    if not hasattr(experts, "packed_stacks"):
         return _grouped_mm(rows_ni, stack if experts.is_transposed else stack.mT, ends_e)
     device_type = rows_ni.device.type
     if torch.is_autocast_enabled(device_type):
         rows_ni = rows_ni.to(torch.get_autocast_dtype(device_type))
     starts = [0, *ends_e.tolist()]
-    multiply = partial(_multiply, stack, experts.quant_states[name], ends_e, starts)
+    multiply = partial(_multiply, experts.packed_stacks[name], ends_e, starts)
     return _PackedProduct.apply(rows_ni, multiply)  # type: ignore[no-untyped-call]
 
 
@@ -152,24 +154,21 @@ def _adapter_product(adapter: Any, rows_ni: Tensor, ends_e: Tensor) -> Any:
 
 
 def _multiply(
-    packed: Tensor,
-    states: Sequence[Any],
+    blocks: Sequence[PackedWeight],
     ends_e: Tensor,
     starts: Sequence[int],
     rows: Tensor,
     is_backward: bool,
 ) -> Tensor:
     """Multiplies each expert's rows by its matrix, and dequantizes only blocks that have rows."""
-    from bitsandbytes.functional import dequantize_4bit
-
     products = []
     last = 0
-    for state in states:
+    for block in blocks:
         first = last
-        last += state.shape[0]
+        last += block.state.shape[0]
         block_rows = rows[starts[first] : starts[last]]
         if len(block_rows):
-            block_eoi = dequantize_4bit(packed[first:last].view(-1, 1), state).to(rows.dtype)
+            block_eoi = block.dequantized_like(rows)
             ends = ends_e[first:last] - starts[first]
             matrices = block_eoi if is_backward else block_eoi.mT
             products.append(_grouped_mm(block_rows, matrices, ends))

@@ -114,7 +114,13 @@ def rebuild_model(
     genesis = spec.genesis
     adapter = None
     if spec.adapter:
-        model = base or load_checkpoint(str(files.base), precision, device, genesis=genesis)
+        model = base or load_checkpoint(
+            str(files.base),
+            precision,
+            device,
+            genesis=genesis,
+            quantizes_scales=spec.features.quantizes_scales,
+        )
         adapter = add_adapter(
             model,
             spec.adapter,

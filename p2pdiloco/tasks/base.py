@@ -38,6 +38,7 @@ from p2pdiloco.models.fit import Fit, Precision, product_type
 from p2pdiloco.models.presets import cast
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import rebuild_model
+from p2pdiloco.models.streaming import streaming_layers
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec import RunSpec
@@ -108,6 +109,11 @@ class Task(ABC):
     def model(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
         """Builds the run's model. The caller must still set its trained tensors."""
         return rebuild_model(self.spec, self.files, precision, device).model
+
+    def fitted_model(self, fit: Fit, device: str) -> PreTrainedModel:
+        """Builds `model` in the fit's precision, and leaves its streamed layers in RAM."""
+        with streaming_layers(fit.num_streamed_layers):
+            return self.model(fit.precision, device)
 
     def policy(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
         """Builds the run's model for generation.

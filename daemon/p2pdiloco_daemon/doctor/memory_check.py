@@ -50,7 +50,7 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
     on_gpu = needs.gpu_bytes if needs else 0
     text += f"; {'this' if needs else 'the smallest'} run needs about {decimal(on_host)}"
     text += f", and {decimal(on_gpu)} on the GPU" if on_gpu else ""
-    text += ", with a 4-bit base" if needs and needs.unquantized else ""
+    text += f", with {needs.savings}" if needs and needs.savings else ""
     if memory.free_device_bytes is not None and on_gpu > memory.free_device_bytes:
         advice = "close other programs that use the GPU, or join with --device cpu"
         if needs and needs.unquantized:  # a CPU would take many minutes for each step
@@ -70,7 +70,7 @@ def memory_finding(memory: Memory, needs: MemoryEstimate | None) -> Finding:
 
 
 def _fitted(needs: MemoryEstimate, memory: Memory) -> MemoryEstimate:
-    """Returns the needs with a 4-bit base only if the free memory makes that necessary."""
+    """Returns the needs with only those savings that the free memory makes necessary."""
     if memory.free_device_bytes is None:
         return needs.given(host_bytes=memory.free_bytes)
     return needs.given(memory.free_device_bytes)

@@ -124,7 +124,7 @@ class SampleRun:
         )
         task = self.task()
         fit, _ = choose_fit(self.spec, start)
-        trainer = task.trainer(task.model(fit.precision, device), start.node_key, device, fit)
+        trainer = task.trainer(task.fitted_model(fit, device), start.node_key, device, fit)
         for p, values in enumerate(self.first_weights()):
             trainer.overwrite_fragment(p, np.array(values))
         return trainer

@@ -37,7 +37,7 @@ from p2pdiloco.models.accelerators import activate, avoiding_fp16, float_type, t
 from p2pdiloco.models.adapters import linear_layers
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint
 from p2pdiloco.models.earlier import has_tokenizer
-from p2pdiloco.models.fit import EXPERT_BYTES_PER_PARAMETER, NF4_BYTES_PER_PARAMETER, Precision
+from p2pdiloco.models.fit import DOUBLE_NF4_BYTES_PER_PARAMETER, NF4_BYTES_PER_PARAMETER, Precision
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.frozen_ends import LAYER_TABLE
 from p2pdiloco.models.frozen_experts import adapt_by_tokens, num_packable_values
@@ -293,4 +293,6 @@ def weight_bytes(config: PretrainedConfig, room: Room) -> int:
     others = model.num_parameters() - linear - experts
     if not traits_of(room.device).shares_host_memory:
         others -= sum(w.numel() for name, w in model.named_parameters() if LAYER_TABLE in name)
-    return int(linear * NF4_BYTES_PER_PARAMETER + experts * EXPERT_BYTES_PER_PARAMETER + 2 * others)
+    return int(
+        linear * NF4_BYTES_PER_PARAMETER + experts * DOUBLE_NF4_BYTES_PER_PARAMETER + 2 * others
+    )

@@ -45,6 +45,7 @@ class ChangeReporter:
             self._why_fit = self._reason_for(fit)
         compilation = self._describe_compilation()
         if fit and (fit, compilation) != (self._fit, self._compilation):
+            budget = fit.budget or fit.checkpointed_budget
             self._control.post(
                 messages.Fitted(
                     fit.precision,
@@ -52,7 +53,10 @@ class ChangeReporter:
                     fit.gradient_checkpointing,
                     self._why_fit,
                     compilation,
-                    fit.budget.num_tokens if fit.budget else 0,
+                    budget.num_tokens if budget else 0,
+                    fit.offloads_activations,
+                    fit.num_streamed_layers,
+                    checkpoints_every_pass=fit.budget is None,
                 )
             )
         if shard is not None and shard != self._shard:

@@ -20,17 +20,19 @@ from p2pdiloco.models.fit import (
     Fit,
     Precision,
     Preferences,
+    host_embedding_bytes,
     learner_bytes,
     plan_fit,
     smallest_fit,
-    stored_precision,
+    tower_cache_bytes,
 )
 from p2pdiloco.models.fused_attention import prepare_attention
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.learner.fit_reason import consequences
 from p2pdiloco_daemon.learner.messages import Start
-from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding
+from p2pdiloco_daemon.limits.estimates import bytes_saved_by_sharding, daemon_bytes
 from p2pdiloco_daemon.limits.worker_needs import plan_learner, shares_memory
-from p2pdiloco_daemon.system.memory import free_memory_bytes, total_host_bytes
+from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, total_host_bytes
 
 KERNEL_BYTES = 500_000_000
 """The memory that a learner on a Mac may always use beyond its plan, for Metal's own buffers."""
@@ -49,7 +51,8 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
     """
     avoid_fp16(start.avoids_fp16)
     device = measure_device(spec, start.device, start.threads)
-    device = replace(device, prefix_tokens=prefix_tokens)
+    host_bytes = min(device.host_bytes, start.budget_bytes)
+    device = replace(device, prefix_tokens=prefix_tokens, host_bytes=host_bytes)
     is_limited = device.traits.shares_host_memory and start.budget_bytes < device.free_bytes
     if is_limited:
         device = replace(device, free_bytes=start.budget_bytes)
@@ -71,11 +74,7 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
         return fit, f"{overflow}an earlier learner ran out of memory"
     free = f"{device.free_bytes / 1e9:.1f} GB"
     why = f"the memory limit leaves {free} for it" if is_limited else f"{free} were free on {where}"
-    if fit.precision == "4bit" and not wanted.precision and stored_precision(spec) != "4bit":
-        half_fit = Fit(device.traits.half, micro_batch_size=1, gradient_checkpointing=True)
-        half_bytes = learner_bytes(spec, half_fit, device.traits) / USABLE_SHARE
-        why += f", so the base is quantized; 16 bits would need {half_bytes / 1e9:.1f} GB"
-    return fit, overflow + why
+    return fit, overflow + why + consequences(spec, fit, wanted, device.traits)
 
 
 def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
@@ -84,12 +83,16 @@ def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
     size = spec.genesis.num_parameters
     if spec.footprint:
         size += spec.footprint.num_frozen_parameters
+    # The node has yet to take this RAM.
+    reserved_bytes = daemon_bytes(spec) + tower_cache_bytes(spec)
+    reserved_bytes += host_embedding_bytes(spec, "4bit", traits_of(name))
     return Device(
         free_bytes=free_memory_bytes(name),
         # CPU time is used, so that the load from other programs does not sway the choice.
         fastest=fastest_precision(size, name, time.process_time),
         cpu_threads=threads if name == "cpu" else None,
         traits=traits_of(name),
+        host_bytes=max(0, free_host_bytes() - reserved_bytes),
     )
 
 
@@ -117,6 +120,9 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
     In a sharded model, the memory that is saved because other ranks hold shards counts as free.
     """
     size = dist.get_world_size()
+    host_bytes = torch.tensor(device.host_bytes // size)
+    dist.all_reduce(host_bytes, dist.ReduceOp.MIN)  # Each rank has measured at another moment.
+    device = replace(device, host_bytes=int(host_bytes))
     rank_batch_size = math.ceil(spec.inner.batch_size / size)
     inner = spec.inner.model_copy(update={"batch_size": rank_batch_size})
     if start.is_sharded:

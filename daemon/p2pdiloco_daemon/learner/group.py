@@ -69,7 +69,7 @@ def build_trainer(task: Task, node_key: str, device: str, fit: Fit, is_sharded: 
     """
     for turn in range(dist.get_world_size()):
         if turn == dist.get_rank():
-            model = task.model(fit.precision, "cpu" if is_sharded else device)
+            model = task.fitted_model(fit, "cpu" if is_sharded else device)
             if is_sharded:
                 shard_model(model, device)
         dist.all_reduce(torch.zeros(1))  # a barrier that keeps no GPU busy

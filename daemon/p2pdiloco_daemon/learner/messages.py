@@ -470,6 +470,10 @@ class Fitted:
     """The outcome of `--compile` in words, or empty without that flag."""
     budget_tokens: int = 0
     """The token budget of a micro-batch, or 0 if micro-batches have a fixed number of rows."""
+    offloads_activations: bool = False
+    num_streamed_layers: int = 0
+    checkpoints_every_pass: bool = False
+    """Whether gradient checkpointing, if it is on, also applies within `budget_tokens`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -132,7 +132,7 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     """Runs a learner on a single device."""
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start, task.prefix_tokens())
-    model = task.model(fit.precision, start.device)
+    model = task.fitted_model(fit, start.device)
     if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
         # This is raised now, before an evaluation can report NaN.
         raise NotFiniteError("the model overflows fp16")

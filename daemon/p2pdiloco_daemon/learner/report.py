@@ -267,7 +267,8 @@ def _smoothed(before: float | None, sample: float) -> float:
 def _fit(event: messages.Fitted) -> view.Fit:
     """Returns the learner's fit as the status shows it."""
     facts = asdict(event)
-    del facts["budget_tokens"], facts["compilation"]  # the status has these only in words
+    for name in ("budget_tokens", "compilation", "checkpoints_every_pass"):
+        del facts[name]  # the status has these only in words
     return view.Fit(**facts, words=_describe_fit(event))
 
 
@@ -275,9 +276,13 @@ def _describe_fit(event: messages.Fitted) -> str:
     size = f"{event.budget_tokens:,} tokens" if event.budget_tokens else f"{event.micro_batch_size}"
     if not event.gradient_checkpointing:
         checkpointing = "off"
-    elif event.budget_tokens:
+    elif event.budget_tokens and not event.checkpoints_every_pass:
         checkpointing = "for longer examples"
     else:
         checkpointing = "on"
     words = f"{event.precision}, micro-batches of {size}, gradient checkpointing {checkpointing}"
+    if event.offloads_activations:
+        words += ", activations offloaded to RAM"
+    if event.num_streamed_layers:
+        words += f", {event.num_streamed_layers} of the layers streamed from RAM"
     return f"{words}, {event.compilation}" if event.compilation else words

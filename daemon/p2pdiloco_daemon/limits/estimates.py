@@ -14,7 +14,7 @@ learner's process on one device, and a *fit* is its precision, micro-batch size 
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pdiloco.compress.codec import expected_bytes
 from p2pdiloco.models.capacity import MemoryEstimate
@@ -26,6 +26,8 @@ from p2pdiloco.models.fit import (
     frozen_bytes,
     host_embedding_bytes,
     learner_bytes,
+    offloaded_bytes,
+    offloaded_fits,
     smallest_fit,
     state_bytes,
     stored_precision,
@@ -42,7 +44,7 @@ from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import SHARDS_AHEAD, listed, training_shards
 from p2pdiloco.strategies.gossip.settings import mixing_bytes_per_parameter
 from p2pdiloco_daemon.limits.backends import TORCH
-from p2pdiloco_daemon.limits.worker_needs import shares_memory, worker_bytes
+from p2pdiloco_daemon.limits.worker_needs import beside_worker, shares_memory, worker_bytes
 from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
@@ -176,6 +178,7 @@ def estimate_memory(
         rank -= bytes_saved_by_sharding(spec, fit, len(devices))
         other += _gathered_on_host_bytes(spec, fit)
     if worker or (workload_needs(spec).has_worker and worker is not None):
+        preferences = beside_worker(preferences)
         other += _worker_host_bytes(spec)
         if shares_memory(spec, devices[0]):
             beside = worker_bytes(spec, fit.precision, traits, worker or TORCH)
@@ -187,7 +190,21 @@ def estimate_memory(
     unquantized = None
     if smallest_fit(spec, plain, traits) != fit:
         unquantized = estimate_memory(spec, devices, plain, is_sharded, worker, traits)
-    return MemoryEstimate(rank, other, num_on_host, beside, unquantized)
+    resident = MemoryEstimate(rank, other, num_on_host, beside, unquantized)
+    resident_bytes = learner_bytes(spec, fit, traits)
+
+    def estimate_of(lower: Fit) -> MemoryEstimate:
+        in_ram = len(devices) * offloaded_bytes(spec, lower, traits)
+        return replace(
+            resident,
+            rank_bytes=rank - resident_bytes + learner_bytes(spec, lower, traits),
+            other_bytes=other + in_ram,
+            offloaded_bytes=in_ram,
+            num_streamed_layers=lower.num_streamed_layers,
+        )
+
+    lower_fits = offloaded_fits(spec, preferences, traits)
+    return replace(resident, offloading=tuple(map(estimate_of, lower_fits)))
 
 
 def node_bytes(spec: RunSpec, fit: Fit) -> int:

@@ -27,6 +27,8 @@ from p2pdiloco.models.fit import (
     Device,
     Preferences,
     learner_bytes,
+    objection_to_offloading,
+    objection_to_streaming,
     plan_fit,
     smallest_fit,
 )
@@ -47,7 +49,7 @@ from p2pdiloco_daemon.limits.estimates import (
 )
 from p2pdiloco_daemon.limits.obstacles import Obstacle, ShortageError
 from p2pdiloco_daemon.limits.options import NodeOptions
-from p2pdiloco_daemon.limits.worker_needs import former_worker_bytes
+from p2pdiloco_daemon.limits.worker_needs import beside_worker, former_worker_bytes
 from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system import wsl
@@ -74,7 +76,6 @@ GPU_TIMEOUTS = Timeouts(total_s=120.0)
 
 MAY_RUN_OUT = "this GPU lacks kernels that save memory, and may fail on the longest examples"
 _OTHERS_SLOW_DOWN = "only %s of memory are free, so other programs may slow down"
-_QUANTIZED = " with a 4-bit base"
 
 logger = logging.getLogger(__name__)
 
@@ -144,8 +145,11 @@ def free_memory(gpu_bytes: Mapping[str, int], limit_bytes: int | None = None) ->
     )
 
 
-async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None:
-    """Checks each GPU, the host's memory, and a new node's disk, and logs the figures."""
+async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> int:
+    """Checks each GPU, the host's memory, and a new node's disk, and logs the figures.
+
+    Returns the least RAM that the learner needs for what does not fit its GPU.
+    """
     gpu_bytes = {gpu: await free_gpu_bytes(gpu) for gpu in gpus_of(options)}
     free = await asyncio.to_thread(free_memory, gpu_bytes)
     capacity = await _probed(capacity_of(options, free), spec, options)
@@ -156,6 +160,7 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
         length = await asyncio.to_thread(capacity.length_max, spec)
         if length:
             problem += f". A run that its owner starts with --max-length {length} would fit"
+        problem += why_not_in_ram(spec, options, capacity.traits, shortage)
         if not capacity.admits(spec):
             raise ShortageError(problem, "free_memory")
         logger.warning("%s: %s", MAY_RUN_OUT, problem)
@@ -164,17 +169,20 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> None
     figures = await asyncio.to_thread(_require_disk, spec, options.directory.absolute())
     if figures:
         logger.info("%s", figures)
+    return 0 if shortage else capacity.needs(spec).offloaded_bytes
 
 
 async def _probed(capacity: Capacity, spec: RunSpec, options: NodeOptions) -> Capacity:
     """Returns the capacity with the traits that the learner will find.
 
-    The probe takes seconds, so it is skipped if the run would fit a device without any fast kernel.
+    The probe takes seconds, so it is skipped if the run would fit a device without any fast kernel,
+    and without offloading.
     """
     if options.attaches or options.device == "cpu" or spec.footprint is None:
         return capacity
     slowest = replace(capacity.traits, precision="float32", fuses_attention=())
-    if not (capacity.shortage(spec) or replace(capacity, traits=slowest).shortage(spec)):
+    cases = (capacity, replace(capacity, traits=slowest))
+    if not any(each.shortage(spec) or each.needs(spec).offloaded_bytes for each in cases):
         return capacity
     request = ProbeRequest(_devices(options), config_sizes(spec).head_size)
     try:
@@ -197,8 +205,9 @@ def _log_memory(capacity: Capacity, spec: RunSpec, options: NodeOptions) -> None
         capacity, estimate=lambda run, traits: memory_to_join(run, options, traits)
     )
     whole = with_worker.needs(spec)
-    how = _QUANTIZED if needs.unquantized else ""
-    for gpu, on_gpu in free.gpu_bytes.items():
+    how = f" with {needs.savings}" if needs.savings else ""
+    gpus = {} if capacity.traits.shares_host_memory else free.gpu_bytes
+    for gpu, on_gpu in gpus.items():
         logger.info("%s", _figures(f"memory on {gpu}{how}", needs.gpu_bytes, on_gpu))
         _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, on_gpu)
     logger.info("%s", _figures(f"memory{how}", needs.host_bytes, free.host_bytes))
@@ -215,17 +224,35 @@ def shortage_text(shortage: Shortage) -> str:
         limit = decimal(shortage.free_bytes)
         return f"this run needs about {needed} of memory, and the limit is {limit}"
     where = f" on {shortage.gpu}" if shortage.gpu else ""
-    how = _QUANTIZED if shortage.is_quantized else ""
+    how = f" with {shortage.savings}" if shortage.savings else ""
     return _figures(f"memory{where}{how}", shortage.needed_bytes, shortage.free_bytes)
 
 
+def why_not_in_ram(
+    spec: RunSpec, options: NodeOptions, traits: DeviceTraits, shortage: Shortage
+) -> str:
+    """Returns a sentence to append to a GPU's shortage, if RAM cannot make up for it."""
+    if shortage.kind != "gpu":
+        return ""
+    wanted = beside_worker(options.preferences) if options.worker(spec) else options.preferences
+    objection = objection_to_offloading(spec, wanted, traits)
+    if objection:
+        return f". Nothing can be offloaded to RAM, because {objection}"
+    objection = objection_to_streaming(spec, wanted, traits)
+    return f". Layers cannot be streamed from RAM, because {objection}" if objection else ""
+
+
 def write_cache_to_join(
-    spec: RunSpec, options: NodeOptions, limit_bytes: int | None, threads: int = 1
+    spec: RunSpec,
+    options: NodeOptions,
+    limit_bytes: int | None,
+    threads: int = 1,
+    offloaded_bytes: int = 0,
 ) -> WriteCache:
     """Sizes a member's write cache from the memory that is free and within the limit.
 
     A learner on the CPU keeps room for its fastest fit. Any other learner keeps room for the
-    optimizer moments that it saves. The call blocks.
+    optimizer moments that it saves, and for its `offloaded_bytes`. The call blocks.
     """
     assert spec.genesis
     needs = memory_to_join(spec, options)
@@ -236,6 +263,7 @@ def write_cache_to_join(
     room *= needs.num_ranks_on_host
     if not needs.num_ranks_on_host:
         room = MOMENTS_BYTES_PER_PARAMETER * spec.genesis.num_parameters
+        room += round(offloaded_bytes / USABLE_SHARE)
     free = free_host_bytes() + DAEMON_FIXED_BYTES
     allowed = free if limit_bytes is None else min(free, limit_bytes)
     return _write_cache(spec, max(0, allowed - needs.host_bytes - room))

@@ -103,6 +103,11 @@ def _useful_cache_bytes(
     return useful_bytes
 
 
+def beside_worker(wanted: Preferences) -> Preferences:
+    """Returns the preferences of a learner whose node has a rollout worker."""
+    return wanted.model_copy(update={"may_stream": False})
+
+
 def plan_learner(
     spec: RunSpec, device: Device, wanted: Preferences, backend: str, num_failures: int = 0
 ) -> Fit:
@@ -111,7 +116,7 @@ def plan_learner(
     def beside(precision: Precision, preferences: Preferences) -> Fit:
         taken = int(worker_bytes(spec, precision, device.traits, backend) / USABLE_SHARE)
         left = replace(device, free_bytes=device.free_bytes - taken)
-        return plan_fit(spec, left, preferences, num_failures)
+        return plan_fit(spec, left, beside_worker(preferences), num_failures)
 
     # Choose the fastest precision that fits beside a worker, and 4 bits only if 16 do not fit.
     unlimited = replace(device, free_bytes=sys.maxsize)

@@ -44,6 +44,7 @@ from p2pdiloco.models.capacity import with_length
 from p2pdiloco.models.devices import HALVES
 from p2pdiloco.models.experts import balancing_coefficient
 from p2pdiloco.models.fit import (
+    Fit,
     Precision,
 )
 from p2pdiloco.models.probes import require_same_logits
@@ -261,7 +262,7 @@ def _try_in_room(
     else:
         if precision:
             activate(room.device, is_exact=True)
-            model = task.model(precision, room.device)
+            model = task.fitted_model(room.fit or Fit(precision, 1), room.device)
         else:
             model, precision = load_model(task, room, may_round=not spec.rolls_out_exactly)
         with without_adapter(model):

@@ -35,6 +35,10 @@ class Admission(BaseModel):
     download_bytes: int
     length_max: int | None = None
     """For a machine that cannot join, the `data.sequence_length` with which it could, if any."""
+    offloads_activations: bool = False
+    """Whether the GPU is too small unless the learner keeps activations in RAM."""
+    num_streamed_layers: int = 0
+    """The fewest layers that the learner must stream from RAM."""
 
     @property
     def label(self) -> str:
@@ -47,7 +51,12 @@ class Admission(BaseModel):
         if self.precision is None:
             shorter = f", or --max-length {self.length_max}" if self.length_max else ""
             return f"cannot join; {needs}{shorter}"
-        return f"{self.precision}; {needs}; downloads {decimal(self.download_bytes)}"
+        how = str(self.precision)
+        if self.num_streamed_layers:
+            how += f", {self.num_streamed_layers} of the layers streamed"
+        elif self.offloads_activations:
+            how += ", activations offloaded"
+        return f"{how}; {needs}; downloads {decimal(self.download_bytes)}"
 
 
 def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
@@ -72,6 +81,8 @@ def gpus_that_join(machines: Sequence[Admission]) -> str:
     for size, card in cards.items():
         if card.length_max:
             parts.append(f"{size} GB would need --max-length {card.length_max}")
+        elif card.precision and card.num_streamed_layers:
+            parts.append(f"{size} GB would stream layers, with {decimal(card.host_bytes)} of RAM")
     return "; ".join(parts)
 
 
@@ -95,6 +106,8 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
             fit = plan_fit(spec, device, wanted)
         wanted = Preferences(precision=fit.precision)
         needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
+    if needs.offloading:
+        needs = needs.given(gpu_bytes=free)
     return Admission(
         machine=machine,
         precision=wanted.precision,
@@ -102,6 +115,8 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
         host_bytes=needs.host_bytes,
         download_bytes=download_bytes,
         length_max=None if can_join else capacity.length_max(spec),
+        offloads_activations=bool(needs.offloaded_bytes),
+        num_streamed_layers=needs.num_streamed_layers,
     )
 
 

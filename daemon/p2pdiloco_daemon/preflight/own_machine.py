@@ -103,9 +103,10 @@ class OwnMachine:
         may_rely_on_others = self.options.device == "cpu" or node.is_unattended
         if may_rely_on_others and not node.is_required:
             return [f"only the other members will train: {problem}"]
+        why = resources.why_not_in_ram(spec, self.options, capacity.traits, shortage)
         raise UserError(
             f"this machine cannot train: {problem}, or add --no-train to leave the training to the "
-            "other members"
+            f"other members{why}"
         )
 
     def length_facts(self, spec: RunSpec, positions: int | None) -> LengthFacts | None:

@@ -28,6 +28,12 @@ class Fit:
     precision: str
     micro_batch_size: Annotated[int, Metric("micro_batch_size", "Examples computed at once.")]
     gradient_checkpointing: Annotated[bool, Metric("gradient_checkpointing", "Whether it is on.")]
+    offloads_activations: Annotated[
+        bool, Metric("activation_offloading", "Whether checkpointed activations wait in RAM.")
+    ] = False
+    num_streamed_layers: Annotated[
+        int, Metric("streamed_layers", "Frozen layers that are copied from RAM for each use.")
+    ] = 0
     reason: str
     words: Annotated[str, Figure("Computes in", "text", "setup", "({reason})")]
 

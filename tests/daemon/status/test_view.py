@@ -49,6 +49,7 @@ learner.device learner.evaluation_s
 learner.held_out_examples learner.held_out_loss learner.last_error learner.loss
 learner.learning_rate
 learner.fit.gradient_checkpointing learner.fit.micro_batch_size learner.fit.precision
+learner.fit.num_streamed_layers learner.fit.offloads_activations
 learner.fit.reason learner.fit.words learner.held_out_loss_per_token learner.num_parameters
 learner.restarts learner.stall_queued_s learner.stall_s learner.stall_share
 learner.state learner.step learner.step_s learner.tokens_per_s
