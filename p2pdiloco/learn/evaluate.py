@@ -150,15 +150,30 @@ def greedy_tokens(
     """Returns the greedy answer to each prompt, and whether its limit or the time has cut it short.
 
     An answer stops at one of `ends`, or at one of the model's own end tokens. The prompts form one
-    batch, since a 4-bit base may be unpacked for each pass. A single prompt may have
-    `other_inputs`, such as those of its pictures.
+    batch if that fits the memory, since a 4-bit base may be unpacked for each pass. A single prompt
+    may have `other_inputs`, such as those of its pictures.
     """
-    if len(prompts) > 1 and "position_ids" not in signature(model.forward).parameters:
-        # Such a model may read the padding, as RWKV does, so it gets one prompt at a time.
-        return [
-            greedy_tokens(model, [prompt], [limit], ends, time_s / len(prompts))[0]
-            for prompt, limit in zip(prompts, limits, strict=True)
-        ]
+    # A model without positions may read the padding, as RWKV does.
+    takes_padding = "position_ids" in signature(model.forward).parameters
+
+    def answer(piece: slice) -> list[tuple[list[int], bool]]:
+        share_s = time_s * len(prompts[piece]) / len(prompts)
+        return _greedy_batch(
+            model, prompts[piece], limits[piece], ends, share_s, other_inputs or {}
+        )
+
+    pieces = in_pieces(model, answer, len(prompts), len(prompts) if takes_padding else 1)
+    return [each for piece in pieces for each in piece]
+
+
+def _greedy_batch(
+    model: PreTrainedModel,
+    prompts: Sequence[Sequence[int]],
+    limits: Sequence[int],
+    ends: Sequence[int],
+    time_s: float,
+    other_inputs: Mapping[str, object],
+) -> list[tuple[list[int], bool]]:
     ends = [*ends, *_end_tokens_of(model)]
     timer = MaxTimeCriteria(time_s)
     answers: list[list[int]] = [[] for _ in prompts]
@@ -167,7 +182,7 @@ def greedy_tokens(
     while rows := [n for n, limit in enumerate(limits) if is_cut[n] and len(answers[n]) < limit]:
         num_max = min(limits[n] - len(answers[n]) for n in rows)
         starts = [[*prompts[n], *answers[n]] for n in rows]
-        written = _generate(model, starts, num_max, ends, timer, other_inputs or {})
+        written = _generate(model, starts, num_max, ends, timer, other_inputs)
         for n, tokens in zip(rows, written, strict=True):
             answers[n] += takewhile(lambda token: token not in ends, tokens)
             is_cut[n] = set(ends).isdisjoint(tokens)

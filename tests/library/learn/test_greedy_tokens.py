@@ -32,3 +32,14 @@ def test_all_answers_take_the_passes_of_the_longest() -> None:
     model.register_forward_hook(lambda *call: passes.append(call))
     greedy_tokens(model, PROMPTS, LIMITS, (), math.inf)
     assert len(passes) == max(LIMITS)
+
+
+def test_prompts_that_do_not_fit_together_are_answered_one_by_one() -> None:
+    def refuse_batches(_layer: object, inputs: tuple[torch.Tensor]) -> None:
+        if len(inputs[0]) > 1:
+            raise torch.OutOfMemoryError
+
+    model = FAMILIES["llama"].model(initializer_range=0.2, eos_token_id=None)
+    expected = greedy_tokens(model, PROMPTS, LIMITS, (), math.inf)
+    model.model.norm.register_forward_pre_hook(refuse_batches)
+    assert greedy_tokens(model, PROMPTS, LIMITS, (), math.inf) == expected
