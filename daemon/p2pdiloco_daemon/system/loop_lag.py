@@ -23,6 +23,9 @@ STALL_S = 0.25
 """A loop that is blocked for longer is running work that belongs in a thread."""
 SLEEP_S = 3.0
 """A sleep this long is reported, because peers have begun to suspect this node."""
+WALL_JUMP_S = 60.0
+"""A jump of the wall clock by this much counts as sleep too. WSL's clocks stand still while Windows
+sleeps, and only this one is set afterwards. Its routine corrections are smaller."""
 SLEEP_BUSY_MAX = 0.1
 """A delay counts as sleep only if the process has used less than this share of it as CPU time."""
 WATCH_S = 1.0
@@ -49,10 +52,12 @@ class LagMonitor:
         on_sleep: Callable[[float], object] = lambda seconds: None,
         clock: Callable[[], float] = time_with_sleep,
         busy: Callable[[], float] = time.process_time,
+        wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self._on_sleep = on_sleep
         self._clock = clock
         self._busy = busy
+        self._wall_clock = wall_clock
         self._late_s: deque[float] = deque(maxlen=WINDOW_TICKS)
 
     async def run(self) -> None:
@@ -63,10 +68,14 @@ class LagMonitor:
                 watchdog.ticks += 1
                 due = loop.time() + TICK_S
                 began = self._clock()
+                wall_began = self._wall_clock()
                 busy = self._busy()
                 await asyncio.sleep(TICK_S)
                 late_s = loop.time() - due
                 away_s = self._clock() - began - TICK_S
+                wall_s = self._wall_clock() - wall_began
+                if wall_s >= WALL_JUMP_S:
+                    away_s = max(away_s, wall_s - TICK_S)
                 if away_s >= SLEEP_S and self._busy() - busy < SLEEP_BUSY_MAX * away_s:
                     self._on_sleep(away_s)
                     continue

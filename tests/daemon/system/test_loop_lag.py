@@ -16,6 +16,7 @@ class Process:
     def __init__(self) -> None:
         self.slept_s = 0.0
         self.busy_s = 0.0
+        self.wall_s = 0.0
 
     def clock(self) -> float:
         return asyncio.get_running_loop().time() + self.slept_s
@@ -67,7 +68,7 @@ async def sleeps_told(change: Callable[[Process, VirtualClockLoop], None]) -> li
     told: list[float] = []
     process, loop = Process(), asyncio.get_running_loop()
     assert isinstance(loop, VirtualClockLoop)
-    monitor = LagMonitor(told.append, process.clock, process.busy)
+    monitor = LagMonitor(told.append, process.clock, process.busy, lambda: process.wall_s)
     measuring = asyncio.create_task(monitor.run())
     await asyncio.sleep(10.5 * TICK_S)
     change(process, loop)
@@ -83,6 +84,15 @@ def test_a_machine_that_slept_is_told_of_and_counts_as_no_lag() -> None:
         process.slept_s += 3600
 
     assert run_virtual(sleeps_told(sleep)) == [pytest.approx(3600, abs=1)]
+
+
+@pytest.mark.parametrize(("jump_s", "told"), [(3600, [3600]), (10, []), (-3600, [])])
+def test_a_large_jump_of_the_wall_clock_counts_as_sleep(jump_s: float, told: list[float]) -> None:
+    def set_clock(process: Process, loop: VirtualClockLoop) -> None:
+        process.wall_s += jump_s
+        loop.selector.now += TICK_S
+
+    assert run_virtual(sleeps_told(set_clock)) == pytest.approx(told, abs=1)
 
 
 def test_a_stopped_process_is_told_of_in_the_same_way() -> None:
