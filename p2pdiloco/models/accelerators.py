@@ -3,11 +3,13 @@
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 import torch
 
 from p2pdiloco.models import devices
 from p2pdiloco.models.devices import DeviceTraits
+from p2pdiloco.models.unified_memory import has_unified_memory
 
 _HALF_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _MPS_FRACTION_MAX = 2.0
@@ -20,6 +22,8 @@ _avoids_fp16 = False
 def traits_of(device: torch.device | str) -> DeviceTraits:
     """Returns the traits by which this process plans, loads and computes on the device."""
     row = row_of(device)
+    if has_unified_memory(str(device)):
+        row = replace(row, shares_host_memory=True)
     return row.without_fp16() if _avoids_fp16 else row
 
 
@@ -86,7 +90,7 @@ def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
     module = torch.get_device_module(device)
     if device.index is not None and hasattr(module, "set_device"):
         module.set_device(device)
-    if device.type in ("cuda", "xpu"):
+    if device.type in ("cuda", "xpu") and not has_unified_memory(str(device)):
         with suppress(AttributeError, RuntimeError):  # On Intel GPUs: older torch, or WSL.
             free, total = module.mem_get_info(device)
             available = free + module.memory_reserved()
@@ -97,14 +101,17 @@ def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
 
 
 def limit_memory(device: torch.device | str, num_bytes: int) -> None:
-    """Makes allocations on Apple's GPU fail beyond `num_bytes`. `activate` limits other GPUs.
+    """Makes a GPU that uses the host's memory fail beyond `num_bytes`. `activate` limits others.
 
-    The default limit lies above the RAM, so the Mac would swap before the learner could repeat a
-    step in smaller parts.
+    By default it may take all RAM, so the machine would swap before the learner could repeat a step
+    in smaller parts.
     """
     if torch.device(device).type == "mps":
         fraction = max(1, num_bytes) / torch.mps.recommended_max_memory()  # 0 would lift the limit
         torch.mps.set_per_process_memory_fraction(min(fraction, _MPS_FRACTION_MAX))
+    elif has_unified_memory(str(device)):
+        total_bytes = torch.cuda.get_device_properties(device).total_memory
+        torch.cuda.set_per_process_memory_fraction(min(1.0, num_bytes / total_bytes))
 
 
 def forget_shapes(device: torch.device) -> None:

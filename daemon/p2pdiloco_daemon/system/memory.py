@@ -70,10 +70,13 @@ def free_memory_bytes(device: str) -> int:
         return free_host_bytes()
     import torch
 
+    from p2pdiloco.models.unified_memory import has_unified_memory
+
     if device.startswith("mps") and torch.mps.is_available():
         return min(free_host_bytes(), torch.mps.recommended_max_memory())
     module = torch.get_device_module(device)
-    if best_traits(device).shares_host_memory or not hasattr(module, "mem_get_info"):
+    uses_host = best_traits(device).shares_host_memory or has_unified_memory(device)
+    if uses_host or not hasattr(module, "mem_get_info"):
         return free_host_bytes()
     return int(module.mem_get_info(device)[0])
 

@@ -100,7 +100,7 @@ def test_a_mac_goes_by_its_memory_pressure_and_warns_where_it_can_make_room(
 def test_a_gpu_is_asked_by_a_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, words: str
 ) -> None:
-    card = f"class cuda: mem_get_info = lambda device: {answer}\nclass version: hip = None"
+    card = f"class cuda: mem_get_info = lambda device: {answer}\nclass version: hip = cuda = None"
     (tmp_path / "torch.py").write_text(f"{card}\nget_device_module = lambda device: cuda")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
     with pytest.raises(UserError, match=words):

@@ -7,8 +7,15 @@ import torch
 
 from p2pdiloco.learn.mixed_precision import MixedPrecision, fastest_precision
 from p2pdiloco.models import devices
-from p2pdiloco.models.accelerators import activate, avoiding_fp16, has_native_bf16, traits_of
+from p2pdiloco.models.accelerators import (
+    activate,
+    avoiding_fp16,
+    has_native_bf16,
+    limit_memory,
+    traits_of,
+)
 from p2pdiloco.models.devices import DeviceTraits
+from p2pdiloco_daemon.system import memory
 
 CARDS = {
     "GTX 1080": ("cuda", {"major": 6}),
@@ -135,3 +142,21 @@ def test_the_named_card_becomes_current_and_rounds_only_where_it_may(
     backends[0].allow_tf32, backends[1].allow_tf32 = before
     assert (current, rounds) == ([torch.device("cuda:1")], [not is_exact] * 2)
     assert fractions == [6 / 8], "under WSL a card would borrow the host's memory"
+
+
+@pytest.mark.parametrize(("is_integrated", "free_gib"), [(True, 16), (False, 2)])
+def test_an_integrated_gpu_may_use_the_memory_of_cached_files(
+    monkeypatch: pytest.MonkeyPatch, is_integrated: bool, free_gib: int
+) -> None:
+    gpu = SimpleNamespace(major=7, is_integrated=is_integrated, total_memory=32 << 30)
+    fractions: list[float] = []
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: gpu)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (2 << 30, 32 << 30))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda: 0)
+    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", fractions.append)
+    monkeypatch.setattr(memory, "free_host_bytes", lambda: 16 << 30)
+    activate("cuda")
+    limit_memory("cuda", memory.free_memory_bytes("cuda"))
+    assert fractions == [free_gib / 32]
+    assert traits_of("cuda").shares_host_memory == is_integrated
