@@ -23,11 +23,12 @@ Sample = Callable[[str], SampleRun]
 
 
 def test_each_task_with_a_learner_has_a_part(sample: Sample) -> None:
-    tested = {sample(part).spec.task_name for part in PARTS if part != "speed"}
+    assert set(PARTS) == {*device_process.RUNS, *device_process.VARIANT_PARTS}
+    tested = {sample(part).spec.task_name for part in device_process.RUNS if part != "speed"}
     assert tested == set(TASK_DEFINITIONS) - {"script"}
 
 
-@pytest.mark.parametrize("part", [each for each in PARTS if each != "speed"])
+@pytest.mark.parametrize("part", [each for each in device_process.RUNS if each != "speed"])
 def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> None:
     finding = try_part(part, device, tmp_path)
     if finding.level is Level.SKIPPED:

@@ -130,11 +130,11 @@ def compare_rollouts(run: SampleRun, device: str, precision: Precision) -> Devia
 
 def measure_speed(run: SampleRun, device: str) -> list[Speed]:
     """Times a step with the spec's batch, and on a fast device with larger ones too."""
-    before = _resident_bytes()
+    before = resident_bytes()
     found = []
     trainer = run.trainer(device)
     assert isinstance(trainer, InnerLoop)
-    with _watching_memory(device, before) as peak_bytes:
+    with watching_memory(device, before) as peak_bytes:
         for factor in BATCH_FACTORS:
             trainer.steer(1.0, factor * run.spec.inner.batch_steps)
             trainer.step()  # The first step loads kernels and allocates, so it is not timed.
@@ -194,7 +194,7 @@ def _engine(run: SampleRun, device: str, precision: Precision = "float32") -> En
 
 
 @contextmanager
-def _watching_memory(device: str, resident_before: int) -> Iterator[Callable[[], int]]:
+def watching_memory(device: str, resident_before: int) -> Iterator[Callable[[], int]]:
     """Yields a function that returns the peak memory use since the block began.
 
     Apple's allocator records no peak, but holds on to what it has taken, so its current total
@@ -206,7 +206,7 @@ def _watching_memory(device: str, resident_before: int) -> Iterator[Callable[[],
         if hasattr(module, name):
             yield getattr(module, name)
             return
-    peak = _resident_bytes()
+    peak = resident_bytes()
     process = psutil.Process()
     done = threading.Event()
 
@@ -222,7 +222,8 @@ def _watching_memory(device: str, resident_before: int) -> Iterator[Callable[[],
         done.set()
 
 
-def _resident_bytes() -> int:
+def resident_bytes() -> int:
+    """Returns this process's RAM, after freeing what it no longer uses."""
     gc.collect()
     trim_heap()
     return int(psutil.Process().memory_info().rss)

@@ -34,11 +34,13 @@ PARTS = (
     "rl",
     "rollout",
     "4bit",
+    "shortcuts",
+    "fits",
     "speed",
 )
 """The tests, in order. The slowest comes last, so that it cannot use up the others' time."""
 
-TOTAL_S = 120.0
+TOTAL_S = 180.0
 """The time limit for all parts. It starts after the check of torch, whose first import alone can
 take longer."""
 PART_S = 75.0

@@ -25,6 +25,7 @@ from p2pdiloco_daemon.doctor.comparisons import (
 )
 from p2pdiloco_daemon.doctor.device_check import TRY_DEVICE, DeviceRequest, advice_for
 from p2pdiloco_daemon.doctor.finding import Finding, Level
+from p2pdiloco_daemon.doctor.variants import Outcome, fit_variants, shortcut_variants, try_variants
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 
@@ -46,12 +47,17 @@ RUNS = {
 }
 """The sample run that each part uses."""
 
+VARIANT_PARTS = ("shortcuts", "fits")
+"""The other parts, which compare several ways to take one step."""
+
 
 def try_part(part: str, device: str, folder: Path) -> Finding:
     """Builds the part's sample run in an empty folder, and tests it on the device."""
     if part == "4bit" and find_spec("bitsandbytes") is None:
         advice = f"on Linux, or macOS 14 or later: {install_command('bitsandbytes')}"
         return Finding(part, Level.WARNING, "bitsandbytes is not installed", advice)
+    if part in VARIANT_PARTS:
+        return _try_variants(part, device, folder)
     run = sample_runs.build(RUNS[part], folder)
     if part == "speed":
         return _speed_finding(device, measure_speed(run, device))
@@ -86,6 +92,43 @@ def _with_unit(name: str, value: float) -> str:
         return f"{100 * value:.3g} %"
     units = {"loss": " nats", "evaluation": " nats", "merge": " in a weight"}
     return f"{value:.2g}{units.get(name, '')}"
+
+
+def _try_variants(part: str, device: str, folder: Path) -> Finding:
+    config = sample_runs.TINY if device == "cpu" else sample_runs.WIDE
+    run = sample_runs.build(lambda inputs: sample_runs.chat(inputs, config), folder)
+    text = f"LoRA on {config['num_hidden_layers']} layers of width {config['hidden_size']}"
+    if part == "fits":
+        variants = fit_variants(run, device)
+    else:
+        precision = _precision(part, device)
+        variants = shortcut_variants(device, precision)
+        text = f"{precision}: {text}"
+    outcomes = list(try_variants(run, device, variants))
+    remarks = sorted({remark for each in outcomes for remark in each.remarks})
+    details = (*map(_describe_outcome, outcomes), *remarks)
+    # The test is negated so that NaN is beyond every limit.
+    wrong = [each.variant.name for each in outcomes if not each.error <= each.variant.error_max]
+    if wrong:
+        text = f"{text}: the gradient is wrong with {', '.join(wrong)}"
+        return Finding(part, Level.PROBLEM, text, advice_for(device), details)
+    if remarks:
+        advice = "attach the report to a bug; training is right, but slower than it could be"
+        return Finding(part, Level.WARNING, text, advice, details)
+    return Finding(part, Level.OK, text, details=details)
+
+
+def _describe_outcome(outcome: Outcome) -> str:
+    variant = outcome.variant
+    text = (
+        f"{variant.name}: {1000 * outcome.step_s:,.0f} ms for {outcome.num_tokens:,} tokens, "
+        f"peak {outcome.peak_bytes / 1e6:,.0f} MB"
+    )
+    if variant.reference is None:
+        return text
+    if outcome.error == 0:
+        return f"{text}, same gradient as with {variant.reference.name}"
+    return f"{text}, gradient {100 * outcome.error:.3g} % from that with {variant.reference.name}"
 
 
 def _speed_finding(device: str, speeds: list[Speed]) -> Finding:

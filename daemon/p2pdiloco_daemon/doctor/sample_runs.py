@@ -58,6 +58,15 @@ LARGE: Config = {
     "initializer_range": 0.02,
 }
 """The shape of SmolLM2-135M."""
+WIDE: Config = {
+    **TINY,
+    "hidden_size": 1536,
+    "intermediate_size": 4096,
+    "num_hidden_layers": 3,
+    "num_attention_heads": 12,
+    "initializer_range": 0.02,
+}
+"""A model that loads quickly, but whose products take a GPU longer than launching them."""
 
 _EXPERTS: Config = {
     **TINY,

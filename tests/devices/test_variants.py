@@ -1,0 +1,56 @@
+"""`doctor --device` checks and times each shortcut and fit, and finds a wrong one."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from benchmarks.harness.stand_in_device import DEVICE, LEDGER, imitating
+from p2pdiloco.models.devices import AMPERE
+from p2pdiloco.models.streaming import PackedWeight
+from p2pdiloco_daemon.doctor import sample_runs, variants
+from p2pdiloco_daemon.doctor.device_process import try_part
+from p2pdiloco_daemon.doctor.finding import Level
+
+
+@pytest.fixture(autouse=True)
+def card(device: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    if device == DEVICE:
+        monkeypatch.setattr(sample_runs, "WIDE", sample_runs.TINY)
+        monkeypatch.setattr(LEDGER, "memory_bytes", 1 << 30)
+    with imitating(AMPERE):
+        yield
+
+
+@pytest.fixture
+def short_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(variants, "LENGTHS", (90, 50))
+    monkeypatch.setattr(variants, "PREFIX_TOKENS", 30)
+
+
+def test_each_shortcut_is_taken_and_agrees_with_the_plain_path(device: str, tmp_path: Path) -> None:
+    finding = try_part("shortcuts", device, tmp_path)
+    assert finding.level is Level.OK, "\n".join(finding.lines())
+    counts = re.findall(r"([\d,]+) tokens", " ".join(finding.details))
+    plain, fused, packed, *trees = (int(each.replace(",", "")) for each in counts)
+    assert plain == fused > packed > max(trees)
+
+
+@pytest.mark.usefixtures("short_batch")
+def test_each_fit_agrees_with_the_one_above(device: str, tmp_path: Path) -> None:
+    finding = try_part("fits", device, tmp_path)
+    assert finding.level is Level.OK, "\n".join(finding.lines())
+    if device == DEVICE:
+        exact = [each.partition(":")[0] for each in finding.details if "same gradient" in each]
+        assert exact == ["checkpointing", "offloading", "streaming"]
+
+
+@pytest.mark.usefixtures("short_batch", "ledger")
+def test_a_wrong_copy_in_the_backward_pass_is_a_problem(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right = PackedWeight.dequantized_like
+    monkeypatch.setattr(PackedWeight, "dequantized_like", lambda *args: right(*args).flip(0))
+    finding = try_part("fits", DEVICE, tmp_path)
+    assert finding.level is Level.PROBLEM and finding.text.endswith("wrong with streaming")
