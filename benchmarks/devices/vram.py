@@ -17,7 +17,8 @@ import argparse
 import gc
 import json
 from collections import Counter
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -108,6 +109,34 @@ def card(gib: int) -> Device:
     return Device((gib << 30) - CARD_TAKEN_BYTES, "bf16", traits=AMPERE)
 
 
+@contextmanager
+def standing_in() -> Iterator[None]:
+    """Installs the stand-in as an RTX 30, and saves the time of drawing adapters."""
+    quiet_libraries()
+    stand_in_device.install()
+    _quantize_in_one_kernel()
+    with (
+        imitating(AMPERE),
+        patch.object(torch.nn.init, "kaiming_uniform_", lambda w, **_: w.detach().fill_(0.01)),
+    ):
+        yield
+
+
+@contextmanager
+def counting_only(gib: int, packs: bool) -> Iterator[None]:
+    """Gives the stand-in a card's memory, and makes it skip the values of large operations."""
+    # The probes need values: that of the head gets its logits, and the others their usual results.
+    probe_head = patch.object(dry_run, "COMPUTED_VALUES_MAX", 1 << 21)(cross_entropy._probe)
+    with (
+        patch.multiple(LEDGER, memory_bytes=card(gib).free_bytes, execute=dry_run.DryRun().execute),
+        patch.object(checkpoint, "unmapped_files", nullcontext),
+        patch.object(cross_entropy, "_probe", probe_head),
+        patch.multiple(InnerLoop, _packs=packs, _takes_trees=packs),
+        patch.object(shortcuts._ProbePass, "equals", return_value=True),
+    ):
+        yield
+
+
 def measure_memory(name: str, num_layers: int | None, work: Path) -> dict[str, Any]:
     spec, gib = run_of(write_zeros(work, name), LENGTH), MODELS[name][0]
     assert spec.footprint
@@ -117,16 +146,8 @@ def measure_memory(name: str, num_layers: int | None, work: Path) -> dict[str, A
         cut = write_zeros(work / "cut", name, num_hidden_layers=num_layers, num_kv_shared_layers=0)
         stepped = run_of(cut, LENGTH)
     gc.collect()
-    # The probes need values: that of the head gets its logits, and the others their usual results.
     packs = FAMILIES[MODELS[name][1]["model_type"]].packs
-    probe_head = patch.object(dry_run, "COMPUTED_VALUES_MAX", 1 << 21)(cross_entropy._probe)
-    with (
-        patch.multiple(LEDGER, memory_bytes=card(gib).free_bytes, execute=dry_run.DryRun().execute),
-        patch.object(checkpoint, "unmapped_files", nullcontext),
-        patch.object(cross_entropy, "_probe", probe_head),
-        patch.multiple(InnerLoop, _packs=packs, _takes_trees=packs),
-        patch.object(shortcuts._ProbePass, "equals", return_value=True),
-    ):
+    with counting_only(gib, packs):
         peak = peak_bytes(stepped, fit)
     return {
         "parameters": spec.footprint.num_frozen_parameters,
@@ -163,7 +184,9 @@ def measure_long(work: Path) -> dict[str, Any]:
             "budget": long.budget.num_tokens if long.budget else 0,
             "without": operations_per_token(tiny, short, SHORT),
             "with": operations_per_token(tiny, long, LONG),
-            "by_rows": operations_per_token(tiny, replace(long, budget=None), LONG),
+            "by_rows": operations_per_token(
+                tiny, replace(long, budget=None, checkpointed_budget=None), LONG
+            ),
         }
     return found
 
@@ -213,20 +236,14 @@ def main() -> None:
     parser.add_argument("--layers", type=int)
     parser.add_argument("--output", type=Path, default=OUTPUT)
     arguments = parser.parse_args()
-    quiet_libraries()
-    stand_in_device.install()
-    _quantize_in_one_kernel()
-    for part in arguments.parts:
-        with (
-            TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work,
-            imitating(AMPERE),
-            patch.object(torch.nn.init, "kaiming_uniform_", lambda w, **_: w.detach().fill_(0.01)),
-        ):
+    with standing_in():
+        for part in arguments.parts:
             measure = (
                 measure_long if part == "long" else partial(measure_memory, part, arguments.layers)
             )
-            found = read_json(arguments.output) | {part: measure(Path(work))}
-        write(arguments.output, found, report(found), {"models": MODELS}, part=part)
+            with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
+                found = read_json(arguments.output) | {part: measure(Path(work))}
+            write(arguments.output, found, report(found), {"models": MODELS}, part=part)
 
 
 def _quantize_in_one_kernel() -> None:
