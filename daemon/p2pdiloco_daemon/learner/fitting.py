@@ -6,6 +6,7 @@ A *fit* is the precision, micro-batch size and gradient checkpointing with which
 import math
 import time
 from dataclasses import replace
+from itertools import compress
 
 import torch
 import torch.distributed as dist
@@ -13,12 +14,11 @@ import torch.distributed as dist
 from p2pdiloco.learn.mixed_precision import fastest_precision
 from p2pdiloco.models.accelerators import avoid_fp16, limit_memory, row_of, traits_of
 from p2pdiloco.models.config_sizes import config_sizes
-from p2pdiloco.models.devices import TABLE
+from p2pdiloco.models.devices import TABLE, FloatType
 from p2pdiloco.models.fit import (
     USABLE_SHARE,
     Device,
     Fit,
-    Precision,
     Preferences,
     host_embedding_bytes,
     learner_bytes,
@@ -37,7 +37,7 @@ from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, t
 KERNEL_BYTES = 500_000_000
 """The memory that a learner on a Mac may always use beyond its plan, for Metal's own buffers."""
 
-_PRECISIONS: tuple[Precision, ...] = ("float32", "fp16", "bf16")
+_PRECISIONS: tuple[FloatType, ...] = ("float32", "fp16", "bf16")
 """The precisions in order of ability. A GPU that is fast in one can compute in all before it."""
 
 
@@ -57,13 +57,13 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
     if is_limited:
         device = replace(device, free_bytes=start.budget_bytes)
     wanted = Preferences.model_validate_json(start.preferences)
+    traits = prepare_attention(start.device, config_sizes(spec).head_size)
+    device = replace(device, traits=traits)
     if start.more_devices:
         device = _weakest(device, start)
         fit = _plan_rank(spec, device, wanted, start)
         where = "each device"
     else:
-        traits = prepare_attention(start.device, config_sizes(spec).head_size)
-        device = replace(device, traits=traits)
         fit = _plan(spec, device, wanted, start)
         where = start.device
     planned_bytes = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
@@ -104,11 +104,14 @@ def _weakest(own: Device, start: Start) -> Device:
     num_sharing = dist.get_world_size() if own.traits.shares_host_memory else 1
     own_precision = _PRECISIONS.index(own.fastest)
     own_row = TABLE.index(row_of(start.device))
+    own_fused = [each in own.traits.fuses_attention for each in _PRECISIONS]
     # The row is negated, so that the minimum selects the last of the ranks' rows in `TABLE`.
-    least = torch.tensor([own.free_bytes // num_sharing, own_precision, -own_row])
+    least = torch.tensor([own.free_bytes // num_sharing, own_precision, -own_row, *own_fused])
     dist.all_reduce(least, dist.ReduceOp.MIN)
-    free_bytes, precision, negated_row = least.tolist()
+    free_bytes, precision, negated_row, *is_fused = least.tolist()
     traits = TABLE[-negated_row]
+    if not traits.fuses_attention:  # Each rank has probed its own.
+        traits = replace(traits, fuses_attention=tuple(compress(_PRECISIONS, is_fused)))
     if start.avoids_fp16:
         traits = traits.without_fp16()
     return replace(own, free_bytes=free_bytes, fastest=_PRECISIONS[precision], traits=traits)

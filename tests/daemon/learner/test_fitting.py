@@ -1,10 +1,12 @@
 """A learner plans for its device: a Mac below its memory, and ranks for the weakest card."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 
 from benchmarks.harness.unsigned_run import made_up_spec
-from p2pdiloco.models.devices import AMPERE, VOLTA
+from p2pdiloco.models.devices import AMPERE, RDNA3, VOLTA
 from p2pdiloco.models.fit import Device
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner import fitting
@@ -27,7 +29,9 @@ def test_a_mac_is_held_to_its_free_memory_and_the_limit_but_gets_its_plan(
     assert fractions == [pytest.approx(limit_gb / 12, rel=0.01)]
 
 
-def test_ranks_on_different_cards_plan_for_the_weakest(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def ranks_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gives each rank the minimum over those that have called so far."""
     offers: list[torch.Tensor] = []
 
     def reduce(own: torch.Tensor, _operation: object) -> None:
@@ -35,6 +39,21 @@ def test_ranks_on_different_cards_plan_for_the_weakest(monkeypatch: pytest.Monke
         own.copy_(torch.stack(offers).amin(0))
 
     monkeypatch.setattr(torch.distributed, "all_reduce", reduce)
+
+
+@pytest.mark.usefixtures("ranks_in_turn")
+def test_radeons_plan_with_the_fused_attention_that_all_have_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(fitting, "row_of", lambda _: RDNA3)
+    for found in [("bf16",), ("float32", "bf16")]:
+        own = Device(GB, "bf16", traits=replace(RDNA3, fuses_attention=found))
+        weakest = fitting._weakest(own, Start("", "", "node", "cuda", 1))
+        assert weakest.traits.fuses_attention == ("bf16",)
+
+
+@pytest.mark.usefixtures("ranks_in_turn")
+def test_ranks_on_different_cards_plan_for_the_weakest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fitting, "row_of", {"cuda:0": VOLTA, "cuda:1": AMPERE}.get)
     first, second = (Start("", "", "node", name, 1) for name in ("cuda:0", "cuda:1"))
     fitting._weakest(Device(16 * GB, "fp16", traits=VOLTA), first)
