@@ -1,7 +1,8 @@
 """Products in 16 bits under autocast, with a scaled loss for fp16 (arXiv 1710.03740)."""
 
+import math
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache
 
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor
 
 from p2pdiloco.errors import NotFiniteError
 from p2pdiloco.models.accelerators import float_type, traits_of
+from p2pdiloco.models.devices import FloatType
 from p2pdiloco.models.fit import BF16_MIN_PARAMETERS, Precision, product_type
 from p2pdiloco.models.fragment_tensors import local_shard
 
@@ -23,6 +25,12 @@ OVERFLOWS_MAX = 3
 No loss scale can cure an overflow in the forward pass, or at a scale of 1. A single odd batch is
 only skipped.
 """
+
+SPEED_UP_MIN = 1.2
+"""How much faster a type must be to make up for its lower precision or range."""
+_TIMED_SIZE = 2048
+"""The size of the matrices with which a GPU is timed. Their product takes a Mac 1 to 10 ms."""
+_TIMED_PRODUCTS = 8
 
 
 class MixedPrecision:
@@ -98,6 +106,33 @@ def fastest_precision(
     return "bf16" if bf16_is_faster(num_parameters, device, clock) else "float32"
 
 
+@cache
+def measure_fastest_type(device: str, clock: Callable[[], float]) -> FloatType:
+    """Times a GPU's products in each type. `clock` returns seconds of real time.
+
+    Where bf16 is emulated, fp16 is chosen even if float32 is as fast, because a base that needs 16
+    bits is held in the chosen type, or else in bf16.
+    """
+    float32_s = _product_s(device, torch.float32, clock)
+    bf16_s = _product_s(device, torch.bfloat16, clock)
+    fp16_s = _product_s(device, torch.float16, clock)
+    if SPEED_UP_MIN * fp16_s < bf16_s and fp16_s < SPEED_UP_MIN * float32_s:
+        return "fp16"
+    return "bf16" if SPEED_UP_MIN * bf16_s < float32_s else "float32"
+
+
+def _product_s(device: str, dtype: torch.dtype, clock: Callable[[], float]) -> float:
+    """Returns the shortest time of a product, or infinity if the device lacks the type."""
+    times_s = []
+    with suppress(RuntimeError, TypeError):
+        matrix = torch.ones(_TIMED_SIZE, _TIMED_SIZE, dtype=dtype, device=device)
+        for _ in range(_TIMED_PRODUCTS):
+            started = clock()
+            torch.mm(matrix, matrix)[0, 0].item()  # waits for the device
+            times_s.append(clock() - started)
+    return min(times_s, default=math.inf)
+
+
 def bf16_is_faster(
     num_parameters: int, device: torch.device | str, clock: Callable[[], float]
 ) -> bool:
@@ -129,4 +164,4 @@ def _is_cpu_faster_in_bf16(clock: Callable[[], float]) -> bool:
 
     bf16_s = seconds(in_bf16=True)
     float32_s = seconds(in_bf16=False)
-    return 1.2 * bf16_s < float32_s
+    return SPEED_UP_MIN * bf16_s < float32_s

@@ -8,7 +8,7 @@ from dataclasses import replace
 import torch
 
 from p2pdiloco.models import devices
-from p2pdiloco.models.devices import DeviceTraits
+from p2pdiloco.models.devices import DeviceTraits, FloatType
 from p2pdiloco.models.unified_memory import has_unified_memory
 
 _HALF_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
@@ -17,6 +17,7 @@ _CDNA_ARCHITECTURES = ("gfx90a", "gfx94", "gfx95")
 _RDNA3_ARCHITECTURES = ("gfx11", "gfx12")
 
 _avoids_fp16 = False
+_measured_types: dict[str, FloatType] = {}
 
 
 def traits_of(device: torch.device | str) -> DeviceTraits:
@@ -24,7 +25,14 @@ def traits_of(device: torch.device | str) -> DeviceTraits:
     row = row_of(device)
     if has_unified_memory(str(device)):
         row = replace(row, shares_host_memory=True)
+    if row.kind in _measured_types:
+        row = replace(row, precision=_measured_types[row.kind])
     return row.without_fp16() if _avoids_fp16 else row
+
+
+def prefer_type(kind: str, measured: FloatType) -> None:
+    """Makes `traits_of` name this as the fastest type of a kind of device, in this process."""
+    _measured_types[kind] = measured
 
 
 def avoid_fp16(avoids: bool = True) -> None:

@@ -99,7 +99,7 @@ XPU = DeviceTraits("xpu", "bf16", fuses_adamw=True, pins_memory=True, compiles=T
 OLDER_XPU = replace(XPU, precision="float32")
 
 MPS = DeviceTraits("mps", fuses_adamw=True, shares_host_memory=True, caches_shapes=True)
-"""Apple silicon, where bf16 saves memory but hardly time."""
+"""Apple silicon, whose fastest type depends on the chip, so a learner measures that."""
 
 TABLE = (CPU, AMPERE, VOLTA, PASCAL, CDNA, RDNA3, OLDER_AMD, XPU, OLDER_XPU, MPS)
 """All rows. Those of each maker are ordered from the most capable to the least."""

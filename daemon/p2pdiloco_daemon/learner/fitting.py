@@ -11,8 +11,8 @@ from itertools import compress
 import torch
 import torch.distributed as dist
 
-from p2pdiloco.learn.mixed_precision import fastest_precision
-from p2pdiloco.models.accelerators import avoid_fp16, limit_memory, row_of, traits_of
+from p2pdiloco.learn.mixed_precision import fastest_precision, measure_fastest_type
+from p2pdiloco.models.accelerators import avoid_fp16, limit_memory, prefer_type, row_of, traits_of
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import TABLE, FloatType
 from p2pdiloco.models.fit import (
@@ -78,8 +78,13 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
 
 
 def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
-    """Returns a device's free memory, fastest precision and traits, for planning a fit."""
+    """Returns a device's free memory, fastest precision and traits, for planning a fit.
+
+    A Mac's types are timed, and this process then loads and computes in the fastest.
+    """
     assert spec.genesis
+    if name == "mps":
+        prefer_type(name, measure_fastest_type(name, time.perf_counter))
     size = spec.genesis.num_parameters
     if spec.footprint:
         size += spec.footprint.num_frozen_parameters

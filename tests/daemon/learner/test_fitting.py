@@ -6,6 +6,8 @@ import pytest
 import torch
 
 from benchmarks.harness.unsigned_run import made_up_spec
+from p2pdiloco.learn import mixed_precision
+from p2pdiloco.models import accelerators
 from p2pdiloco.models.devices import AMPERE, RDNA3, VOLTA
 from p2pdiloco.models.fit import Device
 from p2pdiloco.spec import RunSpec
@@ -27,6 +29,28 @@ def test_a_mac_is_held_to_its_free_memory_and_the_limit_but_gets_its_plan(
     monkeypatch.setattr(fitting, "total_host_bytes", lambda: 16 * GB)
     fitting.choose_fit(SPEC, Start("", "", "node", "mps", 1, budget_bytes=budget))
     assert fractions == [pytest.approx(limit_gb / 12, rel=0.01)]
+
+
+@pytest.mark.parametrize(
+    ("tflops", "expected"),
+    [((3.2, 13.5, 13.8), "bf16"), ((4.5, 2.3, 4.7), "fp16"), ((3.0, 3.3, 3.3), "float32")],
+)
+def test_a_mac_computes_in_its_fastest_type_also_with_a_4_bit_base(
+    tflops: tuple[float, ...], expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The speeds are those of float32, bf16 and fp16."""
+    readings = [t for each in tflops for t in [0, 1 / each] * mixed_precision._TIMED_PRODUCTS]
+    monkeypatch.setattr(mixed_precision, "_TIMED_SIZE", 8)
+    measured = mixed_precision.measure_fastest_type("cpu", iter(readings).__next__)
+    monkeypatch.setattr(fitting, "measure_fastest_type", lambda *_: measured)
+    monkeypatch.setattr(fitting, "free_memory_bytes", lambda _: GB)
+    monkeypatch.setattr(mixed_precision, "BF16_MIN_PARAMETERS", 0)
+    monkeypatch.setattr(accelerators, "_measured_types", {})
+    assert fitting.measure_device(SPEC, "mps", 1).fastest == expected
+    products = mixed_precision.MixedPrecision("4bit", torch.device("mps"))
+    assert products.dtype == accelerators.float_type(expected)
+    with accelerators.avoiding_fp16():
+        assert fitting.measure_device(SPEC, "mps", 1).fastest != "fp16"
 
 
 @pytest.fixture
