@@ -114,7 +114,6 @@ def standing_in() -> Iterator[None]:
     """Installs the stand-in as an RTX 30, and saves the time of drawing adapters."""
     quiet_libraries()
     stand_in_device.install()
-    _quantize_in_one_kernel()
     with (
         imitating(AMPERE),
         patch.object(torch.nn.init, "kaiming_uniform_", lambda w, **_: w.detach().fill_(0.01)),
@@ -125,10 +124,17 @@ def standing_in() -> Iterator[None]:
 @contextmanager
 def counting_only(gib: int, packs: bool) -> Iterator[None]:
     """Gives the stand-in a card's memory, and makes it skip the values of large operations."""
+    run = dry_run.DryRun()
+
+    def execute(op: Any, *args: Any, **options: Any) -> Any:
+        copies_tokens = op is torch.ops.aten.copy_.default and args[0].dtype == torch.int64
+        return op(*args, **options) if copies_tokens else run.execute(op, *args, **options)
+
     # The probes need values: that of the head gets its logits, and the others their usual results.
     probe_head = patch.object(dry_run, "COMPUTED_VALUES_MAX", 1 << 21)(cross_entropy._probe)
     with (
-        patch.multiple(LEDGER, memory_bytes=card(gib).free_bytes, execute=dry_run.DryRun().execute),
+        patch.multiple(LEDGER, memory_bytes=card(gib).free_bytes, execute=execute),
+        patch.object(dry_run, "COMPUTED_VALUES_MAX", 100_000),  # the positions of a long row
         patch.object(checkpoint, "unmapped_files", nullcontext),
         patch.object(cross_entropy, "_probe", probe_head),
         patch.multiple(InnerLoop, _packs=packs, _takes_trees=packs),
@@ -244,15 +250,6 @@ def main() -> None:
             with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
                 found = read_json(arguments.output) | {part: measure(Path(work))}
             write(arguments.output, found, report(found), {"models": MODELS}, part=part)
-
-
-def _quantize_in_one_kernel() -> None:
-    """As on a card. bitsandbytes' generic code has large temporaries."""
-    import bitsandbytes  # noqa: F401  # defines its operations
-
-    for name in ("quantize_4bit", "dequantize_4bit", "quantize_blockwise", "dequantize_blockwise"):
-        kernel = partial(stand_in_device._compute, getattr(torch.ops.bitsandbytes, name).default)
-        torch.library.impl(f"bitsandbytes::{name}", stand_in_device.DEVICE, kernel)
 
 
 if __name__ == "__main__":
