@@ -474,6 +474,8 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     loading = state - tables
     if fit.precision == "4bit":  # a layer's experts arrive in 16 bits, before the adapter is made
         arriving = 2 * spec.footprint.num_expert_parameters // max(1, config_sizes(spec).num_layers)
+        if measured:  # so does a matrix, which is copied once to equalize its columns
+            arriving = max(arriving, 4 * _matrix_values(spec))
         loading = max(loading, frozen_bytes(spec, "4bit", traits) - streamed - tables + arriving)
     return max(loading, state + passes - on_host)
 
@@ -750,12 +752,17 @@ def _unpacked_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits) -> int:
     if fit.precision != "4bit" or not spec.footprint:
         return 0
     depth = max(1, config_sizes(spec).num_layers)
-    matrix = spec.footprint.num_quantizable_parameters // depth // 3  # one of an MLP
     block = min(UNPACKED_VALUES, spec.footprint.num_expert_parameters // depth)
     bytes_per_value = 2 if traits.precision in HALVES else 6
-    num_values = max(matrix, block)
+    num_values = max(_matrix_values(spec), block)
     arriving = _packed_bytes(spec, num_values, 0) if fit.num_streamed_layers else 0
     return bytes_per_value * num_values + arriving
+
+
+def _matrix_values(spec: RunSpec) -> int:
+    """Returns about the size of the largest matrix in 4 bits, which is one of an MLP's three."""
+    assert spec.footprint
+    return spec.footprint.num_quantizable_parameters // max(1, config_sizes(spec).num_layers) // 3
 
 
 def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTraits) -> int:
