@@ -108,11 +108,7 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                 require_attachable(signed.spec, options)
                 trained = what_is_trained(signed.spec)
                 logger.info("the run %s trains %s", signed.spec.name, trained, extra=ESSENTIAL)
-                needs = memory_to_admit(signed.spec, options)
-                # If the user's limit is too low, the controller pauses the node.
-                if await control.allows_memory(needs.host_bytes_min):
-                    await require_resources_to_join(signed.spec, options)
-                    await _train(context, signed)
+                await _admit_and_train(context, signed)
     return control.comes_back and not signalled.is_set()
 
 
@@ -176,7 +172,19 @@ async def _provision(
     return provisioner
 
 
-async def _train(context: NodeContext, signed: SignedSpec) -> None:
+async def _admit_and_train(context: NodeContext, signed: SignedSpec) -> None:
+    """Trains if the run fits. If only the user's limit is too low, the node pauses instead."""
+    needs = memory_to_admit(signed.spec, context.options)
+    if not await context.control.allows_memory(needs.host_bytes_min):
+        return
+    offloaded_bytes = await require_resources_to_join(signed.spec, context.options)
+    host_bytes = needs.host_bytes + offloaded_bytes
+    if offloaded_bytes and not await context.control.allows_memory(host_bytes):
+        return
+    await _train(context, signed, offloaded_bytes)
+
+
+async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int) -> None:
     """Builds the storage, the core and the learner, and trains until the node is stopped."""
     workload = _choose_workload(context, signed)
     context.control.num_workers = 1 + len(context.options.more_devices) + workload.num_processes
@@ -186,7 +194,7 @@ async def _train(context: NodeContext, signed: SignedSpec) -> None:
     # A node that has broken its memory limit before gets no memory for a write cache.
     limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
     cache = await asyncio.to_thread(
-        write_cache_to_join, signed.spec, options, limit, control.threads
+        write_cache_to_join, signed.spec, options, limit, control.threads, offloaded_bytes
     )
     async with AsyncExitStack() as stack:
         awake = keeping_awake("Training a model", context.status.has_work, told=control.state)
