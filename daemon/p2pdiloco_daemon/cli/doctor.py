@@ -76,7 +76,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         type=Path,
         metavar="FILE",
         help="in place of the other checks, compare every task on the device with the CPU for up "
-        "to two minutes, and write a report without personal details",
+        "to three minutes, and write a report without personal details",
     )
     # A released abbreviation of --report, which --run would make ambiguous.
     parser.add_argument("--r", dest="report", type=Path, help=argparse.SUPPRESS)

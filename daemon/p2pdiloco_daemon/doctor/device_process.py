@@ -26,6 +26,7 @@ from p2pdiloco_daemon.doctor.comparisons import (
 from p2pdiloco_daemon.doctor.device_check import TRY_DEVICE, DeviceRequest, advice_for
 from p2pdiloco_daemon.doctor.finding import Finding, Level
 from p2pdiloco_daemon.doctor.variants import Outcome, fit_variants, shortcut_variants, try_variants
+from p2pdiloco_daemon.learner.fitting import choose_type
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 
@@ -153,6 +154,7 @@ def _speed_finding(device: str, speeds: list[Speed]) -> Finding:
 
 
 def _try(request: DeviceRequest, report: Callable[[Finding], None]) -> None:
+    choose_type(request.device)
     for part in request.parts:
         with TemporaryDirectory(dir=request.scratch) as folder:
             report(try_part(part, request.device, Path(folder)))

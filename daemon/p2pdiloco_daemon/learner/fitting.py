@@ -1,4 +1,4 @@
-"""Measures the learner's device, and has `p2pdiloco.models.fit` plan a fit for it.
+"""Measures the learner's device, and has `p2pdiloco.models.ladder` plan a fit for it.
 
 A *fit* is the precision, micro-batch size and gradient checkpointing with which a learner trains.
 """
@@ -83,8 +83,7 @@ def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
     A Mac's types are timed, and this process then loads and computes in the fastest.
     """
     assert spec.genesis
-    if name == "mps":
-        prefer_type(name, measure_fastest_type(name, time.perf_counter))
+    choose_type(name)
     size = spec.genesis.num_parameters
     if spec.footprint:
         size += spec.footprint.num_frozen_parameters
@@ -99,6 +98,12 @@ def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
         traits=traits_of(name),
         host_bytes=max(0, free_host_bytes() - reserved_bytes),
     )
+
+
+def choose_type(device: str) -> None:
+    """Times a Mac's types, and makes this process use the fastest. Other devices have a table."""
+    if device == "mps":
+        prefer_type(device, measure_fastest_type(device, time.perf_counter))
 
 
 def _weakest(own: Device, start: Start) -> Device:
