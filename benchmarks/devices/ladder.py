@@ -27,14 +27,8 @@ from benchmarks.harness.stand_in_device import LEDGER
 from p2pdiloco.models.capacity import Capacity, FreeMemory, longest_sequence, with_length
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import AMPERE
-from p2pdiloco.models.fit import (
-    Fit,
-    Preferences,
-    learner_bytes,
-    leaves_spare,
-    offloaded_bytes,
-    plan_fit,
-)
+from p2pdiloco.models.fit import Fit, Preferences, learner_bytes, leaves_spare, offloaded_bytes
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.models.pass_memory import LENGTH_MAX
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.options import NodeOptions

@@ -38,7 +38,8 @@ from p2pdiloco.learn import layout
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.devices import AMPERE
-from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit
+from p2pdiloco.models.fit import Device, Fit, Preferences
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import with_defaults

@@ -39,14 +39,8 @@ from p2pdiloco.learn import cross_entropy, shortcuts
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models import checkpoint, dry_run
 from p2pdiloco.models.devices import AMPERE
-from p2pdiloco.models.fit import (
-    Device,
-    Fit,
-    Preferences,
-    host_embedding_bytes,
-    learner_bytes,
-    plan_fit,
-)
+from p2pdiloco.models.fit import Device, Fit, Preferences, host_embedding_bytes, learner_bytes
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES, CARDS_GIB

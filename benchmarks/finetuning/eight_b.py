@@ -43,7 +43,8 @@ from benchmarks.harness.stand_in_device import DEVICE, LEDGER, imitating
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.models.devices import AMPERE, MPS
-from p2pdiloco.models.fit import Device, Preferences, learner_bytes, plan_fit
+from p2pdiloco.models.fit import Device, Preferences, learner_bytes
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.spec import ModelSpec
 from p2pdiloco.spec.files import RunFiles

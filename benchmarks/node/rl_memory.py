@@ -22,7 +22,8 @@ from benchmarks.harness.daemons import NodeProcess, wait_until
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
-from p2pdiloco.models.fit import Device, Preferences, plan_fit, smallest_fit
+from p2pdiloco.models.fit import Device, Preferences
+from p2pdiloco.models.ladder import plan_fit, smallest_fit
 from p2pdiloco.recipes.drafts import SEQUENCE_LENGTH
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import sha256_of

@@ -2,5 +2,5 @@
 
 `loader.py` is the one place where a model is made. `presets.py` calls it for a new model, and
 `checkpoint.py` for a pretrained one. `run_model.py` rebuilds a run's model from the signed spec, in
-the precision that `fit.py` has planned for this machine.
+the precision that `ladder.py` has planned for this machine.
 """

@@ -1,12 +1,9 @@
-"""Plans a learner's *fit*: its precision, micro-batch size and gradient checkpointing.
+"""Describes a learner's *fit*, and estimates its memory. `ladder.py` chooses the fit.
 
-Each node chooses its own fit. The micro-batch size and checkpointing do not change the gradient,
-except under batch normalization, and a lower precision only rounds it. The plan is computed from
-the spec alone, so a node knows its needs before it downloads anything.
-
-`plan_fit` starts with the fastest precision and the largest useful micro-batch. Until the estimate
-of `learner_bytes` fits the device, it halves the micro-batch, then turns on checkpointing, and then
-tries a lower precision. `capacity.py` decides whether a machine has room for even the smallest fit.
+A fit is a precision, a micro-batch size, gradient checkpointing, and what a GPU leaves in RAM. Each
+node has its own. A lower precision rounds the gradient, and the rest does not change it, except
+under batch normalization. The estimate is computed from the spec alone, so a node knows its needs
+before it downloads anything.
 
 The estimate adds the *state* (weights, gradients and moments) to the peak of one *pass*, which
 takes a micro-batch forward and backward. It relies on the spec's *footprint*, the memory that the
@@ -18,8 +15,6 @@ means whole examples of different lengths, and a task without `has_sequences` cl
 """
 
 import sys
-from bisect import bisect_left
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -27,7 +22,6 @@ from pydantic import BaseModel, ConfigDict
 
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import CPU, HALVES, DeviceTraits, FloatType
-from p2pdiloco.planning.scaling import BATCH_FACTOR_MAX
 from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed
@@ -219,231 +213,6 @@ def leaves_spare(needed_bytes: float, free_bytes: float) -> bool:
     return needed_bytes <= USABLE_SHARE * free_bytes
 
 
-def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
-    """Returns the fastest fit that the device has room for, or else the smallest fit.
-
-    The result is one size smaller for each of the `num_failures` times that memory has run out.
-    """
-    wanted = _for_rl(spec, wanted)
-    fit = _fastest_fit(spec, device, wanted)
-    for _ in range(num_failures):
-        fit = _after_failure(fit.at_most(spec.inner.batch_size), spec, device, wanted)
-    return fit
-
-
-def offloaded_fits(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Fit]:
-    """Returns the fits below `smallest_fit`, each of which moves more from the GPU to RAM."""
-    if objection_to_offloading(spec, wanted, traits):
-        return []
-    offloaded = replace(smallest_fit(spec, wanted, traits), offloads_activations=True)
-    if objection_to_streaming(spec, wanted, traits):
-        return [offloaded]
-    counts = range(config_sizes(spec).num_layers + 1)
-    return [replace(offloaded, num_streamed_layers=count) for count in counts]
-
-
-def objection_to_offloading(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> str | None:
-    """Returns why the learner cannot move anything from its device to RAM, if it cannot."""
-    if traits.shares_host_memory:
-        return "this device has no memory of its own"
-    if spec.traits.rolls_out:
-        return "RL generates text, which needs the whole model for each token"
-    if not spec.traits.has_sequences:
-        return "that is built for language models only"
-    memory = pass_memory(spec, smallest_fit(spec, wanted, traits).precision, traits)
-    if memory is None or not config_sizes(spec).num_layers:
-        return "the run's spec does not say how much memory its layers take"
-    if memory.checkpointed_kept == memory.kept:
-        return "this architecture has no gradient checkpointing"
-    if wanted.gradient_checkpointing is False:
-        return "--gradient-checkpointing is off"
-    if wanted.compiles:
-        return "--compile is on"
-    return None
-
-
-def objection_to_streaming(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> str | None:
-    """Returns why a learner that can offload activations cannot stream layers, if it cannot."""
-    if not wanted.may_stream:
-        return "--rollouts generates text, which needs the whole model for each token"
-    if not spec.adapter:
-        return "the run trains all weights"
-    if smallest_fit(spec, wanted, traits).precision != "4bit":
-        return "the base is not held in 4 bits"
-    return None
-
-
-def skips_16_bits(spec: RunSpec, traits: DeviceTraits) -> bool:
-    """Returns whether a GPU prefers 4 bits, as it would emulate bf16 without fused attention."""
-    is_emulated = "fp16" in traits.fuses_attention and traits.half not in traits.fuses_attention
-    return is_emulated and spec.features.avoids_emulated_bf16
-
-
-def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
-    """Returns the fit for a new learner, after one has run out of memory with this fit."""
-    fallbacks = _fallbacks(spec, wanted, device.traits)
-    if fit.precision != fallbacks[-1]:
-        next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
-        return fit.smaller() or replace(fit, precision=next_precision)
-    smallest = smallest_fit(spec, wanted, device.traits)
-    if fit.micro_batch_size > smallest.micro_batch_size or not fit.gradient_checkpointing:
-        return fit.smaller() or fit
-    # A learner drops its budgets before it gives up, so even one row at a time was too much.
-    failed = replace(fit, budget=None, checkpointed_budget=None)
-    device = replace(device, free_bytes=learner_bytes(spec, failed, device.traits))
-    lower = [
-        each
-        for each in offloaded_fits(spec, wanted, device.traits)
-        if _fits_host(each, spec, device)
-        and learner_bytes(spec, each, device.traits) < device.free_bytes
-    ]
-    if not lower:
-        return fit.smaller() or fit
-    return _with_budgets(_first_with_spare(lower, spec, device), spec, device, wanted)
-
-
-def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
-    """Returns the first fit that has room, trying all sizes of a precision before a lower one."""
-    preferred_size = wanted.micro_batch_size or _useful_size(spec, device)
-    size = min(preferred_size, _size_max(spec, device))
-    preferred_precision = wanted.precision or device.fastest
-    for precision in (preferred_precision, *_fallbacks(spec, wanted, device.traits)):
-        fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
-        while fit:
-            allowed = _as_wanted(fit, spec, wanted)
-            if leaves_spare(learner_bytes(spec, allowed, device.traits), device.free_bytes):
-                return _with_budgets(allowed, spec, device, wanted)
-            fit = fit.smaller()
-    return _with_budgets(_fit_with_ram(spec, device, wanted), spec, device, wanted)
-
-
-def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
-    """Returns the fit for a device on which even `smallest_fit` leaves no memory spare.
-
-    The node was admitted for the first fit that its GPU holds, so that one needs no spare RAM.
-    Streaming slows every pass, so it never begins just to leave memory spare.
-    """
-    traits = device.traits
-    fits = [smallest_fit(spec, wanted, traits), *offloaded_fits(spec, wanted, traits)]
-    held = [each for each in fits if learner_bytes(spec, each, traits) <= device.free_bytes]
-    unstreamed = [each for each in held if not each.num_streamed_layers]
-    candidates = unstreamed or held or fits
-    affordable = [each for each in candidates[1:] if _fits_host(each, spec, device)]
-    return _first_with_spare([candidates[0], *affordable], spec, device)
-
-
-def _fits_host(fit: Fit, spec: RunSpec, device: Device) -> bool:
-    return leaves_spare(offloaded_bytes(spec, fit, device.traits), device.host_bytes)
-
-
-def _first_with_spare(fits: Sequence[Fit], spec: RunSpec, device: Device) -> Fit:
-    """Returns the first fit that leaves memory spare on the device, or else the smallest."""
-    for fit in fits:
-        if leaves_spare(learner_bytes(spec, fit, device.traits), device.free_bytes):
-            return fit
-    return min(fits, key=lambda fit: learner_bytes(spec, fit, device.traits))
-
-
-def _with_budgets(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
-    """Adds the largest token budgets that the device has room for, if examples differ in length.
-
-    Budgets vary the micro-batch size and the checkpointing, unless the owner has fixed those.
-    """
-    memory = pass_memory(spec, fit.precision, device.traits)
-    if not (memory and spec.traits.marks_answers) or wanted.micro_batch_size:
-        return fit
-    # Each pass copies all streamed layers, so a few large passes beat many small ones.
-    if not (wanted.gradient_checkpointing or fit.num_streamed_layers):
-        fit = _with_plain_budget(fit, spec, device, memory)
-    if fit.gradient_checkpointing:
-        fit = _with_checkpointed_budget(fit, spec, device, memory)
-    return fit
-
-
-def _with_plain_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:
-    def fit_for(budget: TokenBudget) -> Fit:
-        size = max(1, budget.num_tokens // budget.row_tokens_max)
-        return replace(fit, micro_batch_size=size, budget=budget)
-
-    def has_room(budget: TokenBudget) -> bool:
-        return leaves_spare(learner_bytes(spec, fit_for(budget), device.traits), device.free_bytes)
-
-    useful = _useful_budget(spec, device, memory.padding_tokens, (memory.kept, memory.peak))
-    budget = _largest_budget(useful, has_room)
-    return fit_for(budget) if budget else fit
-
-
-def _with_checkpointed_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:
-    # A pass may always take the memory that the longest example needs anyway.
-    device_bytes = max(USABLE_SHARE * device.free_bytes, learner_bytes(spec, fit, device.traits))
-    host_bytes = max(USABLE_SHARE * device.host_bytes, offloaded_bytes(spec, fit, device.traits))
-
-    def has_room(budget: TokenBudget) -> bool:
-        larger = replace(fit, checkpointed_budget=budget)
-        fits_device = learner_bytes(spec, larger, device.traits) <= device_bytes
-        return fits_device and offloaded_bytes(spec, larger, device.traits) <= host_bytes
-
-    costs = memory.checkpointed_kept, memory.checkpointed_peak
-    useful = _useful_budget(spec, device, memory.padding_tokens, costs)
-    useful = replace(useful, num_tokens=max(useful.num_tokens, useful.row_tokens_max))
-    return replace(fit, checkpointed_budget=_largest_budget(useful, has_room))
-
-
-def _useful_budget(
-    spec: RunSpec, device: Device, padding_tokens: int, costs: Sequence[Cost]
-) -> TokenBudget:
-    """Returns the budget beyond which the device gains no speed, for passes with these costs."""
-    assert spec.footprint
-    longest = spec.footprint.example_tokens_max
-    num_tokens = _size_max(spec, device) * longest
-    if device.cpu_threads:
-        # Each pass computes the common prefix once, and should have as many other tokens too.
-        useful_tokens = max(device.cpu_threads * CPU_MICRO_BATCH_TOKENS, 2 * device.prefix_tokens)
-        num_tokens = min(num_tokens, useful_tokens)
-    pair_share = max(cost.per_pair / max(1, cost.per_token) for cost in costs)
-    num_sequences = spec.traits.num_sequences
-    padding = padding_tokens * num_sequences
-    return TokenBudget(num_tokens, longest, padding, pair_share, num_sequences)
-
-
-def _largest_budget(
-    useful: TokenBudget, has_room: Callable[[TokenBudget], bool]
-) -> TokenBudget | None:
-    """Returns the largest budget up to `useful` that has room, or None if it would hold no row."""
-
-    def is_too_large(num_tokens: int) -> bool:
-        return not has_room(replace(useful, num_tokens=num_tokens))
-
-    num_tokens = bisect_left(range(1, useful.num_tokens + 1), True, key=is_too_large)
-    return replace(useful, num_tokens=num_tokens) if num_tokens > useful.padding_tokens else None
-
-
-def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU) -> Fit:
-    """Returns the smallest fit that the owner allows, among those that move nothing to RAM."""
-    wanted = _for_rl(spec, wanted)
-    precision = _fallbacks(spec, wanted, traits)[-1]
-    return _as_wanted(Fit(precision, 1, gradient_checkpointing=True), spec, wanted)
-
-
-def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Precision]:
-    """Returns the one or two precisions that a node tries in turn if its fastest does not fit.
-
-    A language model is quantized if that frees a good part of the memory. That never happens in an
-    RL run, where other members would then refuse the node's rollouts.
-    """
-    if wanted.precision or not spec.adapter:
-        return [wanted.precision or "float32"]
-    if spec.footprint and spec.footprint.base_is_4bit:
-        return ["4bit"]
-    is_suitable = spec.traits.has_sequences and not (spec.rl or config_sizes(spec).reads_weights)
-    if wanted.may_quantize and spec.footprint and is_suitable:
-        half_bytes = learner_bytes(spec, Fit(traits.half, 1, gradient_checkpointing=True), traits)
-        packed_bytes = learner_bytes(spec, Fit("4bit", 1, gradient_checkpointing=True), traits)
-        if packed_bytes < USABLE_SHARE * half_bytes:
-            return ["4bit"] if skips_16_bits(spec, traits) else [traits.half, "4bit"]
-    return [traits.half]
-
-
 def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     """Returns the peak memory that a learner takes on its device.
 
@@ -577,53 +346,6 @@ def rl_micro_batch_size(spec: RunSpec) -> int:
     """
     # This division rounds up.
     return -(-rl_pass_tokens(spec) // spec.data.sequence_length)
-
-
-def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
-    """Overrides the preferences in RL: exact rollouts need float32, and long ones need
-    checkpointing."""
-    if spec.rolls_out_exactly:
-        wanted = wanted.model_copy(update={"precision": "float32"})
-    if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
-        wanted = wanted.model_copy(update={"gradient_checkpointing": True})
-    return wanted
-
-
-def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
-    """Applies the preferences. A micro-batch beyond the spec's batch is taken only if it fits."""
-    wanted_size = min(wanted.micro_batch_size or 1, spec.inner.batch_size)
-    size = max(fit.micro_batch_size, wanted_size)
-    checkpointing = wanted.gradient_checkpointing
-    if checkpointing is None:
-        checkpointing = fit.gradient_checkpointing
-    return Fit(wanted.precision or fit.precision, size, checkpointing)
-
-
-def _size_max(spec: RunSpec, device: Device) -> int:
-    """Returns the largest batch, in examples, that the node may ask its learner to take.
-
-    The node may raise the batch to the spec's critical size, and on an accelerator with
-    `inner.autoscale` to `BATCH_FACTOR_MAX` times the spec's batch. A CPU has no use for more
-    examples at once than it takes to spread the overhead of a pass.
-    """
-    if spec.traits.rolls_out:
-        return rl_micro_batch_size(spec)
-    grows = spec.inner.autoscale and spec.footprint and device.traits != CPU
-    critical_size = spec.inner.critical_steps * spec.inner.step_examples
-    return max(critical_size, spec.inner.batch_size * (BATCH_FACTOR_MAX if grows else 1))
-
-
-def _useful_size(spec: RunSpec, device: Device) -> int:
-    """Returns the micro-batch size beyond which the device gains no speed."""
-    if device.cpu_threads is None or spec.footprint is None or spec.traits.rolls_out:
-        return _size_max(spec, device)
-    if not spec.traits.has_sequences:
-        # Merged buffers stand for batch normalization. In this footprint, a "token" is one image.
-        least = BATCH_NORM_IMAGES_MIN if spec.genesis and spec.genesis.has_buffers else 1
-        num_bytes = device.cpu_threads * CPU_MICRO_BATCH_BYTES
-        return max(least, num_bytes // spec.footprint.activation_bytes_per_token)
-    num_tokens = device.cpu_threads * CPU_MICRO_BATCH_TOKENS
-    return max(1, num_tokens // spec.footprint.example_tokens_max)
 
 
 def pass_memory(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> PassMemory | None:

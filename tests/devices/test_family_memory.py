@@ -13,7 +13,8 @@ from benchmarks.harness.planned_step import loop_of, peak_bytes, plain_path, run
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.models import fused_attention
 from p2pdiloco.models.devices import AMPERE, MPS, DeviceTraits
-from p2pdiloco.models.fit import USABLE_SHARE, Device, Fit, Preferences, learner_bytes, plan_fit
+from p2pdiloco.models.fit import USABLE_SHARE, Device, Fit, Preferences, learner_bytes
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 
 Runs = Callable[[str, int], RunSpec]

@@ -15,7 +15,8 @@ from p2pdiloco.learn import mixed_precision
 from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.devices import AMPERE, VOLTA, DeviceTraits
-from p2pdiloco.models.fit import Fit, Precision, plan_fit
+from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles

@@ -18,7 +18,8 @@ from benchmarks.harness.launchers import Executed
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.devices import RDNA3
-from p2pdiloco.models.fit import Preferences, learner_bytes, smallest_fit
+from p2pdiloco.models.fit import Preferences, learner_bytes
+from p2pdiloco.models.ladder import smallest_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file

@@ -11,9 +11,9 @@ from p2pdiloco.models.fit import (
     Preferences,
     learner_bytes,
     offloaded_bytes,
-    skips_16_bits,
     stored_precision,
 )
+from p2pdiloco.models.ladder import skips_16_bits
 from p2pdiloco.spec import RunSpec
 
 

@@ -22,11 +22,10 @@ from p2pdiloco.models.fit import (
     Preferences,
     host_embedding_bytes,
     learner_bytes,
-    plan_fit,
-    smallest_fit,
     tower_cache_bytes,
 )
 from p2pdiloco.models.fused_attention import prepare_attention
+from p2pdiloco.models.ladder import plan_fit, smallest_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.fit_reason import consequences
 from p2pdiloco_daemon.learner.messages import Start

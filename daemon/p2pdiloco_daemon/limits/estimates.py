@@ -27,13 +27,12 @@ from p2pdiloco.models.fit import (
     host_embedding_bytes,
     learner_bytes,
     offloaded_bytes,
-    offloaded_fits,
-    smallest_fit,
     state_bytes,
     stored_precision,
     tower_cache_bytes,
     trained_bytes_per_parameter,
 )
+from p2pdiloco.models.ladder import offloaded_fits, smallest_fit
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.planning.adaptive import DENSITY_MAX

@@ -22,11 +22,8 @@ from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.models.capacity import Capacity, FreeMemory, MemoryEstimate, Shortage
 from p2pdiloco.models.config_sizes import config_sizes
 from p2pdiloco.models.devices import DeviceTraits, best_traits, hopeful_traits
-from p2pdiloco.models.fit import (
-    USABLE_SHARE,
-    Device,
-    Preferences,
-    learner_bytes,
+from p2pdiloco.models.fit import USABLE_SHARE, Device, Preferences, learner_bytes
+from p2pdiloco.models.ladder import (
     objection_to_offloading,
     objection_to_streaming,
     plan_fit,

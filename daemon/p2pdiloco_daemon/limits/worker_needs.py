@@ -18,10 +18,10 @@ from p2pdiloco.models.fit import (
     Preferences,
     frozen_bytes,
     learner_bytes,
-    plan_fit,
     product_type,
     stored_precision,
 )
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.backends import TORCH, VLLM
 from p2pdiloco_daemon.limits.workload_needs import workload_needs

@@ -4,13 +4,8 @@ import math
 import sys
 from dataclasses import dataclass
 
-from p2pdiloco.models.fit import (
-    Device,
-    Precision,
-    Preferences,
-    plan_fit,
-    smallest_fit,
-)
+from p2pdiloco.models.fit import Device, Precision, Preferences
+from p2pdiloco.models.ladder import plan_fit, smallest_fit
 from p2pdiloco.optim.fragment_state import packed_state_bytes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning

@@ -8,7 +8,8 @@ from rich.filesize import decimal
 
 from p2pdiloco.models.capacity import Capacity, FreeMemory, MemoryEstimate
 from p2pdiloco.models.devices import DeviceTraits, hopeful_traits
-from p2pdiloco.models.fit import BF16_MIN_PARAMETERS, Device, Precision, Preferences, plan_fit
+from p2pdiloco.models.fit import BF16_MIN_PARAMETERS, Device, Precision, Preferences
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.estimates import estimate_memory

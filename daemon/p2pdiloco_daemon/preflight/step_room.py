@@ -13,11 +13,11 @@ from p2pdiloco.models.fit import (
     Precision,
     Preferences,
     learner_bytes,
-    plan_fit,
     state_bytes,
     stored_precision,
 )
 from p2pdiloco.models.fused_attention import prepare_attention
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.fitting import measure_device
 from p2pdiloco_daemon.preflight.own_machine import OwnMachine

@@ -3,7 +3,8 @@
 import pytest
 
 from p2pdiloco.models.devices import AMPERE, MPS
-from p2pdiloco.models.fit import Device, Preferences, plan_fit
+from p2pdiloco.models.fit import Device, Preferences
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.recipes.drafts import for_rl
 from p2pdiloco.spec import (

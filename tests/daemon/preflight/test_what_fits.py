@@ -18,14 +18,8 @@ from benchmarks.harness.planned_step import run_of
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.capacity import with_length
 from p2pdiloco.models.devices import MPS, RDNA3, VOLTA
-from p2pdiloco.models.fit import (
-    Device,
-    Preferences,
-    learner_bytes,
-    leaves_spare,
-    offloaded_bytes,
-    plan_fit,
-)
+from p2pdiloco.models.fit import Device, Preferences, learner_bytes, leaves_spare, offloaded_bytes
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits import resources
 from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES

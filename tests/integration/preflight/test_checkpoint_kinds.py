@@ -18,7 +18,8 @@ from p2pdiloco.models import probes
 from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
-from p2pdiloco.models.fit import Fit, Precision, Preferences, smallest_fit, stored_precision
+from p2pdiloco.models.fit import Fit, Precision, Preferences, stored_precision
+from p2pdiloco.models.ladder import smallest_fit
 from p2pdiloco.models.presets import config_table, parameter_shapes, trained_parameters
 from p2pdiloco.models.probes import measure_footprint, probe_logits
 from p2pdiloco.models.refusals import objection_to_files

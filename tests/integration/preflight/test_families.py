@@ -12,7 +12,8 @@ from benchmarks.harness.families import FAMILIES
 from p2pdiloco.learn.packing import objection_to_packing
 from p2pdiloco.models.devices import AMPERE
 from p2pdiloco.models.experts import balancing_coefficient
-from p2pdiloco.models.fit import Device, Fit, Preferences, learner_bytes, plan_fit
+from p2pdiloco.models.fit import Device, Fit, Preferences, learner_bytes
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles

@@ -16,7 +16,8 @@ from benchmarks.harness.daemons import Daemon, NodeProcess, wait_until
 from p2pdiloco.data.records import ImageExample
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.image_loop import ImageLoop, augmented
-from p2pdiloco.models.fit import Device, Fit, Preferences, plan_fit
+from p2pdiloco.models.fit import Device, Fit, Preferences
+from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults

@@ -24,9 +24,8 @@ from p2pdiloco.models.fit import (
     Precision,
     Preferences,
     learner_bytes,
-    plan_fit,
-    smallest_fit,
 )
+from p2pdiloco.models.ladder import plan_fit, smallest_fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import fine_tuning
