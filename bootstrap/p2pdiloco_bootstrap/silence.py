@@ -49,11 +49,22 @@ class Silence:
         self.stopped_s = self.stopped_s + seconds if is_stopped else 0.0
 
 
+def status_of(process: psutil.Process) -> str:
+    """Returns a process's status, in which "running" means that it has a core or waits for one.
+
+    Only Linux tells that. On macOS, psutil also reports a sleeping process as running.
+    """
+    status = process.status()
+    if status == psutil.STATUS_RUNNING and not psutil.LINUX:
+        return psutil.STATUS_SLEEPING
+    return status
+
+
 def usage_of(pid: int) -> tuple[str, float]:
     """Returns the status of a process and the processor time that it has used. This blocks."""
     try:
         process = psutil.Process(pid)
         times = process.cpu_times()
-        return process.status(), times.user + times.system
+        return status_of(process), times.user + times.system
     except (psutil.Error, OSError):  # It has just ended, or no file can be opened.
         return psutil.STATUS_SLEEPING, 0.0

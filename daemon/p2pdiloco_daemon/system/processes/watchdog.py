@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 import psutil
 
+from p2pdiloco_bootstrap.silence import status_of
+
 POLL_S = 2.0
 HEARTBEAT_S = 5.0
 """The interval at which a child reports while it waits or evaluates."""
@@ -159,7 +161,7 @@ def usage_of(pid: int) -> Usage:
     status, cpu_s, disk_bytes = Usage()
     for process in process_tree(pid):
         with suppress(psutil.Error):  # The process has just ended.
-            status = process.status() if process.pid == pid else status
+            status = status_of(process) if process.pid == pid else status
             # This includes the time of ended children, such as compilers.
             cpu_s += sum(process.cpu_times()[:4])
             if hasattr(process, "io_counters"):  # macOS has none

@@ -1,11 +1,14 @@
 """When a silent child counts as hung, with the shipped deadlines on the virtual clock."""
 
 import asyncio
+import os
 from collections.abc import Iterable
 
+import psutil
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco_bootstrap import silence
 from p2pdiloco_daemon.system.processes import watchdog
 from p2pdiloco_daemon.system.processes.watchdog import Activity, Usage, Watchdog
 
@@ -84,3 +87,16 @@ def test_a_machine_may_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(watchdog, "usage_of", lambda _: STOPPED)
     run_virtual(main())
+
+
+@pytest.mark.parametrize(
+    ("is_linux", "reported", "believed"),
+    [(True, "running", "running"), (False, "running", "sleeping"), (False, "stopped", "stopped")],
+)
+def test_only_linux_is_believed_that_a_process_waits_for_a_core(
+    is_linux: bool, reported: str, believed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(psutil, "LINUX", is_linux)
+    monkeypatch.setattr(psutil.Process, "status", lambda _: reported)
+    assert watchdog.usage_of(os.getpid()).status == believed
+    assert silence.usage_of(os.getpid())[0] == believed
