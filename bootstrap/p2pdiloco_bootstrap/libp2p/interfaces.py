@@ -22,6 +22,9 @@ _CONTAINER_BRIDGES = ("docker", "br-", "veth", "virbr", "cni", "podman", "lxcbr"
 They have the same addresses on every machine.
 """
 
+_LOOPBACKS = ("lo", "lo0")
+"""The loopback interfaces of Linux and macOS. WSL puts its DNS address, 10.255.255.254, there."""
+
 _SHARED_SPACE = ipaddress.ip_network("100.64.0.0/10")
 """The range from which Tailscale and NetBird give each machine one address, without a netmask."""
 
@@ -53,7 +56,7 @@ def local_interfaces() -> tuple[Interface, ...]:
         for each in addresses
         if each.family in (socket.AF_INET, socket.AF_INET6)
     )
-    return tuple(each for each in found if not (each.ip.is_loopback or each.ip.is_link_local))
+    return tuple(filter(_leads_out, found))
 
 
 def own_addresses(reported: Sequence[str], interfaces: Iterable[Interface]) -> list[str]:
@@ -91,6 +94,12 @@ def shares_private_network(
     direct = (address for address in addresses if not multiaddrs.is_relayed(address))
     theirs = list(filter(None, map(multiaddrs.ip_of, direct)))
     return any(interface.is_neighbour(ip) for interface in ours for ip in theirs)
+
+
+def _leads_out(interface: Interface) -> bool:
+    if interface.name in _LOOPBACKS:
+        return interface.ip.is_global  # A server may keep its routed address there.
+    return not (interface.ip.is_loopback or interface.ip.is_link_local)
 
 
 def _rank(address: str) -> tuple[bool, bool]:

@@ -28,7 +28,7 @@ def test_interfaces_that_lead_nowhere_are_left_out(monkeypatch: pytest.MonkeyPat
         return [SimpleNamespace(family=f, address=text, netmask=None) for f, text in pairs]
 
     listed = {
-        "lo": having("127.0.0.1", "::1"),
+        "lo": having("127.0.0.1", "::1", "10.255.255.254"),
         "eth0": having("192.168.1.2", "fe80::1%eth0", "169.254.3.4"),
         "docker0": having("172.17.0.1"),
         "eth1": having("10.0.0.2"),
