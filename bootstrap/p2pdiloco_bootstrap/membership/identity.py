@@ -6,7 +6,9 @@ multihash over the `PublicKey` protobuf (libp2p specs, peer-ids), so it *contain
 whoever knows a peer id can check that peer's signatures, without any exchange of keys.
 """
 
+import fcntl
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -149,7 +151,7 @@ def _write_key_file(path: Path, private_key: Ed25519PrivateKey) -> None:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(content)
                 file.flush()
-                os.fsync(file.fileno())
+                _flush_to_drive(file.fileno())
         except OSError:
             path.unlink()  # A half-written key would be refused at every later start.
             raise
@@ -158,3 +160,11 @@ def _write_key_file(path: Path, private_key: Ed25519PrivateKey) -> None:
             f"cannot write a new identity to {path}: {error.strerror}; "
             "make room and the directory writable for this user, or name another one"
         ) from error
+
+
+def _flush_to_drive(descriptor: int) -> None:
+    """Makes a file survive a power cut. On macOS, `fsync` leaves it in the drive's cache."""
+    os.fsync(descriptor)
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        with suppress(OSError):  # Some file systems, such as those of a network, lack it.
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)

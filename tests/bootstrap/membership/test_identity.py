@@ -1,6 +1,7 @@
 """Identities: the key file, peer ids, signatures."""
 
 import errno
+import fcntl
 import os
 import stat
 from pathlib import Path
@@ -83,6 +84,21 @@ def test_a_full_disk_leaves_no_half_key(tmp_path: Path, monkeypatch: pytest.Monk
         with pytest.raises(UserError, match=r"No space left on device; make room"):
             Identity.load_or_create(path)
     assert Identity.load_or_create(path).peer_id == Identity.load_or_create(path).peer_id
+
+
+def test_a_mac_is_asked_to_flush_its_drive_and_may_refuse(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands: list[int] = []
+
+    def refuse(descriptor: int, command: int) -> None:
+        commands.append(command)
+        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", refuse)
+    Identity.load_or_create(tmp_path / "identity.key")
+    assert commands == [51] and (tmp_path / "identity.key").exists()
 
 
 def test_an_unreadable_key_file_says_so(tmp_path: Path) -> None:
