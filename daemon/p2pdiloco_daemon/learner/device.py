@@ -63,6 +63,24 @@ def choose_device(wanted: str) -> str:
     return wanted
 
 
+def warn_of_unused_cards(chosen: str) -> None:
+    """Names the cards that could train beside the one that `auto` has chosen, and their flag."""
+    if not chosen.startswith("cuda"):
+        return
+    unusable = unusable_gpus()
+    listed = [f"cuda:{index}" for index in range(count_gpus())]
+    cards = [name for name in listed if name not in unusable and not _is_integrated(name)]
+    own = _indexed(chosen)
+    others = [name for name in cards if name != own]
+    if others:
+        logger.warning(
+            "training on %s, but not on %s; outside RL, they train together with --devices %s",
+            own,
+            " or ".join(others),
+            ",".join(cards),
+        )
+
+
 def _roomiest(gpus: Sequence[str]) -> str:
     """Returns the GPU with the most free VRAM.
 

@@ -91,10 +91,18 @@ def require_valid_pacing_target(options: JoinOptions) -> None:
 
 def chosen_devices(options: JoinOptions) -> tuple[str, ...]:
     """Chooses the devices. Call this after the forkserver is forked, since CUDA breaks a fork."""
-    from p2pdiloco_daemon.learner.device import choose_device, choose_devices, count_gpus
+    from p2pdiloco_daemon.learner.device import (
+        choose_device,
+        choose_devices,
+        count_gpus,
+        warn_of_unused_cards,
+    )
 
     if options.devices is None:
-        return (choose_device(options.device),)
+        device = choose_device(options.device)
+        if options.device == "auto":
+            warn_of_unused_cards(device)
+        return (device,)
     devices = choose_devices(options.devices, count_gpus())
     if options.shard and len(devices) == 1:
         raise UserError(f"--shard needs two devices or more, but --devices gives only {devices[0]}")

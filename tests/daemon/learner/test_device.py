@@ -251,3 +251,25 @@ def test_a_radeon_without_kernels_is_passed_over_with_the_remedy(
         assert choose_device("auto") == chosen
     advice = "invalid device function); to use those of a related GPU, set HSA_OVERRIDE_GFX_VERSION"
     assert advice in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("cards", "flags", "is_named"),
+    [([86, 61, 89], [], True), ([86, 61], [], False), ([86, 61, 89], ["--device=cuda"], False)],
+)
+def test_a_second_card_is_named_with_the_flag_that_uses_it(
+    cards: list[int],
+    flags: list[str],
+    is_named: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def free_bytes(card: str) -> int:
+        return 8
+
+    plug_in(monkeypatch, CUDA_13, *cards)
+    monkeypatch.setattr(device, "free_gpu_bytes", free_bytes)
+    assert chosen_devices(parse_options(["--dir=node", *flags])) == ("cuda",)
+    assert ("--devices" in caplog.text) == is_named
+    if is_named:
+        assert choose_devices(caplog.text.split()[-1], len(cards)) == ("cuda:0", "cuda:2")
