@@ -34,7 +34,13 @@ from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import Objective, batch_loss
 from p2pdiloco.learn.offloading import enable_offloading
 from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Batch, Row, objection_to_packing, pack
-from p2pdiloco.learn.shortcuts import Kernels, Shortcuts, objection_to_branches, objection_to_trees
+from p2pdiloco.learn.shortcuts import (
+    Kernels,
+    Shortcuts,
+    is_compiled,
+    objection_to_branches,
+    objection_to_trees,
+)
 from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.fit import Fit, TokenBudget, product_type
 from p2pdiloco.models.frozen_ends import keep_embedding_on_host
@@ -453,12 +459,18 @@ class InnerLoop(MicroBatchLoop[Row]):
         is_wanted = self.shortcuts.trees and self._objective.takes_trees
         return is_known and is_wanted and self._can_share_prefixes()
 
-    @cached_property
+    @property
     def _takes_branches(self) -> bool:
-        """Whether attention can compute a tree branch by branch, without its mask."""
-        if not (self.shortcuts.branch_attention and self._takes_trees):
-            return False
-        if not branch_attention.is_supported(self.model):
+        """Whether attention computes a tree branch by branch, without its mask.
+
+        Compiled layers keep the mask, because they would be compiled anew for each tree.
+        """
+        is_wanted = self.shortcuts.branch_attention and not is_compiled(self.model)
+        return is_wanted and self._can_attend_by_branch
+
+    @cached_property
+    def _can_attend_by_branch(self) -> bool:
+        if not (self._takes_trees and branch_attention.is_supported(self.model)):
             return False
         with self._precision.autocast():
             objection = objection_to_branches(self.model)

@@ -85,6 +85,11 @@ def leave_to_compiler(model: torch.nn.Module) -> None:
     _COMPILED.add(model)
 
 
+def is_compiled(model: torch.nn.Module) -> bool:
+    """Returns whether `leave_to_compiler` was called, which a learner does after its probes."""
+    return model in _COMPILED
+
+
 class Kernels:
     """Faster forms of attention and of an adapted model's layers.
 
@@ -116,7 +121,7 @@ class Kernels:
 
     @property
     def _are_used(self) -> bool:
-        return self.objection is None and self._model not in _COMPILED
+        return self.objection is None and not is_compiled(self._model)
 
     def tune(self, dtype: torch.dtype, clock: Callable[[], float]) -> None:
         """Measures which form of attention is the fastest for products in `dtype`."""
@@ -254,8 +259,6 @@ def objection_to_branches(model: PreTrainedModel) -> str | None:
 
     The caller must use the same autocast as in the model's passes, since that selects the kernel.
     """
-    if model in _COMPILED:
-        return "the layers would be compiled anew for each tree"
     try:
         with branch_attention.applied(model, call_pairs=0):
             return _probe_trees(model)

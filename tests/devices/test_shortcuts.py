@@ -19,7 +19,7 @@ from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.learn import packing
 from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco.learn.shortcuts import Shortcuts
+from p2pdiloco.learn.shortcuts import Shortcuts, leave_to_compiler
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.devices import AMPERE, MPS, VOLTA, DeviceTraits
 from p2pdiloco.models.fit import Fit, Precision, TokenBudget
@@ -106,6 +106,16 @@ def test_long_chats_take_one_checkpointed_tree_without_a_mask(
         monkeypatch.delattr(packing, "attention_mask")
         assert require_exact_step(loop, transformers_loss(model, examples)) == [(1, 1000)]
     assert not loop.remarks
+
+
+@pytest.mark.usefixtures("ledger")
+def test_layers_that_are_compiled_after_the_warm_up_keep_their_mask() -> None:
+    with imitating(AMPERE):
+        model = adapted(FAMILIES["llama"].model(num_hidden_layers=1)).to(DEVICE)
+        loop = loop_of(model, EXAMPLES, Fit("float32", 4))
+        assert loop._takes_branches
+        leave_to_compiler(model)
+        assert not loop._takes_branches
 
 
 @pytest.mark.parametrize("checkpoints", [pytest.param(False, marks=pytest.mark.exhaustive), True])
