@@ -129,6 +129,7 @@ def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
 
 def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     """Returns the fit for a new learner, after one has run out of memory with this fit."""
+    fit = replace(fit, checkpointed_budget=None)  # That alone is not worth a restart.
     fallbacks = _fallbacks(spec, wanted, device.traits)
     if fit.precision != fallbacks[-1]:
         next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
@@ -137,7 +138,7 @@ def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences)
     if fit.micro_batch_size > smallest.micro_batch_size or not fit.gradient_checkpointing:
         return fit.smaller() or fit
     # A learner drops its budgets before it gives up, so even one row at a time was too much.
-    failed = replace(fit, budget=None, checkpointed_budget=None)
+    failed = replace(fit, budget=None)
     device = replace(device, free_bytes=learner_bytes(spec, failed, device.traits))
     lower = [
         each

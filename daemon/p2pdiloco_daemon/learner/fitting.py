@@ -50,7 +50,7 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
     """
     avoid_fp16(start.avoids_fp16)
     device = measure_device(spec, start.device, start.threads)
-    host_bytes = min(device.host_bytes, start.budget_bytes)
+    host_bytes = 0 if start.host_ran_out else min(device.host_bytes, start.budget_bytes)
     device = replace(device, prefix_tokens=prefix_tokens, host_bytes=host_bytes)
     is_limited = device.traits.shares_host_memory and start.budget_bytes < device.free_bytes
     if is_limited:

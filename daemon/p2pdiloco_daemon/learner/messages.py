@@ -89,6 +89,8 @@ class Start:
     """The node's budget for disk writes in bytes per day, or 0 for the default."""
     avoids_fp16: bool = False
     """Whether the model has overflowed fp16 in an earlier learner."""
+    host_ran_out: bool = False
+    """Whether the last of `num_oom_kills` was for lack of RAM, which offloading would worsen."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,8 @@ from p2pdiloco.models.devices import MPS, RDNA3, VOLTA
 from p2pdiloco.models.fit import Device, Preferences, learner_bytes, leaves_spare, offloaded_bytes
 from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.learner import fitting
+from p2pdiloco_daemon.learner.messages import Start
 from p2pdiloco_daemon.limits import resources
 from p2pdiloco_daemon.limits.estimates import DAEMON_FIXED_BYTES
 from p2pdiloco_daemon.limits.options import NodeOptions
@@ -168,6 +170,21 @@ def test_failures_lead_down_the_ladder_as_far_as_the_ram_allows(ram_gb: int, run
     assert sizes == sorted(sizes, reverse=True)
     assert max(offloaded_bytes(spec, fit, device.traits) for fit in fits) <= device.host_bytes
     assert bool(fits[-1].num_streamed_layers) == bool(ram_gb)
+
+
+def test_a_learner_streams_more_after_a_lack_of_vram_and_less_after_one_of_ram(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = with_length(runs("Qwen3-14B"), 2048)
+    monkeypatch.setattr(fitting, "measure_device", lambda *_: card(8))
+    monkeypatch.setattr(fitting, "prepare_attention", lambda *_: card(8).traits)
+
+    def streamed(**history: int) -> int:
+        fit, _ = fitting.choose_fit(spec, Start("", "", "node", "cpu", 1, **history))
+        assert learner_bytes(spec, fit, card(8).traits) <= card(8).free_bytes
+        return fit.num_streamed_layers
+
+    assert streamed(num_oom_kills=1, host_ran_out=True) < streamed() < streamed(num_oom_kills=1)
 
 
 def test_a_model_larger_than_the_card_is_admitted_if_the_ram_holds_the_rest(

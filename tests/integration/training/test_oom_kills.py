@@ -57,6 +57,7 @@ def test_only_a_sigkill_that_the_kernel_counted_is_out_of_memory(
                 assert isinstance(died, Died)
                 assert ("ended: out of memory" in died.reason) == bool(num_kills)
                 assert learner._start_command().num_oom_kills == num_kills
+                assert learner._start_command().host_ran_out == bool(num_kills)
 
     asyncio.run(scenario())
 
