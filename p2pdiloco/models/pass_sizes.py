@@ -63,9 +63,19 @@ def with_budgets(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -
     # Each pass copies all streamed layers, so a few large passes beat many small ones.
     if not (wanted.gradient_checkpointing or fit.num_streamed_layers):
         fit = _with_plain_budget(fit, spec, device, memory)
+    if wanted.gradient_checkpointing is None and _is_mostly_prefix(fit.budget, device):
+        fit = replace(fit, gradient_checkpointing=True)
     if fit.gradient_checkpointing:
         fit = _with_checkpointed_budget(fit, spec, device, memory)
     return fit
+
+
+def _is_mostly_prefix(budget: TokenBudget | None, device: Device) -> bool:
+    """Returns whether the common prefix fills over half of a plain pass on a GPU.
+
+    One checkpointed tree then costs less than computing that prefix in each of many passes.
+    """
+    return bool(budget and not device.cpu_threads and budget.num_tokens < 2 * device.prefix_tokens)
 
 
 def _with_plain_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:

@@ -140,6 +140,8 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
     if start.is_sharded:
         saved = bytes_saved_by_sharding(spec, smallest_fit(spec, wanted), size)
         device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
+        if not device.cpu_threads:  # Without a budget, checkpointing would bring no larger tree.
+            device = replace(device, prefix_tokens=0)
     fit = _plan(spec.model_copy(update={"inner": inner}), device, wanted, start)
     # Sharded ranks must all make the same number of passes, so they get no token budget.
     return replace(fit, budget=None, checkpointed_budget=None) if start.is_sharded else fit

@@ -144,6 +144,16 @@ def test_offloading_alone_admits_long_contexts(machine: Machine, length: int, ru
     assert machine.capacity.shortage(spec) is None
 
 
+def test_every_card_has_room_for_a_tree_of_chats_with_a_long_prefix(runs: Runs) -> None:
+    """That includes the cards on which one chat just fits a pass without checkpointing."""
+    spec = with_length(runs("Qwen3-4B"), 1100)
+    for gib in range(12, 33):
+        device = replace(card(gib), prefix_tokens=1000)
+        fit = plan_fit(spec, device, Preferences())
+        assert (fit.checkpointed_budget or fit.budget).num_trees(1800), gib
+        assert leaves_spare(learner_bytes(spec, fit, device.traits), device.free_bytes)
+
+
 def test_a_smaller_card_never_takes_a_higher_fit(runs: Runs) -> None:
     spec = runs("Llama-3.1-8B")
     steps = []
