@@ -184,10 +184,10 @@ def _skip_arithmetic(quantizes_at_once: bool) -> list[torch.library.Library]:
     attention = "_scaled_dot_product_flash_attention_for_cpu"
     for name in ("mm", "bmm", attention, f"{attention}_backward"):
         aten.impl(name, partial(zeros, getattr(torch.ops.aten, name).default), "PrivateUse1")
-    ops = torch.ops.bitsandbytes
-    bnb.impl("dequantize_4bit", partial(zeros, ops.dequantize_4bit.default), "PrivateUse1")
-    if quantizes_at_once:
-        bnb.impl("quantize_4bit", partial(zeros, ops.quantize_4bit.default), "PrivateUse1")
+    conversions = ["dequantize_4bit", "quantize_4bit"] if quantizes_at_once else ["dequantize_4bit"]
+    for name in conversions:
+        kernel = partial(zeros, getattr(torch.ops.bitsandbytes, name).default)
+        bnb.impl(name, kernel, "PrivateUse1", allow_override=True)
     return [aten, bnb]
 
 
