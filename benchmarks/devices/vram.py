@@ -108,9 +108,6 @@ def standing_in() -> Iterator[None]:
     """Installs the stand-in as an RTX 30, and saves the time of drawing adapters."""
     quiet_libraries()
     stand_in_device.install()
-    # CUDA has one kernel for this. The generic form would add five tensors of an MLP's width.
-    kernel = partial(stand_in_device._compute, torch.ops.aten.silu_backward.default)
-    torch.library.impl("aten::silu_backward", stand_in_device.DEVICE, kernel)
     with (
         imitating(AMPERE),
         patch.object(torch.nn.init, "kaiming_uniform_", lambda w, **_: w.detach().fill_(0.01)),
