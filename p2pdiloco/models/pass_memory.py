@@ -54,10 +54,9 @@ def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[Pa
     probe = _Probe(model, packs and not pads)
     passes = []
     for is_half, is_fused in product((False, True), repeat=2):
-        with (
-            _in_bf16(model) if is_half else nullcontext(),
-            nullcontext() if is_fused else sdpa_kernel(SDPBackend.MATH),
-        ):
+        # The probe of a faulty GPU turns fused attention off in this whole process.
+        backends = [SDPBackend.FLASH_ATTENTION, SDPBackend.MATH] if is_fused else [SDPBackend.MATH]
+        with _in_bf16(model) if is_half else nullcontext(), sdpa_kernel(backends):
             measured = [probe.measure(*shape) for shape in shapes]
         costs = {name: _fitted(shapes, [each[name] for each in measured]) for name in measured[0]}
         padding = _padding_tokens(costs["kept"], measured[-1]["kept"]) if pads else 0

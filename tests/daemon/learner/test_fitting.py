@@ -8,7 +8,7 @@ import torch
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.learn import mixed_precision
 from p2pdiloco.models import accelerators
-from p2pdiloco.models.devices import AMPERE, RDNA3, VOLTA
+from p2pdiloco.models.devices import AMPERE, MPS, RDNA3, VOLTA
 from p2pdiloco.models.fit import Device
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner import fitting
@@ -27,6 +27,7 @@ def test_a_mac_is_held_to_its_free_memory_and_the_limit_but_gets_its_plan(
     monkeypatch.setattr(torch._C, "_mps_setMemoryFraction", fractions.append, raising=False)
     monkeypatch.setattr(fitting, "free_memory_bytes", lambda device: 9 * GB)
     monkeypatch.setattr(fitting, "total_host_bytes", lambda: 16 * GB)
+    monkeypatch.setattr(fitting, "prepare_attention", lambda *_: MPS)
     fitting.choose_fit(SPEC, Start("", "", "node", "mps", 1, budget_bytes=budget))
     assert fractions == [pytest.approx(limit_gb / 12, rel=0.01)]
 

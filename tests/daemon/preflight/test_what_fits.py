@@ -11,9 +11,11 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from benchmarks.devices.ladder import CHANGES, Machine
 from benchmarks.devices.vram import card, write_zeros
+from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.planned_step import run_of
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.capacity import with_length
@@ -239,6 +241,13 @@ def test_an_integrated_gpu_does_not_count_its_memory_twice(
     install(integrated, monkeypatch)
     with pytest.raises(UserError, match="of memory with a 4-bit base, and"):
         join(spec, integrated)
+
+
+def test_an_owner_without_fused_attention_signs_the_same_footprint(tmp_path: Path) -> None:
+    FAMILIES["llama"].model(num_hidden_layers=1).save_pretrained(tmp_path)
+    expected = run_of(tmp_path, 256).footprint.passes
+    with sdpa_kernel(SDPBackend.MATH):
+        assert run_of(tmp_path, 256).footprint.passes == expected
 
 
 def test_a_t4_quantizes_rather_than_emulate_bf16(runs: Runs) -> None:
