@@ -129,6 +129,8 @@ def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
 
 def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     """Returns the fit for a new learner, after one has run out of memory with this fit."""
+    if fit.offloads_activations:
+        return _with_more_in_ram(fit, spec, device, wanted) or fit
     fit = replace(fit, checkpointed_budget=None)  # That alone is not worth a restart.
     fallbacks = _fallbacks(spec, wanted, device.traits)
     if fit.precision != fallbacks[-1]:
@@ -137,8 +139,13 @@ def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences)
     smallest = smallest_fit(spec, wanted, device.traits)
     if fit.micro_batch_size > smallest.micro_batch_size or not fit.gradient_checkpointing:
         return fit.smaller() or fit
+    return _with_more_in_ram(fit, spec, device, wanted) or fit.smaller() or fit
+
+
+def _with_more_in_ram(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit | None:
+    """Returns a fit that needs less VRAM than this failed one, if the RAM allows any."""
     # A learner drops its budgets before it gives up, so even one row at a time was too much.
-    failed = replace(fit, budget=None)
+    failed = replace(fit, budget=None, checkpointed_budget=None)
     device = replace(device, free_bytes=learner_bytes(spec, failed, device.traits))
     lower = [
         each
@@ -147,7 +154,7 @@ def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences)
         and learner_bytes(spec, each, device.traits) < device.free_bytes
     ]
     if not lower:
-        return fit.smaller() or fit
+        return None
     return with_budgets(_first_with_spare(lower, spec, device), spec, device, wanted)
 
 
