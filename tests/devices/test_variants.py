@@ -46,6 +46,7 @@ def test_each_fit_agrees_with_the_one_above(device: str, tmp_path: Path) -> None
         assert exact == ["checkpointing", "offloading", "streaming"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("short_batch", "ledger")
 def test_a_wrong_copy_in_the_backward_pass_is_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
