@@ -183,12 +183,11 @@ def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     access = status.get("access")
     if access:
         yield "access", access["words"]
+        for address in access["addresses"]:
+            yield "join --via", address
         if access.get("join_command"):
             yield "for newcomers", access["join_command"]
             yield "", f"who can use it: {access['join_audience']}"
-        else:  # Nodes up to 0.6.0 give only their addresses.
-            for address in access["addresses"]:
-                yield "join --via", address
         for reason, count in access["refusals"].items():
             yield "not admitted", f"{count:,}: {reason}"
     for reason, count in status["refusals"].items():

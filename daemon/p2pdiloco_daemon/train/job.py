@@ -160,8 +160,8 @@ def _serve(
         )
         if spec.end_tokens is None:
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
-        only_exports = not options.stay and _has_finished(peer.directory)
-        invitees = () if only_exports else _invitees(options.invitees, peer, num_own)
+        prints_invites = _prints_invites(options, peer.directory)
+        invitees = _invitees(options.invitees, peer, num_own) if prints_invites else ()
         peer = replace(peer, exports=True, omits_node=node is None, invitees=invitees)
         serve(peer, part.run)
 
@@ -202,6 +202,8 @@ def _join_options(options: TrainOptions, file: Path, spec: RunSpec, directory: P
         forget=tuple(name for name in peer.forget if name in ("all", "no-upnp")),
         given=options.node.given | {"listen"},  # Even the default replaces a remembered address.
     )
+    if "device" in join.given and join.device == "auto":  # It keeps a remembered `--devices`.
+        join = replace(join, given=join.given - {"device"}, forget=(*join.forget, "device"))
     if peer.meet_at:  # The owner has asked for tunnels, also on loopback or with --no-upnp.
         join = replace(join, tunnel="on")
     if peer.status_port is not None:  # The default ports may then be in use.
@@ -243,6 +245,11 @@ def _reserve_node(peer: "BootstrapPeerOptions") -> Path:
     invites = peer.owner_files.read().invites
     friends = {each.key for each in invites if each.name not in (OWNER_INVITE, DEFAULT_INVITE)}
     return reserve_for_owner(peer.signed.run_id, friends)
+
+
+def _prints_invites(options: TrainOptions, directory: Path) -> bool:
+    """Returns whether a friend can still join, or a program may be waiting for an invite."""
+    return options.stay or not sys.stdout.isatty() or not _has_finished(directory)
 
 
 def _has_finished(directory: Path) -> bool:

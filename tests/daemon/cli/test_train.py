@@ -13,7 +13,7 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE
-from p2pdiloco_daemon.cli import train
+from p2pdiloco_daemon.cli import join, train
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.preflight.launch import Hardware
 from p2pdiloco_daemon.storage.join_options import remember_options
@@ -235,6 +235,32 @@ def test_a_resumed_run_evaluates_on_the_device_that_its_node_remembers(
     asked = train_options(f"train {options}".split())
     node = train_job._join_options(asked, Path(), RunSpec(name="a"), tmp_path)
     assert train_job._as_resumed(node).device == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "devices"),
+    [("", "2"), ("--device auto", "2"), ("--device auto --devices 3", "3"), ("--device cpu", None)],
+)
+def test_only_a_named_device_replaces_the_remembered_devices(
+    options: str, devices: str | None, tmp_path: Path
+) -> None:
+    remember_options(tmp_path, ["--devices=2", "--shard"])
+    asked = train_options(f"train {options}".split())
+    words = train_job._join_options(asked, Path(), RunSpec(name="a"), tmp_path).to_argv()
+    node = train_job._as_resumed(join.parse_options(words))
+    assert (node.devices, node.shard) == (devices, devices is not None)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_terminal", "prints"),
+    [("train", True, False), ("train --stay", True, True), ("train", False, True)],
+)
+def test_a_finished_run_prints_invites_only_for_late_members_and_programs(
+    line: str, is_terminal: bool, prints: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+    monkeypatch.setattr(train_job, "_has_finished", lambda _: True)
+    assert train_job._prints_invites(train_options(line.split()), Path()) == prints
 
 
 def test_the_released_abbreviation_of_an_export_s_dtype_still_works() -> None:

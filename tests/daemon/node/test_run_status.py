@@ -105,6 +105,12 @@ def bootstrap_peer(name: str = "someone") -> Reported:
     return run
 
 
+def test_each_address_has_its_row_beside_the_line_for_newcomers() -> None:
+    run = bootstrap_peer()
+    run.network.addresses = lambda: ["a", "b"]
+    assert "join --via    a\njoin --via    b\nfor newcomers p2pdiloco join" in run.text()
+
+
 def test_the_time_left_is_given_only_while_it_is_known() -> None:
     run = Reported(end_tokens=4000)
     assert "25 %, 1,000 of 4,000 tokens merged; time left is unknown until" in run.text()

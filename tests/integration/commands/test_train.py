@@ -173,7 +173,7 @@ def test_with_stay_the_final_model_answers_until_ctrl_c_and_only_then(tmp_path: 
         owner = started(stack, tmp_path, "leaving", words)
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
     assert "--stay" not in owner.words().replace("add --stay", "")
-    assert "no invites are printed" in owner.words() and "invite for" not in owner.words()
+    assert "invite for" in owner.words()  # A program may wait for it at each start.
 
 
 @pytest.mark.exhaustive
