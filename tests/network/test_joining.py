@@ -15,7 +15,6 @@ from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from benchmarks.harness.daemons import PATIENCE_S, Daemon, NodeProcess, PagedDaemon, wait_until
 from benchmarks.lab import Lab
 from benchmarks.network.stand_in_relay import running_stand_in
-from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.cli.main import main
@@ -96,7 +95,7 @@ def test_friends_join_and_merge_while_the_owner_is_off(homes: Homes) -> None:
     assert renewed["ann"] == first["ann"]
     invite = read_invite(renewed["ben"])
     assert invite.secret == read_invite(first["ben"]).secret
-    assert invite.contacts == (Contact(ann.get()["peer_id"]),)
+    assert [each.peer for each in invite.contacts] == [ann.get()["peer_id"]]
     ben = homes.join("ben", renewed["ben"])
     cyd = homes.join("cyd", first["cyd"])
     found = doctor(homes.lab.hosts["dan"], homes.root, renewed["dan"])

@@ -202,8 +202,8 @@ class OwnerFiles:
     def contacts(self) -> tuple[Contact, ...]:
         """Returns the members that a new invite names: the live ones, then the last seen.
 
-        A member that can be dialed by its tunnel is named without addresses. The node of `train`
-        is left out, since it stops with the bootstrap peer.
+        Their addresses are for a newcomer who has no tunnel, or reaches no relay. The node of
+        `train` is left out, since it stops with the bootstrap peer.
         """
         known = read_members(self.directory) or MembersFile()
         orders = self.orders()
@@ -214,9 +214,7 @@ class OwnerFiles:
             if is_revoked or member.accusation or member.invite_name == OWNER_INVITE:
                 continue
             addresses = known.direct_addresses_of(member.peer)
-            if has_relays and member.has_tunnel:
-                contacts.append(Contact(member.peer))
-            elif addresses:
+            if addresses or (has_relays and member.has_tunnel):
                 contacts.append(Contact(member.peer, addresses))
         return valid_contacts(contacts)
 

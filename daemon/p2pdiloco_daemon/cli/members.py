@@ -78,7 +78,7 @@ def listing_of(owned: OwnedRun) -> JsonObject:
 
 
 def _listed_member(member: MemberEntry, known: MembersFile, log: OrderLog) -> JsonObject:
-    listed = member.model_dump(exclude={"is_alive", "is_joining", "has_tunnel"})
+    listed = member.model_dump(exclude={"is_alive", "has_tunnel"})
     return listed | {"state": _member_state(member, known, log)}
 
 
@@ -98,7 +98,7 @@ def _member_state(member: MemberEntry, known: MembersFile, log: OrderLog) -> str
         return "relaying"
     if not (is_current(known) and known.versions):
         return "unknown"
-    return "online" if member.is_alive or member.is_joining else "away"
+    return "online" if member.is_alive else "away"
 
 
 def _invite_state(invite: InviteEntry, log: OrderLog) -> str:
@@ -164,10 +164,11 @@ def _total(listing: JsonObject) -> tuple[int, int]:
 
 def _member_row(member: JsonObject, num_orders: int, now: float) -> Sequence[str]:
     seen = member["last_seen"]
+    is_joining = member["is_joining"] and member["state"] == "away"
     return (
         member["peer"][-ID_CHARS:],
         member["invite_name"] or (member["invite"] or "-")[:ID_CHARS],
-        member["state"],
+        "joining" if is_joining else member["state"],
         f"{member['tokens_merged']:,}",
         UNITS["ago"](max(0, now - seen)) if seen else "-",
         f"{member['contributions_refused'] + member['requests_refused']:,}",

@@ -170,15 +170,17 @@ def new_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
     return run
 
 
-def test_an_invite_names_the_last_seen_members_by_id_alone(new_run: Run) -> None:
+def test_an_invite_names_the_last_seen_members_also_for_those_without_a_tunnel(
+    new_run: Run,
+) -> None:
     before = new_run.say("invite")
     peers = with_members(new_run, *({"has_tunnel": True, "last_seen": n} for n in range(9)))
     standing = new_run.files.default_invite(new_run.owner, [ADDRESS], 2**31, "ben")
     for text in (new_run.say("invite"), standing):
         invite = read_invite(text)
         assert invite.bootstraps == (ADDRESS,)
-        assert invite.contacts == tuple(Contact(peers[n]) for n in (8, 7, 6))
-        assert len(text) <= len(before) + 240
+        assert invite.contacts == tuple(Contact(peers[n], LAN[:2]) for n in (8, 7, 6))
+        assert len(text) <= len(before) + 430
 
 
 def test_an_invite_names_no_member_that_would_be_of_no_use(new_run: Run) -> None:
@@ -194,6 +196,14 @@ def test_an_invite_to_an_old_run_lists_members_where_old_releases_look(run: Run)
     [peer] = with_members(run, {"has_tunnel": True})
     bootstraps = read_invite(run.say("invite")).bootstraps
     assert bootstraps[0] == ADDRESS and f"{LAN[0]}/p2p/{peer}" in bootstraps
+
+
+def test_a_member_is_online_only_once_it_sends_heartbeats(run: Run) -> None:
+    with_members(run, {"is_joining": True}, {"is_alive": True}, {})
+    running = {"is_running": True, "written_at": time.time(), "versions": (1,)}
+    write_members(run.files.directory, read_members(run.files.directory).model_copy(update=running))
+    assert run.states("members") == ["away", "online", "away"]
+    assert run.say("members").count("joining") == 1
 
 
 def test_members_shows_who_is_stuck_and_what_to_do(run: Run) -> None:
