@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any
+from typing import Any, Literal
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
@@ -53,14 +53,18 @@ class BootstrapStatus:
     connected: bool
     reasons: tuple[tuple[str, str], ...]
     """Each address of the last attempt, and why it failed. This is empty while connected."""
-    is_relay: bool = False
+    role: Literal["bootstrap peer", "member", "relay"] = "bootstrap peer"
+
+    @property
+    def is_relay(self) -> bool:
+        return self.role == "relay"
 
     @property
     def is_untried(self) -> bool:
         return not (self.connected or self.reasons)
 
     def sentence(self) -> str:
-        who = f"{'relay' if self.is_relay else 'bootstrap peer'} …{short_id(self.peer)}"
+        who = f"{self.role} …{short_id(self.peer)}"
         if self.connected:
             return f"connected to {who}"
         tried = ", ".join(f"{address}: {why}" for address, why in self.reasons) or "not tried yet"
@@ -87,7 +91,11 @@ class Neighbours:
         self._connect = connect
         self._dht = dht
         self._kept = dict(bootstraps)
-        self._statuses = {peer: BootstrapStatus(peer, False, ()) for peer in bootstraps}
+        # An invite lists the bootstrap peer first. Members follow, as do those of `join --via`.
+        self._statuses = {
+            peer: BootstrapStatus(peer, False, (), role="member" if index else "bootstrap peer")
+            for index, peer in enumerate(bootstraps)
+        }
         self._alone = True
 
     def statuses(self) -> tuple[BootstrapStatus, ...]:
@@ -100,7 +108,7 @@ class Neighbours:
         """Sets the relays to stay connected to, in place of those named before."""
         self._kept = {**relays, **self._bootstraps}
         self._statuses = {
-            peer: self._statuses.get(peer) or BootstrapStatus(peer, False, (), is_relay=True)
+            peer: self._statuses.get(peer) or BootstrapStatus(peer, False, (), role="relay")
             for peer in self._kept
         }
 

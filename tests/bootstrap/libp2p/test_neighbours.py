@@ -107,3 +107,10 @@ def test_contacts_are_dialed_only_while_nobody_else_answers() -> None:
         host.dialed_at.clear()
         run_virtual(host.neighbours.refresh())
         assert len(host.dialed_at) == (FIRST not in up)
+
+
+def test_only_the_first_peer_is_called_the_bootstrap_peer() -> None:
+    host = Hosted()
+    first, other = Neighbours({FIRST: AT, OTHER: AT}, host, host.dial, None).statuses()
+    assert first.sentence().startswith("cannot reach bootstrap peer")
+    assert other.sentence().startswith("cannot reach member")
