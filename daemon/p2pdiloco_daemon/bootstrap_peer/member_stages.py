@@ -19,7 +19,13 @@ from p2pdiloco_daemon.bootstrap_peer.member_label import label_of
 from p2pdiloco_daemon.bootstrap_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OWNER_INVITE
-from p2pdiloco_daemon.status.stages import REPEAT_S, REPORT_BYTES_MAX, STAGE_PATH, StageReport
+from p2pdiloco_daemon.status.stages import (
+    REPEAT_S,
+    REPORT_BYTES_MAX,
+    STAGE_PATH,
+    MemberStage,
+    StageReport,
+)
 
 SILENT = "silent"
 """The stage that is shown for a member whose reports have ended without a last one."""
@@ -29,6 +35,8 @@ QUIET_S = 600.0
 """A warning is logged again only after it has not applied for this long."""
 WARNINGS_MAX = 64
 """The most new warnings within `QUIET_S`, so that members cannot flood the owner's terminal."""
+
+_LAST_STAGES = [stage.words for stage in MemberStage if stage.is_last]
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +77,9 @@ class MemberStages:
     def _show_report(self, entry: MemberEntry, is_connected: bool) -> None:
         received_at, report = self._reports[entry.peer]
         is_current = (is_connected or entry.is_alive) and self._now() < received_at + STALE_S
+        if entry.is_alive and not is_current:  # Its heartbeats show that it is not silent.
+            self._show_without_report(entry, is_connected)
+            return
         stage = report.stage.words if is_current or report.stage.is_last else SILENT
         obstacle = report.obstacle
         self._registry.update(
@@ -86,7 +97,7 @@ class MemberStages:
             self._warn(f"member {label} is {stage}: {obstacle.words}. {obstacle.advice}")
 
     def _show_without_report(self, entry: MemberEntry, is_connected: bool) -> None:
-        """Handles a member of an earlier release, or one from before this peer's start."""
+        """Handles a member of an earlier release, or one whose reports do not reach this peer."""
         registry = self._registry
         is_relay = entry.peer in registry.run.relays
         if entry.is_alive or is_relay:
@@ -95,7 +106,7 @@ class MemberStages:
             )
         elif is_connected and entry.invite and entry.last_seen is None:
             registry.update(entry.peer, is_joining=True, stage="connected")
-        elif entry.stage:
+        elif entry.stage and entry.stage not in _LAST_STAGES:
             registry.update(entry.peer, is_joining=False, stage=SILENT, download=None)
 
     def _warn(self, text: str) -> None:

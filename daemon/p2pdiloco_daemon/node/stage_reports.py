@@ -27,6 +27,7 @@ from p2pdiloco_daemon.status.stages import (
     MemberStage,
     StageReport,
 )
+from p2pdiloco_daemon.system.disk_space import is_disk_full
 from p2pdiloco_daemon.system.progress import Meter
 
 POLL_S = 2.0
@@ -101,7 +102,8 @@ class StageSender:
         sent_at = -inf
         while True:
             report = read()
-            obstacles.append(report.obstacle)
+            # The peer's absence may be the obstacle, so only the time since its return counts.
+            obstacles.append(report.obstacle if self._is_connected() else None)
             if None in obstacles:
                 report = report.model_copy(update={"obstacle": None})
             if not self._is_connected():
@@ -153,7 +155,9 @@ def report_of(causes: Sequence[Cause], provision: ProvisionReport) -> StageRepor
     """Returns the report of a running node, given the causes of its findings."""
     stage = next(filter(None, map(_STAGES.get, causes)), MemberStage.STARTING)
     obstacle = next(filter(None, map(_OBSTACLES.get, causes)), None)
-    if obstacle is MemberObstacle.NO_DONOR:
+    if obstacle is MemberObstacle.ISOLATED and stage.precedes_training:
+        obstacle = None
+    elif obstacle is MemberObstacle.NO_DONOR:
         if provision.error_type is TooLargeForRelay:
             obstacle = MemberObstacle.RELAYED_BASE
         elif provision.error_type is StoreError:
@@ -170,6 +174,10 @@ def obstacle_of(error: Exception) -> MemberObstacle:
             return MemberObstacle.MEMORY
         case ShortageError(obstacle="disk"):
             return MemberObstacle.DISK_FULL
+        case _ if is_disk_full(error):
+            return MemberObstacle.DISK_FULL
+        case StoreError() | Exception(__cause__=StoreError()):
+            return MemberObstacle.DISK_ERROR
         case Exception(__cause__=UnsupportedRunError()):
             return MemberObstacle.UNSUPPORTED
         case _:

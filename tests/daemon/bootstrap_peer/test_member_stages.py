@@ -46,6 +46,24 @@ def test_the_reason_why_a_member_has_stopped_outlasts_its_connection() -> None:
     assert owner.registry.entries["ben"].obstacle == MemberObstacle.MEMORY.words
 
 
+@pytest.mark.parametrize("stage", MemberStage)
+def test_only_a_last_report_outlasts_the_owners_restart(stage: MemberStage) -> None:
+    owner = Owner()
+    owner.stages.take("ben", StageReport(stage=stage))
+    owner.sees("ben")
+    owner.registry = MemberRegistry(owner.registry.file(is_running=False))
+    owner.stages = MemberStages(owner.registry)
+    assert owner.sees() == (stage.words if stage.is_last else "silent", False)
+
+
+def test_a_member_whose_heartbeats_arrive_is_never_called_silent() -> None:
+    owner = Owner()
+    owner.stages.take("ben", STUCK)
+    owner.registry.update("ben", is_alive=True)
+    owner.now += STALE_S
+    assert owner.sees() == (None, False)
+
+
 def test_a_member_of_an_earlier_release_is_shown_as_connected() -> None:
     owner = Owner()
     owner.registry.update("ben", invite="a" * 64)

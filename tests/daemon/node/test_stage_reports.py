@@ -1,6 +1,7 @@
 """What a member tells the owner of its stage, and when."""
 
 import asyncio
+import errno
 from collections.abc import Callable
 from contextlib import suppress
 from types import SimpleNamespace
@@ -58,6 +59,15 @@ def test_an_absent_owner_is_not_called_and_is_told_on_its_return() -> None:
     assert sent_at(lambda _: FETCHING, lambda now: not 10 < now < 50) == [0, 50]
 
 
+def test_an_obstacle_that_ends_with_the_owners_return_is_not_reported() -> None:
+    assert sent_at(lambda now: STUCK if now < 54 else FETCHING, lambda now: now >= 50) == [50]
+
+
+def test_a_member_that_waits_for_the_start_needs_no_other_member() -> None:
+    assert report_of([Cause.AWAITING_START, Cause.ISOLATED], ProvisionReport()).obstacle is None
+    assert report_of([Cause.ISOLATED], ProvisionReport()).obstacle is MemberObstacle.ISOLATED
+
+
 def test_an_owner_of_an_earlier_release_is_not_asked_more_often() -> None:
     assert sent_at(lambda _: FETCHING, error=Refused("owner", 404, "")) == [0, 60]
 
@@ -90,6 +100,10 @@ def test_a_report_has_none_of_the_members_text() -> None:
         (ShortageError("", "free_memory"), None, MemberObstacle.MEMORY),
         (ShortageError("", "disk"), None, MemberObstacle.DISK_FULL),
         (UserError(), UnsupportedRunError(), MemberObstacle.UNSUPPORTED),
+        (OSError(errno.ENOSPC, ""), None, MemberObstacle.DISK_FULL),
+        (UserError(), OSError(errno.EDQUOT, ""), MemberObstacle.DISK_FULL),
+        (StoreError(), OSError(errno.EROFS, ""), MemberObstacle.DISK_ERROR),
+        (UserError(), StoreError(), MemberObstacle.DISK_ERROR),
         (KeyError(), None, MemberObstacle.ERROR),
     ],
 )
