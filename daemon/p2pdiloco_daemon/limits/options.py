@@ -15,15 +15,19 @@ from p2pdiloco_daemon.limits.workload_needs import workload_needs
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 
 
+class RefusedOptionError(UserError):
+    """The run cannot honour an option, which the node must therefore not remember."""
+
+
 def require_servable(spec: RunSpec) -> None:
     """Raises UserError unless a node can answer requests with the run's model."""
     if spec.traits.takes_pictures:
-        raise UserError(
+        raise RefusedOptionError(
             f"--rollouts serves an API that takes no pictures, and the run {spec.name} learns from "
             "pictures; leave out --rollouts, and ask the export with `p2pdiloco sample --image`"
         )
     if not spec.traits.generates_text:
-        raise UserError(
+        raise RefusedOptionError(
             f"--rollouts generates text, which a node cannot do with the model of the run "
             f"{spec.name}; leave out --rollouts"
         )
@@ -83,7 +87,7 @@ class NodeOptions:
     def require_suitable(self, spec: RunSpec) -> None:
         """Raises UserError for an option that this run cannot honour."""
         if self.more_devices and spec.traits.rolls_out:
-            raise UserError(
+            raise RefusedOptionError(
                 f"the run {spec.name} learns from rollouts, which takes one device for each node; "
                 "leave out --devices, and start a node on each with its own --device, --dir and "
                 "--port"
@@ -92,19 +96,21 @@ class NodeOptions:
             why = "a script compiles its own model"
             if not self.attaches:
                 why = f"the run {spec.name} learns from rollouts, whose steps it cannot compile"
-            raise UserError(f"--compile is for the node's own learner, but {why}; leave it out")
+            raise RefusedOptionError(
+                f"--compile is for the node's own learner, but {why}; leave it out"
+            )
         if self.rollouts:
             require_servable(spec)
         if self.pacing_target_s is not None:
             self._require_pacing_target(self.pacing_target_s, spec)
         if self.data and spec.data.source != "own":
-            raise UserError(
+            raise RefusedOptionError(
                 f"the run {spec.name} trains on what its owner chose, so your data would not be "
                 'used; leave out --data, which is for runs with data.source = "own"'
             )
         if spec.adapter is None and (self.base or self.preferences.precision == "4bit"):
             flag = "--base" if self.base else "--precision 4bit"
-            raise UserError(
+            raise RefusedOptionError(
                 f"{flag} is for the frozen base under an adapter, but the run {spec.name} trains "
                 f"all weights; leave out {flag}"
             )
@@ -116,7 +122,7 @@ class NodeOptions:
         precision."""
         if not is_4bit:
             if spec.rl and spec.rl.is_tolerant and self.preferences.precision == "4bit":
-                raise UserError(
+                raise RefusedOptionError(
                     f"--precision 4bit changes the base of the run {spec.name}, so other members "
                     "would refuse this node's rollouts; take --precision bf16"
                 )
@@ -127,17 +133,19 @@ class NodeOptions:
                 f"{problem}, which needs bitsandbytes: {install_command('bitsandbytes')}"
             )
         if self.is_sharded and self.preferences.precision is None:
-            raise UserError(f"{problem}, which --shard cannot split; add --precision bf16")
+            raise RefusedOptionError(f"{problem}, which --shard cannot split; add --precision bf16")
 
     def _require_pacing_target(self, target_s: float, spec: RunSpec) -> None:
         if not 0 < target_s < math.inf:
-            raise UserError(
+            raise RefusedOptionError(
                 f"--pacing-target must be a number of seconds above 0, such as 0.1, got {target_s}"
             )
         if not self.rollouts:
-            raise UserError("--pacing-target is for the node's own completions; add --rollouts")
+            raise RefusedOptionError(
+                "--pacing-target is for the node's own completions; add --rollouts"
+            )
         if spec.sync.pacing != "calibrated":
-            raise UserError(
+            raise RefusedOptionError(
                 f'--pacing-target is for runs with sync.pacing = "calibrated", but the run '
                 f'{spec.name} has "{spec.sync.pacing}"; leave out --pacing-target'
             )

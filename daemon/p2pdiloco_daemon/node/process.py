@@ -43,6 +43,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, Record, note_page
+from p2pdiloco_daemon.limits.options import RefusedOptionError
 from p2pdiloco_daemon.limits.sensors import this_machine
 from p2pdiloco_daemon.node.claim import claim_node, keep_log
 from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS, deadline_words, grant_lease
@@ -145,14 +146,16 @@ def _needs_delivery(options: JoinOptions) -> bool:
 
 @contextmanager
 def _restoring_if_refused(directory: Path, options: Sequence[str] | None) -> Iterator[None]:
-    """Restores the earlier remembered `options` if the block raises UserError.
+    """Restores the earlier remembered `options` if the block refuses the new ones.
 
     Otherwise an option that the run or the machine refuses would make the next start fail too.
     """
     try:
         yield
-    except UserError:
-        if options is not None:
+    except (UserError, ExceptionGroup) as error:
+        # A running node raises groups, and most of its errors are not caused by an option.
+        is_refusal = isinstance(error, UserError) or error.subgroup(RefusedOptionError)
+        if is_refusal and options is not None:
             remember_options(directory, options)
         raise
 
@@ -197,9 +200,12 @@ def _run_node(
 
     `replace_process` replaces this process, which is how the node returns to the standby.
     """
+    from p2pdiloco_bootstrap.membership.addresses import split_peer
     from p2pdiloco_daemon.node.app import run_node
     from p2pdiloco_daemon.node.delivery import run_delivery
 
+    for address in options.via:
+        split_peer(address)  # The claim cannot check this, because the parser imports torch.
     delivers = stage is Stage.DELIVERY
     run = partial(run_delivery, until=options.serve_until) if delivers else run_node
     gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.

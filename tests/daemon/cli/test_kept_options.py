@@ -1,5 +1,6 @@
 """A node starts as it did the last time, unless it is told otherwise."""
 
+import asyncio
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -10,10 +11,13 @@ from command_lines import set_default_port
 from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.node import claim as node_claim
 from p2pdiloco_daemon.node import process as node_process
 from p2pdiloco_daemon.node.options import JoinOptions
+from p2pdiloco_daemon.node.process import _run_node
 from p2pdiloco_daemon.node.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, page_port
@@ -88,6 +92,31 @@ def test_an_option_that_was_refused_is_not_kept(
     monkeypatch.setattr(node_process, "_run_node", refuse)
     assert main(["join", "--rollouts"]) == 2
     assert remembered_options(node) == ("--port=0", "--stay")
+
+
+@pytest.mark.parametrize(
+    ("line", "is_kept"),
+    [
+        ("--via 192.0.2.7:8600", False),
+        ("--via /ip4/192.0.2.7/tcp/1/p2p/12D3", False),
+        ("--pacing-target 1", False),
+        ("--base .", False),
+        ("--no-upnp", True),
+    ],
+)
+def test_a_running_node_that_fails_keeps_its_options_unless_one_is_at_fault(
+    line: str, is_kept: bool, node: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run_node(options: NodeOptions, *_: object) -> None:
+        async with asyncio.TaskGroup():
+            options.require_suitable(RunSpec(name="a"))
+            raise UserError("the disk is full")
+
+    monkeypatch.setattr(node_process, "_run_node", _run_node)
+    monkeypatch.setattr("p2pdiloco_daemon.node.app.run_node", run_node)
+    monkeypatch.setattr("gc.freeze", lambda: None)
+    assert main(["join", "--attach", *line.split()]) == 2
+    assert (remembered_options(node) != ("--port=0",)) == is_kept
 
 
 @pytest.mark.parametrize(
