@@ -162,7 +162,7 @@ def test_the_interface_stays_below_the_cap_while_messages_and_bodies_move(
     assert 0.3 * cap < watch.peak_bytes_per_s(WINDOW_S) <= cap
 
 
-def refuse(meter: object) -> None:
+def refuse(meter: object, ignored_ports: object) -> None:
     raise OSError("as on macOS")
 
 
