@@ -19,7 +19,7 @@ from p2pdiloco.limits.decision import Situation, traffic_pause
 from p2pdiloco.limits.settings import Limits
 from p2pdiloco.limits.traffic import with_traffic
 from p2pdiloco_daemon.bootstrap_peer.relay_need import relay_when_needed
-from p2pdiloco_daemon.limits.controller import LIMITED_SAVE_S, POLL_S, UNLIMITED_SAVE_S
+from p2pdiloco_daemon.limits.controller import POLL_S, usage_save_period_s
 from p2pdiloco_daemon.limits.files import (
     BOOTSTRAP_TRAFFIC_FILE,
     TRAFFIC_FILE,
@@ -87,7 +87,7 @@ class Limiter:
     def _count(self, total_bytes: int) -> None:
         more = total_bytes - self._counted_bytes
         self._counted_bytes = total_bytes
-        today = Situation(now=time.time()).today
+        today = self._situation().today
         self._state.bootstrap_usage = dict(with_traffic(self._state.bootstrap_usage, today, more))
 
     async def _poll(self, network: Network) -> None:
@@ -101,8 +101,8 @@ class Limiter:
             network.set_online(self.pause is None)
             if self.limits.upload_bytes_per_s and network.may_relay and network.num_dependents():
                 self._warn_once("relay", _RELAYS_ANYWAY)
-            period_s = LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S
-            if self.pause or time.monotonic() >= self._saved_at + period_s:
+            period_s = usage_save_period_s(self.limits, self._situation())
+            if time.monotonic() >= self._saved_at + period_s:
                 await self._save()
 
     async def _read(self) -> None:
@@ -116,11 +116,12 @@ class Limiter:
         if self.limits != before:
             self.on_change()
 
+    def _situation(self) -> Situation:
+        return Situation(now=time.time(), usage=self._state.total_usage)
+
     def _update_pause(self) -> None:
         before = self.pause
-        pause = traffic_pause(
-            self.limits, Situation(now=time.time(), usage=self._state.total_usage)
-        )
+        pause = traffic_pause(self.limits, self._situation())
         self.pause = Pause(**asdict(pause)) if pause else None
         if pause and not before:
             advice = "The bootstrap peer is offline; `p2pdiloco limit --traffic` allows more"

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.limits.decision import Power, Situation, decide, lapsed
+from p2pdiloco.limits.decision import Power, Situation, decide, lapsed, traffic_pause
 from p2pdiloco.limits.settings import Limits, Machine, spare_threads
 from p2pdiloco.limits.traffic import with_traffic
 from p2pdiloco_daemon.limits import sensors
@@ -271,7 +271,7 @@ class Controller:
         situation = self._situation()
         # A timed pause or an override that has run out is dropped.
         self._keep(replace(record, standing=lapsed(record.standing, situation)))
-        await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
+        await self._save(usage_save_period_s(self.limits, situation))
         self._obstacle = await self._find_obstacle(situation)
         self.status = self._status(situation)  # a pause may have run out during the save
         if self._needs_restart(self.limits):
@@ -409,6 +409,16 @@ class Controller:
         if problem != self._problem:
             logger.warning("%s", problem)
         self._problem = problem
+
+
+def usage_save_period_s(limits: Limits, situation: Situation) -> float:
+    """Returns the interval between saves of a traffic count.
+
+    A count that uses up the limit is saved at once, so that a peer which shares it stops too.
+    """
+    if traffic_pause(limits, situation):
+        return 0.0
+    return LIMITED_SAVE_S if limits.traffic else UNLIMITED_SAVE_S
 
 
 def _start_settings(limits: Limits) -> tuple[int | None, ...]:

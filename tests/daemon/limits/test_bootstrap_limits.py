@@ -41,7 +41,7 @@ def peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalPeer:
     monkeypatch.setattr(node_client, "STATUS_PORT", probe_port("127.0.0.1", 0))
     for module in (limiters, controller):
         monkeypatch.setattr(module, "POLL_S", 0.001)
-        monkeypatch.setattr(module, "LIMITED_SAVE_S", 0.0)
+    monkeypatch.setattr(controller, "LIMITED_SAVE_S", 0.0)
     directory = tmp_path / "boot"
     lock_directory(directory).close()
     signed = {"spec": b'{"name": "sums"}', "owner": "00" * 32}
@@ -148,6 +148,27 @@ def test_both_stop_when_their_sum_uses_up_the_traffic_and_resume_together(peer: 
             await control.act("limits", {"traffic": "20MB/month", "upload": "2mbit"})
             await until(lambda: waiting.done() and not network.problem)
             assert of_peer.throttle.cap == 250_000 and not control.status.pause
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("spender", ["node", "peer"])
+def test_whichever_uses_up_the_traffic_tells_the_other_at_once(
+    peer: LocalPeer, monkeypatch: pytest.MonkeyPatch, spender: str
+) -> None:
+    monkeypatch.setattr(controller, "LIMITED_SAVE_S", 1e9)
+    node = reserve_for_owner(peer.run_id, ())
+    limiter = started(peer, traffic="10MB/month")
+    control = Controller(node, load_kept(node), Machine(1 << 34, 8))
+
+    async def scenario() -> None:
+        traffic = {"node": Traffic(), "peer": Traffic()}
+        of_node = network_with(traffic["node"])
+        of_peer = network_with(traffic["peer"])
+        control.follow(of_node)
+        async with of_node.session, of_peer.session, limiter.limiting(of_peer), control.watching():
+            traffic[spender].throttle.sent_bytes = 11_000_000
+            await until(lambda: limiter.pause and control.status.pause)
 
     asyncio.run(scenario())
 
