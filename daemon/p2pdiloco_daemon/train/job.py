@@ -29,6 +29,7 @@ from p2pdiloco_daemon.node.option_checks import fit_preferences, require_precisi
 from p2pdiloco_daemon.node.options import JoinOptions
 from p2pdiloco_daemon.node.place import reserve_for_owner
 from p2pdiloco_daemon.preflight.launch import Hardware, OwnNode, require_gguf
+from p2pdiloco_daemon.reading.column_questions import has_keyboard
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.system.processes.forkserver import (
@@ -37,7 +38,6 @@ from p2pdiloco_daemon.system.processes.forkserver import (
     forkserver_on_demand,
 )
 from p2pdiloco_daemon.system.terminal import say, warn
-from p2pdiloco_daemon.train.drafting.column_questions import has_keyboard
 from p2pdiloco_daemon.train.export import FinalExport
 from p2pdiloco_daemon.train.options import TrainOptions
 from p2pdiloco_daemon.train.peer import SpecFile, opened_run, serve, settled

@@ -23,7 +23,7 @@ from p2pdiloco.data.records import Conversation, DataReport, Document
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.train.drafting import column_questions
+from p2pdiloco_daemon.reading import column_questions
 from p2pdiloco_daemon.train.spec import spec_file_for
 
 Table = dict[str, list[Any]]

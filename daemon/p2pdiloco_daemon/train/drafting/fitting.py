@@ -9,16 +9,11 @@ from pathlib import Path
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import EndSpec, RunSpec
 from p2pdiloco_daemon.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.reading.columns import SURVEY_S
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.signals import interruptible
-
-SURVEY_S = 180
-"""The time limit of a child process that inspects the data.
-
-It allows for imports on a busy machine, and for downloading a tokenizer and the start of a dataset.
-"""
 
 
 def fitted(

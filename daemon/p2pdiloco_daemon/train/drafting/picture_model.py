@@ -9,6 +9,7 @@ from types import NoneType
 from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.reading.columns import SURVEY_S
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
@@ -18,7 +19,6 @@ from p2pdiloco_daemon.system.processes.call import (
     serve,
 )
 from p2pdiloco_daemon.system.signals import interruptible
-from p2pdiloco_daemon.train.drafting.fitting import SURVEY_S
 
 
 class _Request(BaseModel):

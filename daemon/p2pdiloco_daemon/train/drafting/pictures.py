@@ -20,6 +20,8 @@ from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.reading.column_questions import listing
+from p2pdiloco_daemon.reading.columns import SURVEY_S
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -29,9 +31,7 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import Detail
-from p2pdiloco_daemon.train.drafting.column_questions import listing
 from p2pdiloco_daemon.train.drafting.drafts import config_of, data_of
-from p2pdiloco_daemon.train.drafting.fitting import SURVEY_S
 from p2pdiloco_daemon.train.drafting.options import DraftOptions
 from p2pdiloco_daemon.train.drafting.picture_model import why_untrainable
 

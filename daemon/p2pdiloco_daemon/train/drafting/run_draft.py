@@ -24,9 +24,9 @@ from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, EndSpec, RunSpec
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.task import checked_data_task
 from p2pdiloco.spec.traits import task_traits
+from p2pdiloco_daemon.reading.columns import settled_columns
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail
-from p2pdiloco_daemon.train.drafting.columns import settled_columns
 from p2pdiloco_daemon.train.drafting.drafts import (
     data_of,
     eval_paths_of,

@@ -1,4 +1,4 @@
-"""Chooses which columns of a table a new run learns from, by inspecting the data or by asking."""
+"""Chooses which columns of a table are learnt, by inspecting the data or by asking."""
 
 import asyncio
 import sys
@@ -21,6 +21,7 @@ from p2pdiloco.data.fallback_columns import fallback_columns, read_error, with_k
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
+from p2pdiloco_daemon.reading import column_questions
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -30,8 +31,12 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import Detail
-from p2pdiloco_daemon.train.drafting import column_questions
-from p2pdiloco_daemon.train.drafting.fitting import SURVEY_S
+
+SURVEY_S = 180
+"""The time limit of a child process that inspects the data.
+
+It allows for imports on a busy machine, and for downloading a tokenizer and the start of a dataset.
+"""
 
 
 class _Request(BaseModel):
@@ -52,7 +57,7 @@ class _Found(BaseModel):
     """Whether, in that case, the data can also be read without any keys."""
 
 
-_CHOICE = ChildFunction("p2pdiloco_daemon.train.drafting.columns", _Request, NoneType, _Found)
+_CHOICE = ChildFunction("p2pdiloco_daemon.reading.columns", _Request, NoneType, _Found)
 
 
 def settled_columns(
