@@ -497,8 +497,12 @@ class RunSpec(Section):
         version = self.protocol_version_with(genesis)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)
-        if not self.data.eval_paths:
-            return run
-        # Members need only the held-out shard, and nodes of 0.3.0 would refuse the key.
-        data = self.data.model_copy(update={"eval_paths": ()})
+        unsigned: dict[str, tuple[str, ...]] = {}
+        if self.data.eval_paths:
+            # Members need only the held-out shard, and nodes of 0.3.0 would refuse the key.
+            unsigned["eval_paths"] = ()
+        if self.data.source == "own" and self.data.paths:
+            # The owner's paths are private. A run of images is invalid without any path.
+            unsigned["paths"] = ("private",) if self.traits.classifies_images else ()
+        data = self.data.model_copy(update=unsigned)
         return run.model_copy(update={"data": data})

@@ -29,6 +29,7 @@ from p2pdiloco_daemon.node.option_checks import fit_preferences, require_precisi
 from p2pdiloco_daemon.node.options import JoinOptions
 from p2pdiloco_daemon.node.place import reserve_for_owner
 from p2pdiloco_daemon.preflight.launch import Hardware, OwnNode, require_gguf
+from p2pdiloco_daemon.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.reading.column_questions import has_keyboard
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.local_runs import run_of
@@ -138,7 +139,7 @@ def _serve(
             from p2pdiloco_daemon.export.push import require_repository
 
             require_repository(export.repository)
-        spec = peer.signed.spec
+        spec = with_unsigned_keys(peer.signed.spec, peer.directory)
         directory = _reserve_node(peer)
         prepare_limits(peer.directory, peer.signed.run_id, options.node.limits)
         join = _join_options(options, file.path, spec, directory)

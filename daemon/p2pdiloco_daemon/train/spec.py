@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from glob import glob
-from itertools import count
+from itertools import chain, count, takewhile
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
@@ -41,6 +41,9 @@ from p2pdiloco_daemon.train.tries import directory_for
 STEM_CHARS_MAX = 40
 """The longest file name, without number and suffix, that is derived from the name of the data."""
 
+OWN_DATA_FILE = Path("own-data.toml")
+"""The file of a run on private data. Members and the model card get a name that follows from it."""
+
 _SUBJECT = re.compile(
     r"task$|model\.|adapter\.start|end\.|rl\.(code|prompts)"
     r"|data\.(source|paths|eval_paths|dataset$|max_tokens|tokenizer)"
@@ -55,8 +58,8 @@ def spec_file_for(options: TrainOptions, get_forkserver: GetForkserver = no_fork
     """Returns the spec file of the run that the options describe, and writes it if it is new.
 
     The file is the first of NAME.toml, NAME-2.toml and so on that describes this run or does not
-    exist yet. NAME comes from the FILE argument, or else from the name of the data. Raises
-    UserError.
+    exist yet. NAME comes from the FILE argument, or else from the name of the data, unless that is
+    private. Raises UserError.
     """
     if options.draft.describes_a_run:
         return _described_file(options.file, options.draft, options.peer.dir, get_forkserver)
@@ -90,7 +93,7 @@ def _described_file(
     if options.epochs:
         given.append("end.epochs")
     options = _with_defaults_of_train(options)
-    for path in numbered(named or Path(f"{_stem(options)}.toml")):
+    for path in numbered(named) if named else _default_files(options):
         if _is_free(path):
             break
         reason = _why_other(path, options, directory)
@@ -99,6 +102,16 @@ def _described_file(
         say(f"{path} {reason}, and is left alone")
     draft, notes = draft_run(options, path, must_settle_columns=True, get_forkserver=get_forkserver)
     return _written(path, draft, notes, given)
+
+
+def _default_files(options: DraftOptions) -> Iterator[Path]:
+    """Yields the files that may hold the run, if the owner has named none."""
+    named_after_data = numbered(Path(f"{_stem(options)}.toml"))
+    if not options.own_data:
+        return named_after_data
+    # Up to 0.6.0, these runs were named after their data too, and they must still resume.
+    earlier = takewhile(lambda path: not _is_free(path), named_after_data)
+    return chain(earlier, numbered(OWN_DATA_FILE))
 
 
 def _tuned_file(file: Path, options: DraftOptions) -> Path:

@@ -55,6 +55,13 @@ def test_any_name_of_the_data_names_a_run(data: str, file: str) -> None:
     assert spec_file("--model base --data", data) == file
 
 
+def test_private_data_names_no_run_but_one_of_an_earlier_release_resumes() -> None:
+    assert spec_file(f"chats.toml {JOB} --own-data") == spec_file(f"{JOB} --own-data")
+    other = f"{JOB} --own-data --seed 1"
+    assert spec_file(other) == spec_file(other) == "own-data.toml"
+    assert read_spec_file(Path("own-data.toml")).name == "own-data"
+
+
 @pytest.mark.parametrize(
     "again",
     [
