@@ -10,12 +10,13 @@ from dataclasses import replace
 
 from p2pdiloco_daemon.cli.options.code_digest import digest_prefix
 from p2pdiloco_daemon.cli.options.forget import add_forget_option
-from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
+from p2pdiloco_daemon.cli.options.limit_flags import add_limit_abbreviation, add_limit_flags
 from p2pdiloco_daemon.cli.options.network import (
     add_announce_option,
     add_tunnel_option,
     add_upnp_option,
 )
+from p2pdiloco_daemon.cli.options.own_data_flags import add_own_data_options
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
 from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS
@@ -121,9 +122,20 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
     add_serving_options(parser)
     add_device_options(parser)
     _add_file_options(parser)
+    add_own_data_options(parser)
     add_fit_options(parser)
+    _add_abbreviations(parser)
     add_supervisor_option(parser)
     parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # See `node.handover`.
+
+
+def _add_abbreviations(parser: argparse.ArgumentParser) -> None:
+    """Keeps the released abbreviations that the options for columns would make ambiguous."""
+    hidden = argparse.SUPPRESS
+    parser.add_argument("--co", "--com", "--comp", dest="compile", action="store_true", help=hidden)
+    parser.add_argument("--no", "--no-", dest="no_upnp", action="store_true", help=hidden)
+    parser.add_argument("--pr", dest="precision", choices=PRECISIONS, help=hidden)
+    add_limit_abbreviation(parser, "--me", "memory")
 
 
 def _add_network_options(parser: argparse.ArgumentParser) -> None:
@@ -224,14 +236,6 @@ def add_device_options(parser: argparse.ArgumentParser) -> None:
 
 def _add_file_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("files on this machine")
-    group.add_argument(
-        "--data",
-        action="append",
-        metavar="PATH",
-        help="in a run whose members bring their own data: a file, folder or quoted pattern to "
-        "train on; may be repeated, and is remembered. The files never leave this machine, but "
-        "what the model learns from them does",
-    )
     group.add_argument(
         "--base",
         metavar="FOLDER",

@@ -67,6 +67,8 @@ class NodeOptions:
     preferences: Preferences = field(default_factory=Preferences)
     data: tuple[str, ...] = ()
     """The member's own data, as absolute paths or patterns."""
+    data_settings: tuple[str, ...] = ()
+    """How that data is read, as `data.KEY=VALUE`."""
     base: Path | None = None
     """A folder with the checkpoint that the run adapts."""
     allowed_code: str | None = None
@@ -103,10 +105,10 @@ class NodeOptions:
             require_servable(spec)
         if self.pacing_target_s is not None:
             self._require_pacing_target(self.pacing_target_s, spec)
-        if self.data and spec.data.source != "own":
+        if (self.data or self.data_settings) and spec.data.source != "own":
             raise RefusedOptionError(
                 f"the run {spec.name} trains on what its owner chose, so your data would not be "
-                'used; leave out --data, which is for runs with data.source = "own"'
+                'used; leave out --data and its options, which need data.source = "own"'
             )
         if spec.adapter is None and (self.base or self.preferences.precision == "4bit"):
             flag = "--base" if self.base else "--precision 4bit"

@@ -44,6 +44,7 @@ def node_options(
         forkserver=forkserver,
         preferences=fit_preferences(options),
         data=options.data,
+        data_settings=options.set,
         base=None if options.base is None else base_folder(options.base),
         allowed_code=options.allow_code,
         pacing_target_s=options.pacing_target,

@@ -14,6 +14,7 @@ from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS_MAX
 from p2pdiloco_daemon.options.numbers import count_of
 from p2pdiloco_daemon.options.peer import NOT_IN_ARGV, PeerOptions, Remembered, one_of
 from p2pdiloco_daemon.options.ports import announcement, host_and_port, port_number
+from p2pdiloco_daemon.reading.own_settings import checked_setting
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
 
 PrecisionChoice = Literal["auto", "float32", "bf16", "fp16", "4bit"]
@@ -64,6 +65,8 @@ class JoinOptions(PeerOptions):
     serve_hours: Annotated[float | None, Remembered(hours_to_serve)] = None
     no_upnp: Annotated[bool, Remembered()] = False
     tunnel: Annotated[TunnelUse, Remembered(one_of(get_args(TunnelUse)))] = "auto"
+    set: Annotated[tuple[str, ...], Remembered(checked_setting)] = ()
+    """How the member's own data is read. Flags such as `--prompt-column` add to it."""
 
     # The node keeps these in other files of its directory.
     name: str | None = None
@@ -86,6 +89,10 @@ class JoinOptions(PeerOptions):
     def is_service(self) -> bool:
         """Whether the service has started this node, which it does with `--unless-ended`."""
         return self.unless_ended
+
+    def merged(self, earlier: Self) -> Self:
+        """Also drops the settings for the earlier data, if `--data` is given again."""
+        return super().merged(replace(earlier, set=()) if self.data else earlier)
 
     def for_successor(self) -> Self:
         """Returns the options for the next process in a handover, less those that are applied."""

@@ -16,6 +16,7 @@ from p2pdiloco_bootstrap.libp2p.reach import PathKind
 from p2pdiloco_daemon.limits.obstacles import ShortageError
 from p2pdiloco_daemon.node.context import NodeContext, bootstrap_peers
 from p2pdiloco_daemon.peers.client import Exchange, Refused
+from p2pdiloco_daemon.provision.own_data import OwnDataError
 from p2pdiloco_daemon.provision.peers import TooLargeForRelay
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.status.findings import Cause
@@ -178,6 +179,8 @@ def obstacle_of(error: Exception) -> MemberObstacle:
             return MemberObstacle.DISK_FULL
         case StoreError() | Exception(__cause__=StoreError()):
             return MemberObstacle.DISK_ERROR
+        case OwnDataError():
+            return MemberObstacle.OWN_DATA
         case Exception(__cause__=UnsupportedRunError()):
             return MemberObstacle.UNSUPPORTED
         case _:

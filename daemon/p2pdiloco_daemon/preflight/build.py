@@ -9,7 +9,6 @@ memory. `inputs.workload` supplies the parts in which RL differs from training o
 """
 
 import json
-import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -23,7 +22,6 @@ from transformers.utils import cached_file
 
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.classes import classes_among
-from p2pdiloco.data.examples import Tokens
 from p2pdiloco.data.images.folders import look_like_images
 from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.losses import Trainable, unlearnt_labels, with_length_advice
@@ -64,6 +62,7 @@ from p2pdiloco_daemon.preflight.run_writing import (
     write_states,
 )
 from p2pdiloco_daemon.preflight.vision_build import build_vision_run
+from p2pdiloco_daemon.reading.preview import Preview
 from p2pdiloco_daemon.system.progress import progress_bar
 
 _MOSTLY_IMAGES = (
@@ -73,7 +72,6 @@ _HAS_PICTURES = (
     'the data has pictures; to learn about them, set task = "pictures" (--task pictures) and '
     "choose a vision-language model, such as HuggingFaceTB/SmolVLM-256M-Instruct"
 )
-_REPEATED_TOKEN = re.compile(r"(<[^<>]+>|\[[A-Z_]+])\1{3,}")
 _TOKENS_SHOWN = 8
 """The most tokens that a warning lists."""
 
@@ -414,8 +412,7 @@ def _data_facts(
     """Returns what the report says about the data that has been written."""
     tokenizer = inputs.tokenizer
     validation = data_set.validation
-    first, *rejected = first_example.sequences(inputs.draft.traits.num_sequences)
-    first_target_index = first.is_target.argmax()
+    preview = Preview.of(first_example, tokenizer, inputs.draft.traits)
     return DataFacts(
         # `answers` counts how often each short answer occurs. Only the classes that follow from
         # those counts are reported.
@@ -426,24 +423,16 @@ def _data_facts(
         num_tokens=written.num_tokens,
         num_targets=written.num_targets,
         num_shards=written.num_shards,
-        sample=_shown(first.tokens, inputs),
-        sample_prompt=_shown(first.tokens[:first_target_index], inputs),
-        sample_targets=tokenizer.decode(first.tokens[first.is_target]),
-        sample_rejected="".join(tokenizer.decode(each.tokens[each.is_target]) for each in rejected),
+        sample=preview.whole,
+        sample_prompt=preview.prompt,
+        sample_targets=preview.targets,
+        sample_rejected=preview.rejected,
         validation_files=replace(validation.report, answers=Answers()) if validation else None,
         num_validation=written.num_validation,
         num_copies=written.num_copies,
         num_rows=written.num_rows,
         num_held_out_rows=written.num_held_out_rows,
     )
-
-
-def _shown(tokens: Tokens, inputs: Inputs) -> str:
-    """Decodes tokens for the report. A picture's repeated slots are shown as `token*count`."""
-    text = str(inputs.tokenizer.decode(tokens))
-    if not inputs.draft.traits.takes_pictures:
-        return text
-    return _REPEATED_TOKEN.sub(lambda match: f"{match[1]}*{match[0].count(match[1])}", text)
 
 
 def _untrained_token_warnings(

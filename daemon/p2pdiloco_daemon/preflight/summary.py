@@ -8,14 +8,8 @@ from p2pdiloco.display import escaped
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.machines import gpus_that_join
 from p2pdiloco_daemon.preflight.report import DataFacts, Report, from_chats
+from p2pdiloco_daemon.reading.preview import Preview
 from p2pdiloco_daemon.status.figures import plural
-
-EXAMPLE_CHARACTERS_MAX = 48
-"""The length shown of the first example. With its label, it fits about a line of 80 columns."""
-
-PROMPT_CHARACTERS_MAX = 140
-"""The length shown of the first prompt. It gets two lines, because the end of a chat template alone
-takes half a line."""
 
 
 def summary_rows(report: Report, draft: RunSpec, *, trains_here: bool = True) -> dict[str, str]:
@@ -80,16 +74,7 @@ def _amount_of_data(report: Report) -> str:
 
 
 def _what_is_read(report: Report) -> str:
-    """Describes the first example's rendered prompt. A long prompt is cut from the start."""
-    if not (report.data and report.data.sample_prompt):
-        return ""
-    prompt = escaped(report.data.sample_prompt)
-    if len(prompt) > PROMPT_CHARACTERS_MAX:
-        prompt = f"...{prompt[-PROMPT_CHARACTERS_MAX:]}"
-    files = report.data.files
-    has_chats = "chat" in files.roles.values()
-    columns = "" if has_chats else _columns(files.columns_with("input"))
-    return f'{columns or "prompts"} such as "{prompt}"'
+    return _preview(report.data).what_is_read(report.data.files) if report.data else ""
 
 
 def _what_is_learnt(report: Report) -> str:
@@ -99,33 +84,11 @@ def _what_is_learnt(report: Report) -> str:
         return f"from the rewards of {shown(report.code.name)}"
     if report.data is None:
         return ""
-    example = _start_of(report.data.sample_targets)
-    if report.data.sample_rejected:
-        rejected = _start_of(report.data.sample_rejected)
-        return f'to prefer answers such as "{example}" to "{rejected}"'
-    return f'{_learnt_part(report.data)} such as "{example}"'
+    return _preview(report.data).what_is_learnt(report.data.files)
 
 
-def _learnt_part(data: DataFacts) -> str:
-    """Names the part of the data on which the loss is computed."""
-    files = data.files
-    if data.sample_targets == data.sample:
-        used = files.columns_with("input", "answer", "text") if len(files.roles) > 1 else []
-        return f"the text of {_columns(used)}" if used else "text"
-    return _columns(files.columns_with("answer", "chosen")) or "answers"
-
-
-def _columns(names: list[str]) -> str:
-    """Returns a phrase such as "column text,", to be followed by an example."""
-    if not names:
-        return ""
-    noun = "column" if len(names) == 1 else "columns"
-    return f"{noun} {', '.join(names)},"
-
-
-def _start_of(text: str) -> str:
-    text = escaped(text)
-    return f"{text[:EXAMPLE_CHARACTERS_MAX]}..." if len(text) > EXAMPLE_CHARACTERS_MAX else text
+def _preview(data: DataFacts) -> Preview:
+    return Preview(data.sample, data.sample_prompt, data.sample_targets, data.sample_rejected)
 
 
 def _classes(report: Report) -> str:

@@ -73,6 +73,8 @@ class TokenizeRequest:
     """The folder of the run's files."""
     paths: tuple[str, ...]
     """The member's data, as absolute paths or patterns."""
+    settings: tuple[str, ...] = ()
+    """How the member wants it read, as `data.KEY=VALUE`."""
 
 
 DOWNLOAD: ChildFunction[DownloadRequest, ByteCount, Refusal | None] = ChildFunction(

@@ -20,12 +20,16 @@ TIMEOUTS = Timeouts(first_progress_s=1800.0, next_progress_s=1800.0)
 progress."""
 
 
+class OwnDataError(UserError):
+    """The member's data is missing or unusable. The owner is told that, but not the message."""
+
+
 def own_paths(files: RunFiles, given: Sequence[str]) -> list[str]:
     """Returns the given paths, or else the remembered ones, or raises UserError. It blocks."""
     paths = list(given) or remembered_paths(files)
     if paths:
         return paths
-    raise UserError(
+    raise OwnDataError(
         "in this run each member trains on its own data, which never leaves its machine; "
         "name yours with --data FILE_OR_FOLDER"
     )
@@ -35,13 +39,14 @@ async def tokenize(
     spec: RunSpec,
     files: RunFiles,
     paths: Sequence[str],
+    settings: tuple[str, ...],
     report: ProvisionReport,
     forkserver: Forkserver | None,
 ) -> None:
     """Brings the shards in `files.data` up to date. Raises UserError if the data is unusable."""
     assert spec.data_format, "a script reads its own data"
     data = files.localized(spec).data
-    request = TokenizeRequest(data, spec.data_format, files.root, tuple(paths))
+    request = TokenizeRequest(data, spec.data_format, files.root, tuple(paths), settings)
     doing = "Tokenizing" if spec.traits.has_sequences else "Reading"
     with report.working(f"{doing} this machine's data") as progress:
 
@@ -53,9 +58,9 @@ async def tokenize(
                 TOKENIZE, request, TIMEOUTS, on_progress=show, forkserver=forkserver
             )
         except UserError as error:
-            raise UserError(f"--data: {error}") from error
+            raise OwnDataError(f"--data: {error}") from error
         except ChildFailed as error:
-            raise UserError(f"--data: {doing.lower()} failed: {error}") from error
+            raise OwnDataError(f"--data: {doing.lower()} failed: {error}") from error
     for line in lines:
         report.add_data_note(line)
     await asyncio.to_thread(remember_paths, files, paths)

@@ -90,7 +90,14 @@ class Provisioner:
         await self._fetch("tokenizer/", "model/")
         if paths:
             with stage(Cause.PREPARING_DATA, "Preparing this machine's data."):
-                await tokenize(spec, self._files, paths, self._report, options.forkserver)
+                await tokenize(
+                    spec,
+                    self._files,
+                    paths,
+                    options.data_settings,
+                    self._report,
+                    options.forkserver,
+                )
         with stage(Cause.FETCHING_BASE, "Fetching the base model."):
             await self._retry(base.fetch)
         if self.shards:

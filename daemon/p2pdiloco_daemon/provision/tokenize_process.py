@@ -3,11 +3,13 @@
 import hashlib
 import json
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 
 from p2pdiloco.data.held_out import ALL_TRAINED
+from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.losses import with_length_advice
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.preparation import Preparation
@@ -25,6 +27,8 @@ from p2pdiloco_daemon.provision.child_calls import (
     TokenizeRequest,
     batched_progress,
 )
+from p2pdiloco_daemon.reading.own_columns import own_data_spec
+from p2pdiloco_daemon.reading.preview import Preview
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.system.processes.call import displayable, serve
 from p2pdiloco_daemon.system.processes.priority import work_in_background
@@ -34,14 +38,18 @@ RECEIPT_FILE = "own-shards.json"
 
 
 def update_shards(
-    data: DataSpec, kind: DataFormat, files: RunFiles, progress: Progress
+    data: DataSpec,
+    kind: DataFormat,
+    files: RunFiles,
+    progress: Progress,
+    settings: Sequence[str] = (),
 ) -> list[str]:
     """Rebuilds the shards if the data has changed, and returns the report's lines for the member.
 
-    `data.paths` must be absolute.
+    `data.paths` must be absolute. `settings` are the member's own, as `data.KEY=VALUE`.
     """
     receipt_path = files.root / RECEIPT_FILE
-    inputs = _fingerprint(data, files.root)
+    inputs = _fingerprint(data, files.root, settings)
     kept = _kept(data, files.root)
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
@@ -50,13 +58,14 @@ def update_shards(
         if is_same and receipt["shards"] == _digests(files.data):
             done = "read" if TRAITS[kind].classifies_images else "tokenized"
             return [*receipt["lines"], f"the files have not changed and were not {done} again"]
+    data, notes = own_data_spec(data, definition_of_format(kind), settings)
     report = DataReport()
     with disk_access(files.data):
         if TRAITS[kind].classifies_images:
-            counts = _write_images(data, files, report, progress)
+            summary = [_write_images(data, files, report, progress)]
         else:
-            counts = _write_tokens(data, kind, files, report, progress)
-        lines = [*report.lines(), counts]
+            summary = _write_tokens(data, kind, files, report, progress)
+        lines = [*report.lines(), *notes, *summary]
         receipt = {"inputs": inputs, "kept": kept, "shards": _digests(files.data), "lines": lines}
     write_whole(receipt_path, json.dumps(receipt).encode(), ())
     return lines
@@ -64,13 +73,16 @@ def update_shards(
 
 def _write_tokens(
     data: DataSpec, kind: DataFormat, files: RunFiles, report: DataReport, progress: Progress
-) -> str:
-    """Tokenizes the data into new shards, and returns a line with the counts."""
+) -> list[str]:
+    """Tokenizes the data into new shards, and returns warnings, a preview and the counts."""
     tokenizer = load_tokenizer(data.tokenizer)
     segments = files.root / "tokenized"
     preparation = Preparation(data, kind, tokenizer, files.root, report, segments)
     _, examples = preparation.examples(progress)
     examples = with_length_advice(examples, report)
+    first = next(examples)
+    judge = Judge(kind, tokenizer)
+    examples = judge.observed(chain([first], examples))
     _make_empty(files.data)
     write_shards = shard_writer_for(definition_of_format(kind), data)
     length = data.sequence_length
@@ -78,7 +90,18 @@ def _write_tokens(
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
     held_out = f", {made.num_held_out:,} held out" if made.num_held_out else f"; {ALL_TRAINED}"
-    return counts + held_out
+    warnings = [f"warning: {each}" for each in judge.warnings(report, data, positions=None)]
+    preview = Preview.of(first, tokenizer, TRAITS[kind])
+    return [*warnings, *_preview_lines(preview, report), counts + held_out]
+
+
+def _preview_lines(preview: Preview, report: DataReport) -> list[str]:
+    rows = {
+        "reads": preview.what_is_read(report),
+        "learns": preview.what_is_learnt(report),
+        "left out": ", ".join(report.columns_with("left out")),
+    }
+    return [f"{label}: {text}" for label, text in rows.items() if text]
 
 
 def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress: Progress) -> str:
@@ -105,9 +128,9 @@ def _make_empty(folder: Path) -> None:
     folder.mkdir(parents=True)
 
 
-def _fingerprint(data: DataSpec, directory: Path) -> str:
-    """Returns a digest that changes whenever a data file is added, removed or modified."""
-    digest = hashlib.sha256()
+def _fingerprint(data: DataSpec, directory: Path, settings: Sequence[str]) -> str:
+    """Returns a digest that changes whenever a file or a setting is added, removed or modified."""
+    digest = hashlib.sha256("".join(map(ascii, settings)).encode())
     for path in find_files(data.paths, directory, DataReport()):
         with disk_access(path):
             stat = path.stat()
@@ -133,11 +156,13 @@ def _digests(folder: Path) -> dict[str, str]:
 
 
 def _work(request: TokenizeRequest, report: Callable[[ByteCount], None]) -> list[str]:
-    # The paths in the spec refer to the owner's machine.
+    # Any paths in the spec refer to the owner's machine.
     local = {"paths": request.paths, "chat_template": None}
     data = request.data.model_copy(update=local)
     with batched_progress(report) as progress:
-        lines = update_shards(data, request.data_format, RunFiles(request.root), progress)
+        lines = update_shards(
+            data, request.data_format, RunFiles(request.root), progress, request.settings
+        )
     return [displayable(line) for line in lines]
 
 

@@ -95,6 +95,7 @@ class MemberObstacle(Enum):
         "its user has not yet agreed to run your code",
         "The question is in their terminal.",
     )
+    OWN_DATA = "own_data", "its own data is missing or cannot be read"
     LEARNER_DEAD = "learner_dead", "its learner has crashed"
     LEARNER_STUCK = "learner_stuck", "its learner takes no steps"
     ROLLOUTS_DEAD = "rollouts_dead", "its rollout worker has crashed"

@@ -58,4 +58,4 @@ def test_a_members_own_chats_are_split(tmp_path: Path) -> None:
     local = {"paths": (str(tmp_path / "chats.jsonl"),), "tokenizer": "base"}
     data = run.data.model_copy(update=local)
     lines = update_shards(data, "chat", RunFiles(tmp_path / "node"), lambda _done, _total: None)
-    assert lines[-2].endswith("60 of 60 answers are whole")
+    assert any(line.endswith("60 of 60 answers are whole") for line in lines)

@@ -53,8 +53,12 @@ def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) 
     """Adds a flag for each limit. With `takes_words`, `--upload 5 Mbit/s` needs no quotes."""
     group = _add_flags(parser, NAMES, "+" if takes_words else None)
     # Released abbreviations of --threads and --help, ambiguous with --traffic and --hours.
-    group.add_argument("--t", dest="threads", **_CHECKED, help=argparse.SUPPRESS)
+    add_limit_abbreviation(group, "--t", "threads")
     group.add_argument("--h", action="help", help=argparse.SUPPRESS)
+
+
+def add_limit_abbreviation(parser: argparse._ActionsContainer, flag: str, name: str) -> None:
+    parser.add_argument(flag, dest=name, **_CHECKED, help=argparse.SUPPRESS)
 
 
 def add_bootstrap_limit_flags(parser: argparse.ArgumentParser) -> None:

@@ -1,0 +1,86 @@
+"""Says what the model reads and learns, with the columns and the text of the first example."""
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Self
+
+from p2pdiloco.data.records import DataReport, Example
+from p2pdiloco.display import escaped
+from p2pdiloco.spec.task import TaskTraits
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+EXAMPLE_CHARACTERS_MAX = 48
+"""The length shown of the first example. With its label, it fits about a line of 80 columns."""
+
+PROMPT_CHARACTERS_MAX = 140
+"""The length shown of the first prompt. It gets two lines, because the end of a chat template alone
+takes half a line."""
+
+_REPEATED_TOKEN = re.compile(r"(<[^<>]+>|\[[A-Z_]+])\1{3,}")
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """An example as text. `rejected` is the worse answer of a preference pair."""
+
+    whole: str
+    prompt: str
+    targets: str
+    rejected: str
+
+    @classmethod
+    def of(cls, example: Example, tokenizer: "PreTrainedTokenizerBase", traits: TaskTraits) -> Self:
+        first, *others = example.sequences(traits.num_sequences)
+        whole = str(tokenizer.decode(first.tokens))
+        prompt = str(tokenizer.decode(first.tokens[: first.is_target.argmax()]))
+        if traits.takes_pictures:
+            whole = _with_counted_slots(whole)
+            prompt = _with_counted_slots(prompt)
+        targets, *rejected = (
+            str(tokenizer.decode(each.tokens[each.is_target])) for each in (first, *others)
+        )
+        return cls(whole, prompt, targets, "".join(rejected))
+
+    def what_is_read(self, files: DataReport) -> str:
+        """Describes the rendered prompt, if there is one. A long one is cut from the start."""
+        if not self.prompt:
+            return ""
+        prompt = escaped(self.prompt)
+        if len(prompt) > PROMPT_CHARACTERS_MAX:
+            prompt = f"...{prompt[-PROMPT_CHARACTERS_MAX:]}"
+        has_chats = "chat" in files.roles.values()
+        columns = "" if has_chats else _columns(files.columns_with("input"))
+        return f'{columns or "prompts"} such as "{prompt}"'
+
+    def what_is_learnt(self, files: DataReport) -> str:
+        example = _start_of(self.targets)
+        if self.rejected:
+            return f'to prefer answers such as "{example}" to "{_start_of(self.rejected)}"'
+        return f'{self._learnt_part(files)} such as "{example}"'
+
+    def _learnt_part(self, files: DataReport) -> str:
+        """Names the part of the data on which the loss is computed."""
+        if self.targets == self.whole:
+            used = files.columns_with("input", "answer", "text") if len(files.roles) > 1 else []
+            return f"the text of {_columns(used)}" if used else "text"
+        return _columns(files.columns_with("answer", "chosen")) or "answers"
+
+
+def _with_counted_slots(text: str) -> str:
+    """Shows a picture's repeated slots as `token*count`."""
+    return _REPEATED_TOKEN.sub(lambda match: f"{match[1]}*{match[0].count(match[1])}", text)
+
+
+def _columns(names: list[str]) -> str:
+    """Returns a phrase such as "column text,", to be followed by an example."""
+    if not names:
+        return ""
+    noun = "column" if len(names) == 1 else "columns"
+    return f"{noun} {', '.join(names)},"
+
+
+def _start_of(text: str) -> str:
+    text = escaped(text)
+    return f"{text[:EXAMPLE_CHARACTERS_MAX]}..." if len(text) > EXAMPLE_CHARACTERS_MAX else text
