@@ -21,16 +21,14 @@ import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 
 from p2pdiloco.data.cells import abridged, column_name
 from p2pdiloco.data.chat.conversations import CONTEXTS
 from p2pdiloco.data.pair_rows import CHOSEN, REJECTED, is_a_note, share_a_prompt
+from p2pdiloco.data.survey import DataSurvey, TableSample
 from p2pdiloco.data.table import COMPARED_ROWS_MAX, Column, Table
-from p2pdiloco.data.table_sample import TableSample, sample_named, sample_table
 from p2pdiloco.data.unused import names_an_input
 from p2pdiloco.display import escaped
-from p2pdiloco.spec import DataSpec
 
 Keys = dict[str, str | list[str] | bool]
 """Keys of the spec's [data] table with their values: the keys that name columns, and `header`."""
@@ -80,7 +78,7 @@ class ColumnChoice:
 
 
 def choose_columns(
-    data: DataSpec, base: Path, named: Keys, *, wants_pairs: bool, may_lack_header: bool
+    survey: DataSurvey, named: Keys, *, wants_pairs: bool, may_lack_header: bool
 ) -> ColumnChoice:
     """Completes the keys that the owner has `named`, from a sample of the data.
 
@@ -89,21 +87,19 @@ def choose_columns(
     """
     names = names_in(named)
     may_be_positions = all(name.isdecimal() for name in names)
-    sample = sample_table(data, base) if may_be_positions else None
+    sample = survey.table() if may_be_positions else None
     if sample and may_lack_header and sample.has_header_line and Table(sample.rows).lacks_header:
-        by_position = data.model_copy(update={"header": False})
-        choice = choose_columns(
-            by_position, base, named, wants_pairs=wants_pairs, may_lack_header=False
-        )
+        by_position = survey.without_header()
+        choice = choose_columns(by_position, named, wants_pairs=wants_pairs, may_lack_header=False)
         if choice.is_found:
             # That the header is missing stays a guess, unless the owner has named positions.
             is_clear = choice.is_clear and bool(names)
             return replace(choice, keys={"header": False, **choice.keys}, is_clear=is_clear)
     if names or sample is None:
-        sample = sample_named(data, base, names)
+        sample = survey.with_columns(names)
     # No row has the named columns. That is the owner's mistake only if there is a table at all.
     if names and not sample.rows:
-        examples = Table(sample_table(data, base).rows).examples
+        examples = Table(survey.table().rows).examples
         refusal = sample.error if examples else ""
         return ColumnChoice(named, examples=examples, is_found=not examples, refusal=refusal)
     table = Table(sample.rows)

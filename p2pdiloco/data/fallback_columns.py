@@ -13,13 +13,14 @@ from pathlib import Path
 
 from p2pdiloco.data.chat.conversations import Cells
 from p2pdiloco.data.columns import DOCUMENT_CHARACTERS, Keys, exchange, names_in
+from p2pdiloco.data.file_sample import CHARACTERS_MAX
 from p2pdiloco.data.formats.csv_layout import UNNAMED
 from p2pdiloco.data.pair_rows import NO_PROMPT
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport, Record
 from p2pdiloco.data.rows import BAD_ROWS_MAX
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.data.table import Column, Table
-from p2pdiloco.data.table_sample import CHARACTERS_MAX, sample_table
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -31,7 +32,7 @@ _DESCRIPTIVE = re.compile(
 )
 
 
-def fallback_columns(data: DataSpec, base: Path, named: Keys, *, wants_pairs: bool) -> Keys | None:
+def fallback_columns(survey: DataSurvey, named: Keys, *, wants_pairs: bool) -> Keys | None:
     """Returns the keys of [data] to fall back on, including those that the owner has `named`.
 
     Returns None if the rules give no choice, or if their choice is surely wrong: the reader refuses
@@ -39,11 +40,11 @@ def fallback_columns(data: DataSpec, base: Path, named: Keys, *, wants_pairs: bo
     """
     if named.keys() & {"chosen_column", "rejected_column"}:
         return None
-    keys = {} if wants_pairs and not named else _by_rule(data, base, named)
+    keys = {} if wants_pairs and not named else _by_rule(survey, named)
     if keys is None:
         return None
     try:
-        records = list(_first_records(with_keys(data, keys), base))
+        records = list(_first_records(with_keys(survey.data, keys), survey.base))
     except UserError:
         return None
     return None if wants_pairs and not _are_pairs(records) else keys
@@ -83,8 +84,8 @@ def _are_pairs(records: Sequence[Record]) -> bool:
     return num_whole >= max(1, num_without_prompt)
 
 
-def _by_rule(data: DataSpec, base: Path, named: Keys) -> Keys | None:
-    sample = sample_table(data, base, needs_simple_header=True)
+def _by_rule(survey: DataSurvey, named: Keys) -> Keys | None:
+    sample = survey.first_rows()
     columns = [] if sample.usual_shape else _regular_columns(sample.rows)
     names = set(names_in(named))
     if columns and not names <= {each.name for each in columns}:

@@ -8,14 +8,13 @@ import re
 import shlex
 from collections.abc import Callable, Iterator
 from itertools import accumulate, chain
-from pathlib import Path
 
 from p2pdiloco.data.columns import as_flags, choose_columns, names_in
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, Example, Tally
 from p2pdiloco.data.rows import CLASS_NAME, EMPTY_TEXT
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import DataSpec
 
 NOTABLE_SHARE = 0.1
 """The share of rows or text from which a problem gets a warning. Smaller losses are only listed in
@@ -114,12 +113,13 @@ def with_length_advice(
     return chain([first], examples)
 
 
-def unlearnt_labels(data: DataSpec, base: Path) -> Iterator[str]:
+def unlearnt_labels(survey: DataSurvey) -> Iterator[str]:
     """Yields warnings if a spec names no columns, although `new` would choose some or ask."""
+    data = survey.data
     is_named = data.prompt_column or data.messages_column or data.chosen_column
     if is_named or "text_column" in data.model_fields_set or not data.paths:
         return
-    choice = choose_columns(data, base, {}, wants_pairs=False, may_lack_header=True)
+    choice = choose_columns(survey, {}, wants_pairs=False, may_lack_header=True)
     has_text_column = "text" in choice.examples
     for name, example in choice.examples.items():
         if has_text_column and not example and CLASS_NAME.fullmatch(name):

@@ -100,7 +100,7 @@ def _advice_on_pictures(inputs: Inputs) -> str | None:
     draft = inputs.draft
     if draft.task or not draft.data.paths:
         return None
-    choice = find_pictures(draft.data, inputs.base)
+    choice = find_pictures(inputs.survey)
     if choice and choice.is_clear:
         return _HAS_PICTURES
     return _MOSTLY_IMAGES if look_like_images(draft.data.paths, inputs.base) else None
@@ -400,7 +400,7 @@ def _warn_about_data(
     draft = inputs.draft
     positions = inputs.positions(model.config)
     if not draft.traits.takes_pictures:
-        inputs.warnings += unlearnt_labels(draft.data, inputs.base)
+        inputs.warnings += unlearnt_labels(inputs.survey)
     inputs.warnings += judge.warnings(inputs.report, draft.data, positions, trainable)
     if not trains_head(model):
         inputs.warnings += _untrained_token_warnings(inputs, model, judge.key_tokens())

@@ -12,6 +12,7 @@ from p2pdiloco.data.pictures.processor import PictureProcessor
 from p2pdiloco.data.pictures.template import with_picture_template
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.data.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.lessons import recorded_system_message
@@ -130,6 +131,11 @@ class Inputs:
         return Preparation(
             draft.data, wanted, self.tokenizer, self.base, self.report, self._segments
         )
+
+    @cached_property
+    def survey(self) -> DataSurvey:
+        """Samples of the data, for advice on what else the draft could learn of it."""
+        return DataSurvey(self.draft.data, self.base)
 
     def positions(self, config: PretrainedConfig) -> int | None:
         """Returns the checkpoint's longest input. A new model is made to suit any length."""

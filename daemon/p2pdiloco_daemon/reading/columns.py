@@ -18,6 +18,7 @@ from p2pdiloco.data.columns import (
     names_under,
 )
 from p2pdiloco.data.fallback_columns import fallback_columns, read_error, with_keys
+from p2pdiloco.data.survey import DataSurvey, SampleCache
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
@@ -61,7 +62,13 @@ _CHOICE = ChildFunction("p2pdiloco_daemon.reading.columns", _Request, NoneType, 
 
 
 def settled_columns(
-    data: DataSpec, base: Path, named: Keys, *, wants_pairs: bool, must_settle: bool
+    data: DataSpec,
+    base: Path,
+    named: Keys,
+    *,
+    wants_pairs: bool,
+    must_settle: bool,
+    cache: SampleCache | None = None,
 ) -> tuple[Keys, list[str]]:
     """Returns the keys of [data] that select the columns, and notes for the owner.
 
@@ -80,7 +87,7 @@ def settled_columns(
         wants_pairs=wants_pairs,
         may_lack_header="header" not in data.model_fields_set,
     )
-    found = _inspect(request)
+    found = _inspect(request, cache)
     choice = found.choice
     may_ask = must_settle or bool(named)
     can_be_confirmed = choice.is_found and not choice.refusal
@@ -120,26 +127,32 @@ def _distinct_names(named: Keys) -> list[str]:
     return names
 
 
-def _inspect(request: _Request) -> _Found:
+def _inspect(request: _Request, cache: SampleCache | None = None) -> _Found:
     """Inspects the data, and returns the columns that it suggests.
 
     A dataset on the hub is read in a child process, unless `datasets` is imported already. The
     child has a deadline, and keeps the heavy imports out of this process.
     """
     if not request.data.dataset or "datasets" in sys.modules:
-        return _choose(request)
+        return _choose(request, cache)
     with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
         return asyncio.run(call_in_child(_CHOICE, request, Timeouts(total_s=SURVEY_S)))
     return _Found(choice=ColumnChoice(request.named))
 
 
-def _choose(request: _Request) -> _Found:
+def _choose(request: _Request, cache: SampleCache | None = None) -> _Found:
     data = request.data
     base = request.base
-    choice = choose_columns(**dict(request))
+    survey = DataSurvey(data, base, cache)
+    choice = choose_columns(
+        survey,
+        request.named,
+        wants_pairs=request.wants_pairs,
+        may_lack_header=request.may_lack_header,
+    )
     if _is_certain(choice, request):
         return _Found(choice=choice)
-    fallback = fallback_columns(data, base, request.named, wants_pairs=request.wants_pairs)
+    fallback = fallback_columns(survey, request.named, wants_pairs=request.wants_pairs)
     if fallback is None:
         return _Found(choice=choice)
     is_readable = not fallback or read_error(data, base) is None

@@ -58,13 +58,13 @@ def _batches(
     """Yields the stand-ins for unread columns, the converter of values, and each small batch."""
     from pyarrow import ipc, parquet
 
-    num_rows = PICTURE_BATCH_ROWS if shapes.takes_pictures else BATCH_ROWS
     magic = file.read(4)
     file.seek(0)
     if magic == b"PAR1":
         table = parquet.ParquetFile(file, buffer_size=CHUNK_BYTES, pre_buffer=False)
         wanted, unread = _columns(table.schema_arrow, shapes)
         values = RowValues(table.schema_arrow, keeps_pictures=shapes.takes_pictures)
+        num_rows = _batch_rows(table.schema_arrow, shapes)
         for group in range(table.num_row_groups):
             size.declare(table.metadata.row_group(group).total_byte_size)
             for batch in table.iter_batches(num_rows, [group], wanted, use_threads=False):
@@ -79,10 +79,16 @@ def _batches(
         batches = reader
     wanted, unread = _columns(reader.schema, shapes)
     values = RowValues(reader.schema, keeps_pictures=shapes.takes_pictures)
+    num_rows = _batch_rows(reader.schema, shapes)
     for batch in batches:
         size.add(batch.get_total_buffer_size())
         for start in range(0, len(batch), num_rows):
             yield unread, values, batch.select(wanted).slice(start, num_rows)
+
+
+def _batch_rows(schema: Any, shapes: Shapes) -> int:
+    has_bytes = any("binary" in str(kind) for kind in schema.types)
+    return PICTURE_BATCH_ROWS if shapes.takes_pictures and has_bytes else BATCH_ROWS
 
 
 def _columns(schema: Any, shapes: Shapes) -> tuple[list[str], dict[str, str | None]]:

@@ -26,5 +26,5 @@ Those four need neither torch nor transformers. The others do:
     `with_picture_template` gives a tokenizer its processor's chat template.
 
 Inside the package, `rows.py` converts a row. It finds the places of the pictures with
-`placement.py`, and their files or bytes with `references.py`. `sample.py` reads for the detection.
+`placement.py`, and their files or bytes with `references.py`. `sample.py` serves the detection.
 """

@@ -1,4 +1,4 @@
-"""Tells from the first rows whether data has pictures, and guesses the columns of a table.
+"""Tells from a sample whether data has pictures, and guesses the columns of a table.
 
 The guess is written into a new spec. Reading never guesses, so that a spec keeps its meaning.
 """
@@ -6,7 +6,6 @@ The guess is written into a new spec. Reading never guesses, so that a spec keep
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 
 from p2pdiloco.data.chat.conversations import CONTEXTS
 from p2pdiloco.data.columns import Keys, names_in, names_under
@@ -14,8 +13,9 @@ from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.pair_rows import CHOSEN
 from p2pdiloco.data.pictures.reader import DEFAULT_QUESTION
 from p2pdiloco.data.pictures.rows import PICTURE_COLUMNS
-from p2pdiloco.data.pictures.sample import PictureSample, sample_files
+from p2pdiloco.data.pictures.sample import PictureSample, picture_sample
 from p2pdiloco.data.rows import CLASS_NAME, Shapes
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.data.table import Column, Table
 from p2pdiloco.spec import DataSpec
 
@@ -41,8 +41,8 @@ class PictureChoice:
     """A value of each column."""
 
 
-def find_pictures(data: DataSpec, base: Path, named: Keys | None = None) -> PictureChoice | None:
-    """Returns how to read the data, or None if its first rows have no pictures.
+def find_pictures(survey: DataSurvey, named: Keys | None = None) -> PictureChoice | None:
+    """Returns how to read the data, or None if its sample has no pictures.
 
     `named` holds the keys of [data] with which the owner has named columns. No picture is opened. A
     folder of nothing but pictures, and data that cannot be read, give None.
@@ -51,11 +51,11 @@ def find_pictures(data: DataSpec, base: Path, named: Keys | None = None) -> Pict
     if "text_column" in named:  # The owner wants plain text to be learnt.
         return None
     if named.get("header") is False:
-        data = data.model_copy(update={"header": False})
-    for sample in sample_files(data, base):
-        if data.header and any(map(is_named_like_image, sample.picture_columns)):
+        survey = survey.without_header()
+    for sample in map(picture_sample, survey.of_whole_split().main_files()):
+        if survey.data.header and any(map(is_named_like_image, sample.picture_columns)):
             # The first line of the table names a picture, so it is a row like the others.
-            return find_pictures(data, base, {"header": False, **named})
+            return find_pictures(survey, {"header": False, **named})
         columns = names_under("image_column", named) or sample.picture_columns
         if sample.has_parts or any(name in sample.table.examples for name in columns):
             return replace(_choice(sample, columns, named), examples=sample.table.examples)

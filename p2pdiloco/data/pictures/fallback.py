@@ -11,6 +11,7 @@ from p2pdiloco.data.images.folders import look_like_images
 from p2pdiloco.data.pictures.detection import PictureChoice
 from p2pdiloco.data.pictures.reader import read_picture_chats
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
 
@@ -22,11 +23,12 @@ _SIDE_MAX = 64
 """The pictures are thrown away, so they are scaled to a size that is quick to encode."""
 
 
-def is_usable_as_text(data: DataSpec, base: Path, named: Keys, choice: PictureChoice) -> bool:
+def is_usable_as_text(survey: DataSurvey, named: Keys, choice: PictureChoice) -> bool:
     """Returns whether there is something to learn without the pictures and their file names."""
-    if "image_column" in named or "header" in choice.keys or look_like_images(data.paths, base):
+    is_mostly_pictures = look_like_images(survey.data.paths, survey.base)
+    if "image_column" in named or "header" in choice.keys or is_mostly_pictures:
         return False
-    keys = fallback_columns(data, base, named, wants_pairs=False)
+    keys = fallback_columns(survey, named, wants_pairs=False)
     if keys is None:
         return False
     guessed = set(names_in(keys)) - set(names_in(named))

@@ -20,6 +20,7 @@ from pyarrow import parquet
 from p2pdiloco.data.losses import unlearnt_labels
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
@@ -263,7 +264,7 @@ def test_long_texts_do_not_lose_their_labels(name: str) -> None:
 
 def test_a_corpus_that_could_have_labels_gets_a_warning() -> None:
     taught(FINEWEB)
-    [warning] = unlearnt_labels(read_spec_file(Path("t.toml")).data, Path())
+    [warning] = unlearnt_labels(DataSurvey(read_spec_file(Path("t.toml")).data, Path()))
     assert "--completion-column int_score" in warning
 
 
@@ -640,5 +641,5 @@ def test_a_wrong_option_for_a_table_is_named(options: str, cause: str) -> None:
 def test_labels_in_formulas_without_results_get_a_warning() -> None:
     write_book(Path("t.xlsx"), a=grid({"text": TEXTS, "label": ["=A1"] * 40}))
     assert taught(None, name="t.xlsx") == TEXTS
-    [warning] = unlearnt_labels(read_spec_file(Path("t.toml")).data, Path())
+    [warning] = unlearnt_labels(DataSurvey(read_spec_file(Path("t.toml")).data, Path()))
     assert "column label" in warning and "formulas" in warning

@@ -29,7 +29,7 @@ from p2pdiloco.data.paths import find_files, locate
 from p2pdiloco.data.reader import PIECE_CHARACTERS_MAX, read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document
 from p2pdiloco.data.rows import Shapes
-from p2pdiloco.data.table_sample import sample_table
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -487,7 +487,7 @@ def test_a_wrapper_with_unknown_key_and_columns_is_a_table_at_any_size(
     monkeypatch.setattr(json_rows, "ROW_CHARACTERS_MAX", 10_000)
     rows = [{"frage": f"Wer ist {number}?", "antwort": "Anna"} for number in range(num_rows)]
     name = write(json.dumps({"version": 1, "beispiele": rows}), "a.json")
-    sample = sample_table(DataSpec(source="files", paths=(name,)), Path.cwd())
+    sample = DataSurvey(DataSpec(source="files", paths=(name,)), Path.cwd()).table()
     assert (sample.rows, sample.error) == (rows, "")
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from rich.filesize import decimal
 from safetensors import SafetensorError
 
+from p2pdiloco.data.survey import SampleCache
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models import earlier
 from p2pdiloco.spec import AdapterSpec, RunSpec
@@ -53,7 +54,7 @@ class Start:
         return draft.model_copy(update={"adapter": self.adapter or draft.adapter, "data": data})
 
 
-def find_start(options: DraftOptions, base: Path) -> Start:
+def find_start(options: DraftOptions, base: Path, cache: SampleCache) -> Start:
     """Resolves `--model` for a spec file in the folder `base`.
 
     This may write a merged model into `base`. Raises UserError for an adapter that cannot be used.
@@ -73,7 +74,7 @@ def find_start(options: DraftOptions, base: Path) -> Start:
         elsewhere = checkpoint_of(tokenizer, base) if tokenizer and tokenizer != model else None
         return Start(replace(options, model=model), notes, tokenizer=elsewhere)
     traits = task_traits(options.task)
-    has_classes = suggests_vision(options.data, None, None) and not has_pictures(options)
+    has_classes = suggests_vision(options.data, None, None) and not has_pictures(options, cache)
     if traits.classifies_images or has_classes:
         raise UserError(f"--model {model} is an adapter; for images, name the merged classifier")
     folder = earlier.adapter_folder(checkpoint_of(model, None))

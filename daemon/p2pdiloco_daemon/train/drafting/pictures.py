@@ -16,6 +16,7 @@ from p2pdiloco.data.columns import ColumnChoice, Keys, as_flags, names_in
 from p2pdiloco.data.fallback_columns import read_error
 from p2pdiloco.data.pictures.detection import PictureChoice, find_pictures
 from p2pdiloco.data.pictures.fallback import is_usable_as_text, why_unreadable
+from p2pdiloco.data.survey import DataSurvey, SampleCache
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
@@ -57,7 +58,9 @@ class _Found(BaseModel):
 _FIND = ChildFunction("p2pdiloco_daemon.train.drafting.pictures", _Request, NoneType, _Found)
 
 
-def with_picture_task(options: DraftOptions, file: Path) -> tuple[DraftOptions, list[str]]:
+def with_picture_task(
+    options: DraftOptions, file: Path, cache: SampleCache
+) -> tuple[DraftOptions, list[str]]:
     """Sets the task to pictures if none is given, and both the model and the data have pictures.
 
     If such a run would be refused, and the text can be learnt alone, the task stays open and a
@@ -67,11 +70,11 @@ def with_picture_task(options: DraftOptions, file: Path) -> tuple[DraftOptions, 
         return options, []
     data = data_of(options.data, None, is_own=options.own_data)
     # Local data is quicker to inspect than the model, and a dataset is slower.
-    may_suit = not os.path.lexists(file) if data.dataset else has_pictures(options)
+    may_suit = not os.path.lexists(file) if data.dataset else has_pictures(options, cache)
     if not (may_suit and _takes_pictures(options.model)):
         return options, []
     is_wanted = bool(options.settings.keys() & _PICTURE_SETTINGS) or _is_picture_run(file)
-    found = _inspect(data, options, tries_reading=not is_wanted)
+    found = _inspect(data, options, cache, tries_reading=not is_wanted)
     if found.choice is None:
         return options, []
     obstacle = found.is_usable_as_text and (
@@ -86,7 +89,7 @@ def with_picture_task(options: DraftOptions, file: Path) -> tuple[DraftOptions, 
     return replace(options, task="pictures"), []
 
 
-def refuse_text_model(options: DraftOptions) -> None:
+def refuse_text_model(options: DraftOptions, cache: SampleCache) -> None:
     """Raises UserError if the model reads only text, and the data is useless without its pictures.
 
     If the data has pictures but is also usable as text, `check` only warns.
@@ -94,7 +97,7 @@ def refuse_text_model(options: DraftOptions) -> None:
     if options.task or options.columns or not (options.model and options.data):
         return
     data = data_of(options.data, None, is_own=options.own_data)
-    choice = _inspect(data, options).choice if data.paths else None
+    choice = _inspect(data, options, cache).choice if data.paths else None
     if choice is None or not choice.is_clear:
         return
     if not _has_architecture(config_of(options.model), _TEXT_MODELS):
@@ -103,7 +106,7 @@ def refuse_text_model(options: DraftOptions) -> None:
         has_no_use = choice.keys.get("completion_column") != data.text_column
     else:
         has_no_use = not choice.keys and read_error(data, Path()) is not None
-    if has_no_use and not is_usable_as_text(data, Path(), {}, choice):
+    if has_no_use and not is_usable_as_text(DataSurvey(data, Path(), cache), {}, choice):
         raise UserError(
             f"the data has pictures, but {options.model} reads only text; name a vision-language "
             "model, such as --model HuggingFaceTB/SmolVLM-256M-Instruct, or learn only text with "
@@ -111,19 +114,21 @@ def refuse_text_model(options: DraftOptions) -> None:
         )
 
 
-def has_pictures(options: DraftOptions) -> bool:
+def has_pictures(options: DraftOptions, cache: SampleCache) -> bool:
     """Returns whether the data is on this machine and has pictures."""
     data = data_of(options.data, None, is_own=options.own_data)
-    return bool(data.paths) and _inspect(data, options).choice is not None
+    return bool(data.paths) and _inspect(data, options, cache).choice is not None
 
 
-def picture_columns(options: DraftOptions) -> tuple[dict[str, object], list[str]]:
+def picture_columns(
+    options: DraftOptions, cache: SampleCache
+) -> tuple[dict[str, object], list[str]]:
     """Returns the settings with which the task pictures reads the data, and notes for the owner.
 
     Raises UserError if it is not clear which columns to learn from.
     """
     data = data_of(options.data, None, is_own=options.own_data)
-    choice = _inspect(data, options).choice if options.data else None
+    choice = _inspect(data, options, cache).choice if options.data else None
     if choice is None:  # `check` says what is wrong with the data, if anything is.
         return dict(options.columns), []
     if not choice.is_clear:
@@ -178,7 +183,9 @@ def _has_architecture(config: Mapping[str, object], endings: tuple[str, ...]) ->
     return False
 
 
-def _inspect(data: DataSpec, options: DraftOptions, *, tries_reading: bool = False) -> _Found:
+def _inspect(
+    data: DataSpec, options: DraftOptions, cache: SampleCache, *, tries_reading: bool = False
+) -> _Found:
     """Finds the columns to use with the data's pictures. There is no choice without pictures.
 
     A dataset on the hub is read in a child process, unless `datasets` is imported already. The
@@ -188,16 +195,17 @@ def _inspect(data: DataSpec, options: DraftOptions, *, tries_reading: bool = Fal
     named = {k.removeprefix("data."): options.settings[k] for k in given if k in options.settings}
     request = _Request(data=data, named=named, tries_reading=tries_reading)
     if not data.dataset or "datasets" in sys.modules:
-        return _find(request)
+        return _find(request, cache)
     with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
         return asyncio.run(call_in_child(_FIND, request, Timeouts(total_s=SURVEY_S)))
     return _Found()
 
 
-def _find(request: _Request) -> _Found:
+def _find(request: _Request, cache: SampleCache) -> _Found:
     data = request.data
-    choice = find_pictures(data, Path(), request.named)
-    if choice and request.tries_reading and is_usable_as_text(data, Path(), request.named, choice):
+    survey = DataSurvey(data, Path(), cache)
+    choice = find_pictures(survey, request.named)
+    if choice and request.tries_reading and is_usable_as_text(survey, request.named, choice):
         error = why_unreadable(data, Path(), choice) if choice.is_clear else None
         return _Found(choice=choice, is_usable_as_text=True, picture_error=error)
     return _Found(choice=choice)
@@ -224,4 +232,4 @@ def _as_flags(keys: Keys) -> str:
 
 
 if __name__ == "__main__":
-    serve(_FIND, lambda request, _: _find(request))
+    serve(_FIND, lambda request, _: _find(request, {}))

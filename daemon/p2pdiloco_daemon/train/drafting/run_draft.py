@@ -17,6 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pdiloco.data.columns import Keys
+from p2pdiloco.data.survey import SampleCache
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, for_task, new_model
@@ -75,12 +76,13 @@ def draft_run(
             "unknown; use --end-tokens"
         )
     options = _with_implied(options)
-    draft, notes = _described(options, file)
+    cache = SampleCache()
+    draft, notes = _described(options, file, cache)
     has_end = bool(draft.end.tokens or draft.end.epochs)
     # Fitting may set the epochs. Those are used only below, for a default end.
     end = draft.end
     if not os.path.lexists(file):
-        draft, column_notes = _with_columns(draft, file.parent, options, must_settle_columns)
+        draft, column_notes = _with_columns(draft, file.parent, options, cache, must_settle_columns)
         draft, fit_notes = fitted(draft, file.parent, options.settings, get_forkserver)
         notes += column_notes + fit_notes
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
@@ -113,19 +115,19 @@ def _with_implied(options: DraftOptions) -> DraftOptions:
     return options
 
 
-def _described(options: DraftOptions, file: Path) -> tuple[RunSpec, list[str]]:
+def _described(options: DraftOptions, file: Path, cache: SampleCache) -> tuple[RunSpec, list[str]]:
     """Returns the draft and its notes, before columns are chosen and the data is sampled.
 
     If `--model` is the output of an earlier training, this may write a merged model beside `file`.
     """
-    start = find_start(options, file.parent)
+    start = find_start(options, file.parent, cache)
     notes = list(start.notes)
     if options.is_rl:
         draft = _rl_draft(start.options, file)
     else:
         if not os.path.lexists(file):
-            refuse_text_model(start.options)
-        with_task, task_notes = with_picture_task(start.options, file)
+            refuse_text_model(start.options, cache)
+        with_task, task_notes = with_picture_task(start.options, file, cache)
         notes += task_notes
         draft = _data_draft(with_task, file)
     draft = start.applied_to(draft)
@@ -149,11 +151,11 @@ def _default_end_note(epochs: float) -> str:
 
 
 def _with_columns(
-    draft: RunSpec, base: Path, options: DraftOptions, must_settle: bool
+    draft: RunSpec, base: Path, options: DraftOptions, cache: SampleCache, must_settle: bool
 ) -> tuple[RunSpec, list[str]]:
     """Returns the draft with the data's columns chosen, and notes on that choice."""
     if draft.traits.takes_pictures:
-        settings, picture_notes = picture_columns(options)
+        settings, picture_notes = picture_columns(options, cache)
         return with_settings(draft, settings), picture_notes
     keys: Keys = {key.removeprefix("data."): value for key, value in options.columns.items()}
     notes: list[str] = []
@@ -168,7 +170,7 @@ def _with_columns(
             base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to it.
         wants_pairs = draft.task_definition.rows == "pairs"
         keys, notes = settled_columns(
-            draft.data, base, keys, wants_pairs=wants_pairs, must_settle=must_settle
+            draft.data, base, keys, wants_pairs=wants_pairs, must_settle=must_settle, cache=cache
         )
     chosen: dict[str, object] = {f"data.{key}": value for key, value in keys.items()}
     if "prompt_column" in keys:

@@ -21,6 +21,7 @@ from p2pdiloco.data.pictures.detection import LABEL_QUESTION, find_pictures
 from p2pdiloco.data.pictures.reader import DEFAULT_QUESTION, read_picture_chats
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -88,7 +89,7 @@ class Read:
 
 
 def as_detected(path: str) -> Read:
-    choice = find_pictures(spec(path), Path())
+    choice = find_pictures(DataSurvey(spec(path), Path()))
     assert choice is not None
     assert choice.is_clear
     return Read(path, choice.question, **choice.keys)
@@ -278,7 +279,7 @@ def test_the_pictures_in_a_data_folder_are_not_reported_as_unused_files() -> Non
 
 
 def test_a_folder_of_nothing_but_pictures_is_left_to_the_task_vision() -> None:
-    assert find_pictures(spec("data"), Path()) is None
+    assert find_pictures(DataSurvey(spec("data"), Path())) is None
     with pytest.raises(UserError, match='task = "vision"'):
         Read("data")
 
@@ -378,7 +379,9 @@ def test_the_picture_column_cannot_be_a_column_of_text_too() -> None:
 def test_the_columns_of_a_table_are_guessed(
     header: str, row: str, named: dict[str, Any], expected: tuple[str | None, ...], is_clear: bool
 ) -> None:
-    choice = find_pictures(spec(write("table.csv", f"{header}\n{row}\n")), Path(), named)
+    choice = find_pictures(
+        DataSurvey(spec(write("table.csv", f"{header}\n{row}\n")), Path()), named
+    )
     assert choice is not None
     keys = ("image_column", "prompt_column", "completion_column")
     assert tuple(choice.keys.get(key) for key in keys) == expected
@@ -400,4 +403,4 @@ def test_the_columns_of_a_table_are_guessed(
 )
 def test_data_of_text_has_no_pictures(row: Any) -> None:
     other = {"question": "Why?", "answer": "So."}
-    assert find_pictures(spec(jsonl(row, row, other, other)), Path()) is None
+    assert find_pictures(DataSurvey(spec(jsonl(row, row, other, other)), Path())) is None

@@ -1,0 +1,221 @@
+"""Samples the rows of one file, in bounded time and memory.
+
+The file is parsed as the run's reader does it, but each row keeps its cells instead of becoming a
+record. Faults of the data raise no error here, since reading it for the run reports them.
+"""
+
+import heapq
+import io
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import islice
+from pathlib import Path
+from random import Random
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import Binary, Row, check_value, column_name
+from p2pdiloco.data.chat.conversations import Cells, holds_messages
+from p2pdiloco.data.chat.exports import conversion_advice, exported_messages
+from p2pdiloco.data.formats.excerpts import excerpt
+from p2pdiloco.data.limits import NotDataError, RowError
+from p2pdiloco.data.pair_rows import CHOSEN
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.reader import FileReader
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.rows import BAD_ROWS_MAX, Shapes
+from p2pdiloco.data.sources import Source
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+ROWS_MAX = 10_000
+CHARACTERS_MAX = 1 << 22
+"""The most rows and characters that the samples of a set of files keep. They are enough to show
+whether labels repeat."""
+
+USUAL_ROWS_MAX = 1000
+"""The smaller number of rows that is enough if the reader recognizes them by itself, or if the data
+is not a table."""
+
+SCAN_FACTOR = 10
+"""A sample is drawn from at most this many times the rows and characters that it may keep. Parsing
+those takes a second or two."""
+
+EXCERPT_BYTES = 1 << 20
+"""The size to which large files of lines are thinned out. Even short lines then fit the scan."""
+
+
+class RowKind(Enum):
+    """The kind of a sampled row: without columns, of a shape that the reader knows, or other."""
+
+    NO_TABLE = auto()
+    USUAL = auto()
+    OTHER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class SampledRow:
+    kind: RowKind
+    cells: Cells = field(default_factory=dict)
+    usual_shape: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class FileSample:
+    """Some rows of a file, in its order, and what reading them has shown."""
+
+    source: Source
+    rows: list[SampledRow]
+    has_header_line: bool
+    error: str
+
+    @property
+    def kind(self) -> RowKind | None:
+        """The kind of most rows, or None if there are none."""
+        counts = Counter(row.kind for row in self.rows)
+        return max(counts, key=counts.__getitem__, default=None)
+
+
+class FileSampler(FileReader[JsonValue]):
+    """Samples one of `num_files` files, which share the bounds equally.
+
+    If `shapes` names columns, only the rows that have them count. With `only_start`, reading ends
+    as soon as the sample is full.
+    """
+
+    def __init__(self, data: DataSpec, shapes: Shapes, num_files: int, *, only_start: bool) -> None:
+        super().__init__(data, shapes, DataReport(), None)
+        self._num_files = num_files
+        self._only_start = only_start
+        self._usual_shapes = Shapes(DataSpec())
+        self._has_header_line = False
+        self._error = ""
+
+    def sample(self, source: Source) -> FileSample:
+        """Returns the first row and a uniform sample of the others, which is always the same.
+
+        Each row draws a priority, and the lowest priorities give way once the sample is full.
+        """
+        random = Random(0)
+        kept: list[tuple[float, int, int, SampledRow]] = []
+        room = CHARACTERS_MAX // self._num_files
+        priority_min = 0.0
+        for number, (value, size) in enumerate(self._scan(source)):
+            priority = random.random() if number else 1.0
+            if priority < priority_min:
+                continue
+            row = self._classified(value)
+            rows_max = ROWS_MAX if row.kind is RowKind.OTHER else USUAL_ROWS_MAX
+            cost = max(size, CHARACTERS_MAX // rows_max)
+            heapq.heappush(kept, (priority, number, cost, row))
+            room -= cost
+            if room < 0 and self._only_start:
+                break
+            while room < 0 and len(kept) > 1:
+                priority_min, _, freed, _ = heapq.heappop(kept)
+                room += freed
+        rows = [row for *_, row in sorted(kept, key=lambda entry: entry[1])]
+        return FileSample(source, rows, self._has_header_line, self._error)
+
+    def _scan(self, source: Source) -> Iterator[tuple[JsonValue, int]]:
+        """Yields rows with their sizes, until the file or its share of the time ends."""
+        num_left = SCAN_FACTOR * CHARACTERS_MAX // self._num_files
+        try:
+            for row in islice(self._read(source), SCAN_FACTOR * ROWS_MAX // self._num_files):
+                size = _size(row)
+                yield row, size
+                num_left -= size
+                if num_left < 0:
+                    return
+        except NotDataError:
+            return
+        except UserError as error:
+            self._error = str(error)
+
+    def _read(self, source: Source) -> Iterator[JsonValue]:
+        lines = None
+        if not self._only_start:
+            with suppress(OSError):  # The reader below words the error.
+                lines = excerpt(Path(source.name), EXCERPT_BYTES // self._num_files)
+        if lines is None:
+            return super()._read(source)
+        return self._file(io.BytesIO(lines), shown(source.name), len(lines), source.is_named)
+
+    def _parsed(
+        self, head: str, chunks: Iterable[str], place: str, how: str
+    ) -> Iterator[JsonValue]:
+        # A chat app's export that needs converting has no columns to choose from.
+        if conversion_advice(head) and not self._shapes.named:
+            return self._from_text(chunks, place, how)
+        return super()._parsed(head, chunks, place, how)
+
+    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[JsonValue]:
+        if not self._shapes.named:
+            yield None
+
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[JsonValue]:
+        if self._data.header and how.startswith(("CSV", "TSV", "Excel")):
+            self._has_header_line = True
+        values = (_valid(row) for _, row in rows)
+        return self._with_named_columns(values) if self._shapes.named else values
+
+    def _with_named_columns(self, rows: Iterable[JsonValue]) -> Iterator[JsonValue]:
+        num_good = 0
+        num_bad = 0
+        for row in rows:
+            if isinstance(row, dict) and self._shapes.matching(row):
+                num_good += 1
+                yield row
+            else:
+                num_bad += 1
+            if num_bad >= BAD_ROWS_MAX and num_bad > num_good:  # The reader gives up here too.
+                return
+
+    def _classified(self, row: JsonValue) -> SampledRow:
+        if not (row and isinstance(row, dict)):
+            return SampledRow(RowKind.NO_TABLE, {"messages": row} if row else {})
+        cells = {column_name(name): value for name, value in row.items()}
+        if not self._shapes.named and _has_fixed_form(row):
+            return SampledRow(RowKind.NO_TABLE, cells)
+        with suppress(RowError):
+            shape = self._usual_shapes.of_row(cells)
+            # A lone column of text is no usual shape, since another column may hold its answer.
+            if len(shape) > 1 or shape[0] in CHOSEN or holds_messages(cells[shape[0]]):
+                return SampledRow(RowKind.USUAL, cells, shape)
+        return SampledRow(RowKind.OTHER, cells)
+
+
+def _has_fixed_form(row: Cells) -> bool:
+    """Returns whether a row is one of OpenAI's pairs, or a chat program's export."""
+    request = row.get("input")
+    if isinstance(request, dict) and "messages" in request:
+        return True
+    try:
+        return exported_messages(row) is not None
+    except RowError:
+        return True
+
+
+def _valid(row: JsonValue | RowError) -> JsonValue:
+    """Returns the row, or None if it is damaged."""
+    if isinstance(row, RowError):
+        return None
+    try:
+        check_value(row)
+    except RowError:
+        return None
+    return row
+
+
+def _size(value: JsonValue) -> int:
+    """Returns about the length of a value as JSON, where a picture counts with its bytes."""
+    if isinstance(value, Binary):
+        return len(value.data)
+    if isinstance(value, dict):
+        return sum(map(_size, [*value, *value.values()]))
+    if isinstance(value, list):
+        return sum(map(_size, value))
+    return len(str(value)) + len('"", ')
