@@ -15,6 +15,7 @@ from p2pdiloco.data.fallback_columns import with_keys
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport
 from p2pdiloco.data.rows import BAD_ROWS_MAX
+from p2pdiloco.data.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
@@ -96,7 +97,7 @@ def _is_readable(data: DataSpec, task: TaskDefinition) -> bool:
 def _with_picture_columns(data: DataSpec, named: Keys) -> DataSpec:
     from p2pdiloco.data.pictures.detection import find_pictures
 
-    choice = find_pictures(data, _HERE, named)
+    choice = find_pictures(DataSurvey(data, _HERE), named)
     if choice is None:  # The reader says what is wrong with the data.
         return with_keys(data, named)
     if not choice.is_clear:
