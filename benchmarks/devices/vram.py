@@ -124,10 +124,16 @@ def counting_only(gib: int, packs: bool) -> Iterator[None]:
         copies_tokens = op is torch.ops.aten.copy_.default and args[0].dtype == torch.int64
         return op(*args, **options) if copies_tokens else run.execute(op, *args, **options)
 
+    def zeroed(new: torch.Tensor) -> torch.Tensor:
+        is_small = new.numel() <= dry_run.COMPUTED_VALUES_MAX
+        return new.zero_() if is_small else dry_run.untouched_like(new)
+
     # The probes need values: that of the head gets its logits, and the others their usual results.
     probe_head = patch.object(dry_run, "COMPUTED_VALUES_MAX", 1 << 21)(cross_entropy._probe)
     with (
-        patch.multiple(LEDGER, memory_bytes=card(gib).free_bytes, execute=execute),
+        patch.multiple(
+            LEDGER, memory_bytes=card(gib).free_bytes, execute=execute, initialize=zeroed
+        ),
         patch.object(dry_run, "COMPUTED_VALUES_MAX", 100_000),  # the positions of a long row
         patch.object(checkpoint, "unmapped_files", nullcontext),
         patch.object(cross_entropy, "_probe", probe_head),
