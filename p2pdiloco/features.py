@@ -107,6 +107,8 @@ class Features:
     """The digests of states are made with BLAKE3."""
     sends_grids: bool
     """Sparse contributions and merges of a high density have the form of `compress/grid.py`."""
+    keeps_roster: bool
+    """Members with their own data announce its size, and are waited for while they are absent."""
     quantizes_scales: bool
     """A base that is quantized as it loads has 8-bit scales: QLoRA's double quantization."""
     avoids_emulated_bf16: bool
@@ -162,6 +164,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         spreader_streams=plans_rounds and since("0.7"),
         uses_blake3=since("0.7"),
         sends_grids=since("0.7"),
+        keeps_roster=since("0.7"),
         quantizes_scales=since("0.7"),
         avoids_emulated_bf16=since("0.7"),
     )

@@ -30,6 +30,7 @@ from p2pdiloco.protocol import (
 )
 from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.allowance import Allowance
+from p2pdiloco.protocol.attendance import Attendance
 from p2pdiloco.protocol.common_start import CommonStart
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.dealer import Dealer
@@ -101,6 +102,7 @@ class Node:
         )
         self.strategy = strategy(self.state)
         self.start = CommonStart(self.state)
+        self.attendance = Attendance(self.state)
         self.ending = Ending(self.state, self.strategy)
         self.allowance = Allowance(self.state, self.strategy)
         self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
@@ -186,6 +188,7 @@ class Node:
             "tally": [list(count) for count in state.tally.counts.items()],
             "agreed": state.end.agreed,
             "partners": self.ending.partners_to_save(),
+            "waits": self.attendance.save(),
             "several_invites": state.has_several_invites,
             "started": state.config.wait_for > 0 and not state.awaits_start,
             "read": self.dealer.save() if self.dealer else [],
@@ -216,6 +219,7 @@ class Node:
         # Earlier releases saved only the confirmation.
         self.state.end.agreed = list(saved.get("agreed", self.state.end.confirmed))
         self.ending.partners.resume(saved.get("partners", ()))
+        self.attendance.resume(saved.get("waits", {}))
         self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
         for packed, reason in saved.get("proofs", ()):
             try:
@@ -284,6 +288,9 @@ class Node:
             case events.InvitesListed():
                 self.start.invites = event
                 self.ending.partners.invite_names = event.names
+                self.attendance.invite_names = event.invite_names
+            case events.DataCounted(size):
+                state.data_size = size
             case events.ContributionsScreened(findings):
                 state.evidence.add_round(f for f in findings if f.peer != state.me)
             case events.SettleAsked():
@@ -313,6 +320,8 @@ class Node:
             # Steering scales the learner's batch size and learning rates.
             steering.steer(state, self.strategy.tokens_merged)
         is_allowance_due = isinstance(event, _ALLOWANCE_EVENTS) or heartbeats.is_due
+        if is_allowance_due or has_ending_changed:
+            self.attendance.update()
         # The allowance is the learner's share of the remaining tokens. `update` returns whether the
         # learner has begun or stopped resting because of it.
         if (is_allowance_due or has_ending_changed) and self.allowance.update():
@@ -350,6 +359,7 @@ class Node:
                     self.strategy.heartbeats.check(message)
                     order_gossip.heartbeat(state, sender, message)
                     self.ending.heartbeat(sender, message)
+                    self.attendance.heartbeat(sender, message)
                     self.strategy.receive(sender, message)
                     if self.dealer:
                         self.dealer.heard(sender)

@@ -3,7 +3,7 @@
 A run ends when enough tokens have been merged, but a fast learner could train a short run several
 times over while a single merge is under way. The learner therefore *rests* once it has trained its
 share. Its work is then merged at once, and if that does not reach the end, the remaining tokens are
-shared out again.
+shared out again. The learner also rests while the run waits for a member; see `attendance.py`.
 
 The learner enforces the limit itself, because it reports its steps only a few times a second.
 """
@@ -76,6 +76,8 @@ class Allowance:
             return None
         if node.is_ending:  # The learner is paused, but a dense last merge may need one more step.
             return 1
+        if node.wait.reason:
+            return 0
         hurries = node.config.features.hurries_at_rest and not node.config.gossip
         surplus = SURPLUS if hurries else SURPLUS_UNHURRIED
         left = max(0, math.ceil(self._progress.share_left((1 + surplus) * node.end_tokens)))

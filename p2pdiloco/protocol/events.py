@@ -17,7 +17,7 @@ from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.orders import Order
+from p2pdiloco.protocol.orders import DataSize, Order
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.protocol.suspicion import Finding
 from p2pdiloco.protocol.wire import Message
@@ -285,6 +285,15 @@ class InvitesListed:
     unused: tuple[str, ...] = ()
     stages: Mapping[PeerId, str] = field(default_factory=dict)
     """What each member is doing, such as "preparing data", even before its first heartbeat."""
+    invite_names: Mapping[str, str] = field(default_factory=dict)
+    """The name of each personal invite, by its key."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataCounted:
+    """Tells a member the size of its own data, which its heartbeats then announce."""
+
+    size: DataSize
 
 
 @dataclass(frozen=True, slots=True)
@@ -489,6 +498,6 @@ QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | Rollout
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
 PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened | InvitesListed
-SensorEvent = ClockRead | MachineMeasured | UplinkMeasured
+SensorEvent = ClockRead | MachineMeasured | UplinkMeasured | DataCounted
 LocalEvent = Woke | SensorEvent | OrdersFound | SettleAsked | LeaveAsked
 Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

@@ -155,7 +155,9 @@ class Heartbeats:
             least_steps=state.least_steps if state.least_steps > 1 else 0,
             shares_cores=state.shares_cores,
             awaits_start=state.awaits_start,
-            is_loaded=state.awaits_start and state.is_loaded,
+            is_loaded=bool(state.awaits_start or state.data_size) and state.is_loaded,
+            data_size=state.data_size,
+            waits=state.wait.left_s,
             refuses_work=state.config.features.announces_refusals
             and state.now < state.trial.refuses_until,
         )

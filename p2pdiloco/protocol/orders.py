@@ -2,8 +2,8 @@
 
 An *order* is a command with which the owner controls a run after signing its spec. It revokes
 members or invites, amends the learning rates or the run's length, rolls the model back, starts the
-run, or finishes it. `OrderLog` verifies orders, and answers which of them are in force.
-`order_gossip.py` spreads them.
+run, finishes it, or lists its members. `OrderLog` verifies orders, and answers which of them are in
+force. `order_gossip.py` spreads them.
 
 Each order has its own signature, and the log is simply the sorted set of all orders. If an owner
 restores a backup and uses a number twice, both orders count, and every node sorts them alike.
@@ -31,6 +31,10 @@ REVOKED_MAX = 64
 """The most members, or invites, that one order names."""
 TARGETS_MAX = 400
 """The most targets in a rollback, which is the most fragments that a run can have."""
+ROSTER_MAX = 64
+"""The most members in a roster. In a larger swarm, direct heartbeats are too rare to go by."""
+DATA_SIZE_MAX = 2**40
+"""The most tokens that a member can announce, which is terabytes of text."""
 
 _DOMAIN = b"p2pdiloco order\0"
 """Begins the signed bytes, so that an order's signature is valid for no other purpose."""
@@ -91,7 +95,7 @@ class Finish:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Ends the wait for a common start. Runs before protocol 8 do not have this order."""
+    """Ends the current wait for members. Runs before protocol 8 do not have this order."""
 
     kind: Literal["start"] = "start"
 
@@ -116,7 +120,38 @@ class Rollback:
         return min(target.version for target in self.targets)
 
 
-OrderBody = Revocation | Amendment | Finish | Rollback | Start
+class DataSize(NamedTuple):
+    """The size of a member's own training data. `tokens` are those that a run counts."""
+
+    examples: Annotated[int, Field(ge=1, le=DATA_SIZE_MAX)]
+    tokens: Annotated[int, Field(ge=1, le=DATA_SIZE_MAX)]
+
+
+class RosterEntry(NamedTuple):
+    """An expected member. `peer` and `size` are None until one of its nodes has announced data."""
+
+    invite: Annotated[str, Field(max_length=128)]
+    """The member's invite, or its peer id in a run that does not count by invite."""
+    peer: PeerText | None = None
+    size: DataSize | None = None
+    is_excused: bool = False
+    """Whether the owner has chosen to continue without this member, until it returns."""
+
+
+@dataclass(frozen=True, slots=True)
+class Roster:
+    """From protocol 11 on: the members whose own data a run is to learn; see `roster.py`."""
+
+    entries: Annotated[tuple[RosterEntry, ...], Field(max_length=ROSTER_MAX)] = ()
+    epoch_tokens: Count = 0
+    end_tokens: Count = 0
+    """The spec's epochs in tokens, or 0 if the spec's end holds."""
+    last_start: Count = 0
+    """The number of the newest `Start` that the entries allow for."""
+    kind: Literal["roster"] = "roster"
+
+
+OrderBody = Revocation | Amendment | Finish | Rollback | Start | Roster
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +223,10 @@ class OrderLog:
         self.checksum = 0
         """A hash of the whole log, by which two nodes see whether their logs differ."""
         self.has_start = self.has_finish = False
+        self.last_start = 0
+        """The number of the newest `Start`; 0 before any."""
+        self.roster = Roster()
+        """The newest roster, or an empty one."""
         self.rollback: Order | None = None
         """The owner's newest rollback."""
         self._run_id = run_id
@@ -242,6 +281,10 @@ class OrderLog:
         """The newest amendment, or one that changes nothing."""
         return amendment_of(self._amendments[-1] if self._amendments else None)
 
+    def end_instead_of(self, spec_end: int | None) -> int | None:
+        """Returns the run's end in tokens: by an amendment, else by the roster, else the spec's."""
+        return self.amendment.end_instead_of(self.roster.end_tokens or spec_end)
+
     def amendment_for(self, version: int) -> Order | None:
         """Returns the newest amendment under which this version may be made."""
         newest_first = reversed(self._amendments)
@@ -276,6 +319,10 @@ class OrderLog:
                 insort(self._amendments, order, key=lambda each: each.rank)
             case Start():
                 self.has_start = True
+                self.last_start = max(self.last_start, order.number)
+            case Roster():
+                bodies = (each.body for each in reversed(self.orders))
+                self.roster = next(body for body in bodies if isinstance(body, Roster))
             case Finish():
                 self.has_finish = True
             case Rollback():

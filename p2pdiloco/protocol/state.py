@@ -33,9 +33,16 @@ from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger
 from p2pdiloco.protocol.lineage import Record, Signer
 from p2pdiloco.protocol.membership import SUSPECT_MAX_S, Heard, Member, Membership
-from p2pdiloco.protocol.orders import Order, OrderLog, targets_of
+from p2pdiloco.protocol.orders import DataSize, Order, OrderLog, targets_of
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.state_parts import LearnerView, LineageChange, RunEnd, Standstill, Trial
+from p2pdiloco.protocol.state_parts import (
+    LearnerView,
+    LineageChange,
+    RunEnd,
+    Standstill,
+    Trial,
+    Wait,
+)
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.tally import Tally
 from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, head_of
@@ -158,6 +165,9 @@ class CoreState:
     change: LineageChange | None = None
     """The replacement of our model by another lineage, while that is under way."""
     end: RunEnd = field(default_factory=RunEnd)
+    wait: Wait = field(default_factory=Wait)
+    data_size: DataSize | None = None
+    """The size of this member's own data, in a run with a roster."""
 
     # Kept by `verdicts.py` and the auditor.
     evidence: Evidence = field(default_factory=Evidence)
@@ -322,7 +332,7 @@ class CoreState:
     def end_tokens(self) -> int | None:
         """The merged tokens after which the run ends."""
         end = self.config.end_tokens
-        return self.orders.amendment.end_instead_of(end) if self.orders else end
+        return self.orders.end_instead_of(end) if self.orders else end
 
     @property
     def times(self) -> SyncTimes:

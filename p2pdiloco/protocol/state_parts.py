@@ -105,6 +105,16 @@ class Standstill:
 
 
 @dataclass
+class Wait:
+    """The wait for absent members that have their own data. `Attendance` maintains it."""
+
+    reason: str = ""
+    """Tells the user whom the learner rests for, and how long. It is empty if for nobody."""
+    left_s: tuple[tuple[int, int], ...] = ()
+    """What our heartbeats carry as `waits`."""
+
+
+@dataclass
 class RunEnd:
     """How far this node has come in ending the run. `Ending` maintains it."""
 

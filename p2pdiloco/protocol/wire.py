@@ -35,7 +35,7 @@ from p2pdiloco.protocol.ids import (
     sentence,
 )
 from p2pdiloco.protocol.lineage import Attestation, Chain, Record, Weight
-from p2pdiloco.protocol.orders import Order, fingerprint
+from p2pdiloco.protocol.orders import ROSTER_MAX, DataSize, Order, fingerprint
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1
@@ -192,7 +192,7 @@ class Heartbeat:
     awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender waits for the common start of its run."""
     is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether a sender that waits for the start could take its first step."""
+    """Whether the sender could step. It says so before the start, and if it announces data."""
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
     """From protocol 8 on: whether the sender has lately refused some unwitnessed work."""
     least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
@@ -201,6 +201,12 @@ class Heartbeat:
     """A tag that the nodes of one machine share. Earlier releases ignore it."""
     shares_cores: Annotated[bool, OMITTED_IF_EMPTY] = False
     """From protocol 11 on: whether merges hold up the sender's learner; see `CpuBudget`."""
+    data_size: Annotated[DataSize | None, OMITTED_IF_EMPTY] = None
+    """From protocol 11 on: the size of the sender's own data; see `roster.py`."""
+    waits: Annotated[
+        tuple[tuple[Count, Count], ...], Field(max_length=ROSTER_MAX), OMITTED_IF_EMPTY
+    ] = ()
+    """The tag of each absent member's invite, and the seconds left to wait; see `Attendance`."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -10,7 +10,15 @@ from p2pdiloco.node import Node
 from p2pdiloco.planning.gain import GainEstimate, effective_members_of
 from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Amendment, Finish, OrderBody, Revocation, Rollback, Start
+from p2pdiloco.protocol.orders import (
+    Amendment,
+    Finish,
+    OrderBody,
+    Revocation,
+    Rollback,
+    Roster,
+    Start,
+)
 from p2pdiloco.protocol.state import Condition, CoreState
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.spec import RunSpec
@@ -52,6 +60,8 @@ def completion(
             words += "; ended by the owner"
     elif node.state.awaits_start:
         words += "; the run has not started"
+    elif node.state.wait.reason:
+        words += "; the run waits for a member"
     elif not end:
         words += "; no end is set"
     elif speed:
@@ -204,6 +214,10 @@ def _describe(body: OrderBody, label: Label, unit: str) -> str:
             return words if body.end_tokens is None else f"{words} The run has no end."
         case Start():
             return "Start without waiting for more members."
+        case Roster(entries):
+            examples = plural(sum(each.size.examples for each in entries if each.size), "example")
+            words = f"Expect {plural(len(entries), 'member')}, with {examples} so far."
+            return f"{words} End after {body.end_tokens:,} {unit}s." if body.end_tokens else words
         case Finish():
             return "Finish the run."
         case Rollback():

@@ -1,0 +1,205 @@
+"""A run on the members' own data counts its epochs, and waits a while for those who are absent."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol import attendance, events, roster, wire
+from p2pdiloco.protocol.orders import (
+    DATA_SIZE_MAX,
+    Amendment,
+    DataSize,
+    Finish,
+    Revocation,
+    RosterEntry,
+    Start,
+)
+from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.world import World
+
+TOKENS = 20_000
+EPOCHS = 3
+WAIT_S = 120.0
+
+
+@pytest.fixture(autouse=True)
+def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An hour of heartbeats would take each test many seconds."""
+    monkeypatch.setattr(attendance, "WAIT_MAX_S", WAIT_S)
+
+
+class Friends:
+    """Three invited members, and a bootstrap peer that signs their roster."""
+
+    def __init__(self, seed: int = 0, num_present: int = 3) -> None:
+        swarm = Swarm(num_machines=3, has_observer=True, end_tokens=EPOCHS * TOKENS)
+        swarm = replace(swarm.with_defaults(100_000), deals_data=False, num_fragments=2)
+        self.world = World(seed, swarm)
+        *self.members, self.observer = self.world.machines.values()
+        self.invited = [each.invite for each in self.members]
+        self.world.start(self.observer)
+        for member in self.members[:num_present]:
+            self.start(member)
+        self.run(30)
+
+    def start(self, member: Machine, tokens: int = TOKENS) -> None:
+        self.world.start(member)
+        self.world.handle(member, events.DataCounted(DataSize(100, tokens)))
+
+    def run(self, seconds: float) -> int:
+        """Returns the steps that are taken in this time."""
+        before = sum(each.learner.steps_total for each in self.members)
+        for _ in range(int(seconds)):
+            node = self.observer.node
+            new = node and roster.next_roster(node.state, self.invited, EPOCHS, TOKENS)
+            if new:
+                self.world.owner.issue(new)
+            self.world.run(self.world.now + 1)
+        return sum(each.learner.steps_total for each in self.members) - before
+
+    def rests(self) -> bool:
+        self.run(10)
+        return not self.run(5)
+
+    def ends(self) -> set[int | None]:
+        return {each.node.state.end_tokens for each in self.world.up}
+
+    def finish(self) -> None:
+        while not self.observer.node.ending.is_finished:
+            assert self.world.now < 1500
+            assert not any(each.node.state.faulty for each in self.world.up)
+            self.run(5)
+
+
+def test_a_late_member_is_waited_for_and_its_data_lengthens_the_run() -> None:
+    friends = Friends(num_present=2)
+    anna, _, carl = friends.members
+    names = events.InvitesListed(invite_names={carl.invite: "Carl"})
+    friends.world.handle(friends.observer, names)
+    assert friends.rests() and friends.ends() == {EPOCHS * 2 * TOKENS}
+    assert friends.observer.node.state.wait.reason == (
+        "Waiting up to 2 min for Carl, whose data the model would lack. "
+        "`p2pdiloco start` continues without them."
+    )
+    assert "for 1 invited member" in anna.node.state.wait.reason
+    assert not anna.node.state.standstill.is_stalled
+    friends.start(carl)
+    friends.finish()
+    assert friends.observer.node.strategy.tokens_merged == pytest.approx(9 * TOKENS, rel=0.05)
+    assert not friends.observer.node.attendance.absent
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_run_rests_while_a_synchronizer_is_away_even_without_the_owner(seed: int) -> None:
+    friends = Friends(seed)
+    assert friends.observer.node.attendance.is_complete
+    state = friends.members[0].node.state
+    leader = friends.world.machines[state.synchronizer_of(state.registers[0])[0]]
+    friends.world.crash(friends.observer)
+    friends.world.crash(leader)
+    assert friends.rests()
+    assert not any(each.node.attendance.is_complete for each in friends.world.up)
+    friends.start(leader)
+    assert not friends.rests()
+    friends.world.start(friends.observer)
+    friends.finish()
+    assert friends.ends() == {9 * TOKENS}
+
+
+def test_neither_a_restart_nor_a_newcomer_moves_the_deadline() -> None:
+    friends = Friends(num_present=1)
+    anna, bert, carl = friends.members
+    friends.run(30)
+    for machine in (anna, friends.observer):
+        friends.world.leave(machine)
+    friends.run(2)
+    friends.world.start(friends.observer)
+    friends.start(anna)
+    friends.start(bert)
+    assert not friends.run(55)
+    friends.run(25)
+    assert anna.learner.steps_total and bert.learner.steps_total
+    friends.finish()
+    assert [each.invite for each in friends.observer.node.attendance.absent] == [carl.invite]
+
+
+def test_the_owner_ends_one_wait_and_not_the_next() -> None:
+    friends = Friends()
+    anna, _, carl = friends.members
+    friends.world.leave(carl)
+    assert friends.rests()
+    friends.world.owner.issue(Start())
+    assert not friends.rests()
+    friends.world.crash(anna)
+    friends.start(anna)
+    assert not friends.rests()
+    friends.start(carl)
+    friends.run(10)
+    friends.world.leave(carl)
+    assert friends.rests()
+    friends.world.owner.issue(Finish())
+    friends.finish()
+
+
+def test_the_owner_ends_a_wait_while_the_bootstrap_peer_is_down() -> None:
+    friends = Friends(num_present=2)
+    friends.world.crash(friends.observer)
+    order = friends.world.owner.issue(Start())
+    friends.world.handle(friends.members[0], events.OrdersFound((order,)))
+    assert not friends.rests()
+
+
+def test_a_member_that_keeps_leaving_gets_no_new_wait() -> None:
+    friends = Friends(num_present=2)
+    carl = friends.members[2]
+    friends.run(WAIT_S)
+    friends.start(carl)
+    friends.run(20)
+    friends.world.leave(carl)
+    assert not friends.rests()
+
+
+def test_a_false_size_is_bounded_and_goes_with_its_revoked_member() -> None:
+    friends = Friends(num_present=2)
+    liar = friends.members[2]
+    friends.start(liar, DATA_SIZE_MAX)
+    friends.run(10)
+    assert friends.ends() == {EPOCHS * 12 * TOKENS}
+    friends.world.crash(liar)
+    friends.invited.remove(liar.invite)
+    friends.world.owner.issue(Revocation(invites=(liar.invite,)))
+    assert not friends.rests() and friends.ends() == {EPOCHS * 2 * TOKENS}
+
+
+def test_a_size_that_keeps_changing_neither_shortens_the_run_nor_fills_the_log() -> None:
+    friends = Friends()
+    orders = list(friends.world.owner.log.orders)
+    for tokens in (1, TOKENS + 1, 2, TOKENS + 2):
+        friends.start(friends.members[2], tokens)
+        friends.run(3)
+    assert friends.world.owner.log.orders == orders
+
+
+def test_tiny_claims_take_nothing_from_an_honest_member() -> None:
+    claims = {"anna": TOKENS, "liar": 1, "accomplice": 1}
+    entries = [RosterEntry(name, size=DataSize(1, tokens)) for name, tokens in claims.items()]
+    assert roster.counted_tokens(entries, TOKENS) == claims
+
+
+def test_an_amended_end_outranks_later_rosters() -> None:
+    friends = Friends(num_present=2)
+    friends.world.owner.issue(Amendment(end_tokens=10**6))
+    friends.start(friends.members[2])
+    friends.run(10)
+    assert friends.ends() == {10**6}
+
+
+def test_impossible_sizes_are_refused_on_arrival() -> None:
+    friends = Friends(num_present=1)
+    honest = friends.observer.node.state.membership.members[friends.members[0].name].heartbeat
+    assert honest.waits and wire.unpack(wire.pack(honest)) == honest
+    for tokens in (0, -1, DATA_SIZE_MAX + 1):
+        with pytest.raises(PeerError):
+            wire.unpack(wire.pack(replace(honest, data_size=DataSize(1, tokens))))
