@@ -19,7 +19,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Binary, Row, check_value, column_name
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
-from p2pdiloco.data.chat.exports import conversion_advice, exported_messages
+from p2pdiloco.data.chat.exports import conversion_advice, read_export
 from p2pdiloco.data.formats.excerpts import excerpt
 from p2pdiloco.data.limits import NotDataError, RowError
 from p2pdiloco.data.pair_rows import CHOSEN
@@ -194,7 +194,7 @@ def _has_fixed_form(row: Cells) -> bool:
     if isinstance(request, dict) and "messages" in request:
         return True
     try:
-        return exported_messages(row) is not None
+        return read_export(row) is not None
     except RowError:
         return True
 

@@ -8,7 +8,7 @@ Every stage notes what it read, skipped or changed in a `DataReport`, which is s
 owner. An `origin` or a `place` names a file, and perhaps a row, for such a note.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Literal, get_args
@@ -169,6 +169,14 @@ class ImageExample:
     label: int
 
 
+class Omission(str):
+    """A converter's remark on what it leaves out by design. A plain string is a warning."""
+
+
+class Change(str):
+    """A converter's remark on what it changes by design."""
+
+
 @dataclass(slots=True)
 class Note:
     """How often something occurred, and the first few places where it did."""
@@ -262,6 +270,12 @@ class DataReport:
     answers: Answers = field(default_factory=Answers)
     """The answers of the conversations that are learnt."""
     long_chats: LongChats = field(default_factory=LongChats)
+    left_out: dict[str, Note] = field(default_factory=dict)
+    """Parts of rows that are left out by design, by reason."""
+    changed: dict[str, Note] = field(default_factory=dict)
+    """Rows and pictures that are changed by design, by the kind of change."""
+    unused_fields: dict[str, Note] = field(default_factory=dict)
+    """Nested fields that the model does not see as they are, by their path."""
 
     def note_long(self, num_tokens: int, num_characters: int) -> None:
         """Counts a record that is longer than the sequence length, in `lengths`."""
@@ -286,6 +300,20 @@ class DataReport:
     def warn(self, what: str, place: str) -> None:
         _add_note(self.warnings, what, place)
 
+    def note(self, remarks: Iterable[str], place: str) -> None:
+        """Counts each distinct remark on a row as an `Omission`, a `Change` or a warning."""
+        for remark in dict.fromkeys(remarks):
+            if isinstance(remark, Omission):
+                _add_note(self.left_out, str(remark), place)
+            elif isinstance(remark, Change):
+                _add_note(self.changed, str(remark), place)
+            else:
+                self.warn(remark, place)
+
+    def note_unused(self, paths: Iterable[str], place: str) -> None:
+        for path in paths:
+            _add_note(self.unused_fields, path, place)
+
     def restore(self, earlier: "DataReport") -> None:
         """Replaces all notes by those of `earlier`, in place, as the stages share this report."""
         for each in fields(self):
@@ -293,12 +321,21 @@ class DataReport:
 
     def lines(self) -> list[str]:
         """Returns the report as lines for the user."""
-        kinds = {"read": self.read, "skipped": self.skipped, "warning": self.warnings}
+        kinds = {
+            "read": self.read,
+            "changed": self.changed,
+            "left out": self.left_out,
+            "skipped": self.skipped,
+            "warning": self.warnings,
+        }
         lines = [
             f"{kind}: {what}: {_places(note)}"
             for kind, notes in kinds.items()
             for what, note in notes.items()
         ]
+        if self.unused_fields:
+            counts = (f"{path} ({note.count:,})" for path, note in self.unused_fields.items())
+            lines.append(f"left out: nested fields, with their number of rows: {', '.join(counts)}")
         if self.long_chats.num_chats:
             lines.append(f"split: {self.long_chats.summary()}")
         return lines

@@ -35,8 +35,9 @@ from p2pdiloco.data.chat.conversations import (
     read_conversation,
     with_other_answer,
 )
-from p2pdiloco.data.chat.exports import exported_messages
+from p2pdiloco.data.chat.exports import read_export
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
+from p2pdiloco.data.lost_fields import content_of, lost_fields
 from p2pdiloco.data.marks import VERDICTS, read_marks, truth
 from p2pdiloco.data.pair_rows import (
     CHOSEN,
@@ -51,6 +52,7 @@ from p2pdiloco.data.unused import (
     could_matter,
     count_unseen,
     is_media,
+    report_lost_fields,
     unused_beside_text,
     unused_in_chat,
 )
@@ -249,7 +251,7 @@ class RowConverter:
 
     def _record(self, row: JsonValue | RowError, origin: str) -> Record:
         """Converts one row and reports its warnings. Raises RowError if it cannot be learnt."""
-        cells = self._cells(row)
+        cells = self._cells(row, origin)
         shape = self._shapes.of_row(cells)
         is_text = self._shapes.is_document(shape, cells)
         rejected_names = [name for name in self._shapes.rejected if name not in shape]
@@ -281,8 +283,11 @@ class RowConverter:
         else:
             warnings += self._unused_columns(others, record)
         count_unseen(others, record, self._report.columns)
-        for warning in dict.fromkeys(warnings):
-            self._report.warn(warning, origin)
+        # A rejected side that cannot be read is reported with its cause.
+        unread = rejected if isinstance(record.rejected, str) else None
+        read = {name: cells[name] for name in used if name != unread}
+        report_lost_fields(lost_fields(read, content_of(record)), warnings, self._report, origin)
+        self._report.note(warnings, origin)
         return record
 
     def _content(
@@ -381,7 +386,7 @@ class RowConverter:
             cells = {name: value for name, value in cells.items() if name != "label"}
         return read_marks(cells)
 
-    def _cells(self, row: JsonValue | RowError) -> Cells:
+    def _cells(self, row: JsonValue | RowError, origin: str) -> Cells:
         """Returns a row's cells by normalized column name.
 
         A bare text or chat becomes one column.
@@ -398,9 +403,11 @@ class RowConverter:
             return {self._shapes.text: row}
         if not isinstance(row, dict):
             raise RowError("a row must be an object, a string or a list of messages")
-        messages = None if self._shapes.named else exported_messages(row)
-        if messages is not None:
-            return {self._shapes.messages: messages}
+        export = None if self._shapes.named else read_export(row)
+        if export:
+            self._report.note(export.remarks, origin)
+            self._report.note_unused(lost_fields(row, export.messages), origin)
+            return {self._shapes.messages: export.messages}
         cells = {column_name(name): value for name, value in row.items()}
         if len(cells) < len(row):
             raise RowError("two columns have names that differ only in letter case or blanks")

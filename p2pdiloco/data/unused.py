@@ -21,7 +21,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import NAME_CHARACTERS_MAX, abridged, as_text, is_blank
 from p2pdiloco.data.marks import mark_meaning, truth
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import Document, Record, Tally
+from p2pdiloco.data.records import DataReport, Document, Record, Tally
 
 PROSE_CHARACTERS_MIN = 200
 """The length from which a text counts as content under any name. Titles and categories are
@@ -117,6 +117,23 @@ def unused_beside_text(
             yield _ignored_warning("column {}", name)
 
 
+def report_lost_fields(
+    fields: Mapping[str, str], warned: Sequence[str], report: DataReport, origin: str
+) -> None:
+    """Lists each of a row's lost `fields`, or warns of it if it holds a long text.
+
+    A field whose key has been `warned` of is not reported again.
+    """
+    for path, text in fields.items():
+        _, is_nested, key = path.rpartition(".")
+        if any(each.startswith(f"key {key} ") for each in warned):
+            continue
+        if is_nested and _is_long_text(text) and not _kind(key).is_harmless:
+            report.warn(_unseen_warning("field {}", path), origin)
+        else:
+            report.note_unused([path], origin)
+
+
 def count_unseen(unused: Mapping[str, JsonValue], record: Record, tally: Tally) -> None:
     """Adds a row's text to `tally`.
 
@@ -200,6 +217,10 @@ def _is_content(kind: _NameKind, value: JsonValue) -> bool:
         return not isinstance(value, int | float)
     if kind.is_content:
         return not _is_flag(value)
+    return _is_long_text(value)
+
+
+def _is_long_text(value: JsonValue) -> bool:
     return isinstance(value, str) and len(value) >= PROSE_CHARACTERS_MIN and " " in value
 
 

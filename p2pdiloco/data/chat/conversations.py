@@ -175,11 +175,12 @@ def _with_system(turns: list[Turn], value: JsonValue) -> list[Turn]:
     """Prepends the system column's message. Raises RowError if the chat has a different one."""
     if isinstance(value, dict):
         value = value.get("parts", value.get("content", value))
-    system = read_content(value).text
+    content = read_content(value)
+    system = content.text
     if not system:
         return turns
     if not turns or turns[0].role != "system":
-        return [turn("system", system), *turns]
+        return [replace(turn("system", system), warnings=tuple(content.warnings)), *turns]
     if turns[0].message["content"] != system:
         raise RowError("the system column differs from the conversation's system message")
     return turns

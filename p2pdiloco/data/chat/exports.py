@@ -6,6 +6,7 @@ others are only recognized, so that the user can be told to convert them.
 
 import re
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import groupby, takewhile
 from operator import itemgetter
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.records import Change, Omission
 
 _SIGNATURES = {
     "Telegram": r'"from_id": ?"(user|channel)\d|"type": ?"personal_chat"|class="message default',
@@ -30,8 +32,22 @@ _SIGNATURES = {
 _SIGNATURE_CHARACTERS = 1 << 14
 _CITATION = re.compile("\ue200[^\ue200\ue201]*\ue201")
 
+_ENDS_AT_PICTURE = "an exported chat is learnt only up to its first picture or recording"
+_MISSING_FILES = "an exported chat is learnt without the pictures or files attached to it"
+_BRANCHES = Omission("earlier edits and retries in an exported chat")
+_NOT_DIALOGUE = Omission("tools, reasoning and hidden instructions in an exported chat")
+_CITATIONS = Change("citation marks are removed from an exported chat")
+_JOINED = Change("successive messages of one role are joined")
+
 Said = tuple[str, str | None]
 """A role and its text, which is None for a picture or the like."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExportedChat:
+    messages: list[JsonValue]
+    remarks: list[str]
+    """What was left out or changed, for `DataReport.note`."""
 
 
 def conversion_advice(head: str) -> str | None:
@@ -46,36 +62,45 @@ def conversion_advice(head: str) -> str | None:
     return None
 
 
-def exported_messages(row: dict[str, JsonValue]) -> JsonValue:
-    """Returns the messages in an export of ChatGPT, Claude or Open WebUI, or None for another row.
+def read_export(row: dict[str, JsonValue]) -> ExportedChat | None:
+    """Returns the chat in an export of ChatGPT, Claude or Open WebUI, or None for another row.
 
     The messages are those that the user last saw, up to the first picture.
     """
+    remarks: list[str] = []
     try:
-        said = [(role, text) for role, text in _said(row) if text != ""]
-        readable = takewhile(lambda each: each[1] is not None, said)
+        said = [(role, text) for role, text in _said(row, remarks) if text != ""]
+        readable = list(takewhile(lambda each: each[1] is not None, said))
         messages: list[JsonValue] = [
             {"role": role, "content": "\n\n".join(str(text) for _, text in turns)}
             for role, turns in groupby(readable, itemgetter(0))
         ]
     except (KeyError, TypeError, AttributeError) as error:
         raise RowError("a chat program's export in an unknown form; convert it") from error
-    return messages if said else None
+    if len(readable) < len(said):
+        remarks.append(_ENDS_AT_PICTURE)
+    if len(messages) < len(readable):
+        remarks.append(_JOINED)
+    return ExportedChat(messages, remarks) if said else None
 
 
-def _said(row: Any) -> Iterator[Said]:
+def _said(row: Any, remarks: list[str]) -> Iterator[Said]:
     """Yields the role and text of each message, or nothing if the row is not a known export."""
     match row:
         case {"mapping": dict(nodes), "title": _}:
-            for node in _branch(nodes, row.get("current_node"), "parent"):
-                yield from _of_chatgpt(node.get("message"))
+            for node in _branch(nodes, row.get("current_node"), "parent", remarks):
+                yield from _of_chatgpt(node.get("message"), remarks)
         case {"chat_messages": [{"sender": _}, *_] as messages}:
-            yield from _of_claude(messages)
+            yield from _of_claude(messages, remarks)
         case {"chat": {"messages": list(messages)}}:
+            if any(each.get("files") for each in messages):
+                remarks.append(_MISSING_FILES)
             yield from ((each["role"], "".join(each["content"])) for each in messages)
 
 
-def _branch(nodes: dict[str, Any], last: str | None, parent_key: str) -> list[Any]:
+def _branch(
+    nodes: dict[str, Any], last: str | None, parent_key: str, remarks: list[str]
+) -> list[Any]:
     """Returns the nodes from the root to `last`. Edits and retries lie on other branches."""
     unvisited = dict(nodes)
     branch = []
@@ -83,28 +108,48 @@ def _branch(nodes: dict[str, Any], last: str | None, parent_key: str) -> list[An
     while node := unvisited.pop(name, None):
         branch.append(node)
         name = node.get(parent_key)
+    if unvisited:
+        remarks.append(_BRANCHES)
     return branch[::-1]
 
 
-def _of_chatgpt(message: Any) -> Iterator[Said]:
+def _of_chatgpt(message: Any, remarks: list[str]) -> Iterator[Said]:
     """Yields a ChatGPT message, unless it belongs to tools, reasoning or hidden instructions."""
     match message:
         case {"author": {"role": "user" | "assistant" as role}, "content": {"parts": list(parts)}}:
             if message.get("recipient", "all") == "all":
                 is_text = all(isinstance(part, str) for part in parts)
                 text = _CITATION.sub("", "".join(parts)) if is_text else None
+                if is_text and text != "".join(parts):
+                    remarks.append(_CITATIONS)
+                if is_text and _has_attachments(message):
+                    remarks.append(_MISSING_FILES)
                 yield role, text
+                return
+    if message:
+        remarks.append(_NOT_DIALOGUE)
 
 
-def _of_claude(messages: Any) -> Iterator[Said]:
+def _has_attachments(message: Any) -> bool:
+    metadata = message.get("metadata")
+    return isinstance(metadata, dict) and bool(metadata.get("attachments"))
+
+
+def _of_claude(messages: Any, remarks: list[str]) -> Iterator[Said]:
     """Yields the messages of a chat with Claude. Attached texts come before a message's own."""
     if "parent_message_uuid" in messages[-1]:
         by_uuid = {message["uuid"]: message for message in messages}
-        messages = _branch(by_uuid, None, "parent_message_uuid")
+        messages = _branch(by_uuid, None, "parent_message_uuid", remarks)
     for message in messages:
         parts = message.get("content") or ()
         texts = [part["text"] for part in parts if part["type"] == "text"]
+        if len(texts) < len(parts):
+            remarks.append(_NOT_DIALOGUE)
         if not texts:
             texts = [message["text"]]
         attached = [file["extracted_content"] for file in message.get("attachments") or ()]
+        if len(message.get("files") or ()) > sum(map(bool, attached)):
+            remarks.append(_MISSING_FILES)
+        if any(part["type"] == "tool_use" and part.get("name") == "artifacts" for part in parts):
+            remarks.append("an exported answer is learnt without the artifact that it presents")
         yield message["sender"], "\n\n".join(attached + texts)

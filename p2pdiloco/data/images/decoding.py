@@ -5,12 +5,13 @@ transformers' `pipeline`.
 """
 
 import io
+import struct
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
 import numpy as np
-from PIL import Image, ImageOps, UnidentifiedImageError
+from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
 from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.limits import RowError
@@ -29,8 +30,8 @@ NOT_AN_IMAGE = "not an image"
 _DAMAGED = "a damaged or truncated image"
 _TOO_LARGE = f"an image of more than {PIXELS_MAX:,} pixels; scale it down"
 _HEIC_BRANDS = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"mif1", b"msf1")
-_TRANSPARENT = "transparent images are put on white; do the same before you call `pipeline`"
-_DEEP = "images of more than 8 bits are scaled to 8; do the same before you call `pipeline`"
+TRANSPARENT = "transparent images are put on white; do the same before you call `pipeline`"
+DEEP = "images of more than 8 bits are scaled to 8; do the same before you call `pipeline`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,10 @@ class Decoded:
     format: str
     caveat: str | None
     """A warning if transformers' `pipeline` would read the file differently, or else None."""
+    stored_size: tuple[int, int]
+    """The width and height in the file, before any turning or scaling."""
+    is_turned: bool
+    has_more_frames: bool
 
 
 def decode_image(
@@ -75,20 +80,36 @@ def _decoded(file: IO[bytes], side_needed: int | None) -> Decoded:
         raise RowError(_TOO_LARGE)
     if max(image.size) > ASPECT_RATIO_MAX * min(image.size):
         raise RowError(f"an image that is more than {ASPECT_RATIO_MAX} times as long as it is wide")
+    stored_size = image.size
+    has_more_frames = kind != "JPEG" and _has_more_frames(image)
     if side_needed is not None:
         is_wide = image.width >= image.height
         image.draft(None, (side_needed, 1) if is_wide else (1, side_needed))
+    is_turned = image.getexif().get(ExifTags.Base.Orientation) in range(2, 9)
     ImageOps.exif_transpose(image, in_place=True)
+    image, caveat = _in_rgb(image)
+    return Decoded(image, kind, caveat, stored_size, is_turned, has_more_frames)
+
+
+def _in_rgb(image: Image.Image) -> tuple[Image.Image, str | None]:
+    """Returns the image as 8-bit RGB, and the caveat about that conversion."""
     if image.mode.startswith(("I", "F")):
-        return Decoded(_in_8_bits(image).convert("RGB"), kind, _DEEP)
+        return _in_8_bits(image).convert("RGB"), DEEP
     if image.has_transparency_data:
         image = image.convert("RGBA")
         if image.getchannel("A").getextrema() != (255, 255):
             on_white = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
-            return Decoded(on_white.convert("RGB"), kind, _TRANSPARENT)
+            return on_white.convert("RGB"), TRANSPARENT
     if image.mode != "RGB":
         image = image.convert("RGB")
-    return Decoded(image, kind, None)
+    return image, None
+
+
+def _has_more_frames(image: Image.Image) -> bool:
+    try:
+        return bool(getattr(image, "is_animated", False))
+    except (OSError, IndexError, ValueError, struct.error):  # The second frame is damaged.
+        return True
 
 
 def _in_8_bits(image: Image.Image) -> Image.Image:

@@ -1,5 +1,6 @@
 """Turns a row into a conversation with its pictures."""
 
+import re
 from collections.abc import Collection
 
 from pydantic import JsonValue
@@ -23,6 +24,15 @@ _NAME_THE_COLUMNS = (
     "for a table of pictures, name its columns in data.image_column and data.completion_column, "
     "and in data.prompt_column if it has questions"
 )
+_STALE_COORDINATES = (
+    "a picture is scaled or turned, and the coordinates in its chat are not; if they count pixels, "
+    "scale both to at most data.image_size yourself"
+)
+_COORDINATES = re.compile(
+    r"[\[(=>](?![\s\d.,]{0,40}\b0\.\d*[1-9])\s*\d+(\.\d+)?((,\s*|\s+)\d+(\.\d+)?){1,7}\s*[\])<]"
+    r"|\b(x|x_?min|x1|left)\W{0,2}[=:]\W{0,3}\d\d"
+)
+"""Matches a point or a box, such as (120, 40) or x=120, but not fractions of the picture's size."""
 _NO_PAIRS = "preference pairs with pictures are not supported"
 
 
@@ -74,7 +84,7 @@ class PictureRowConverter(RowConverter):
         self._files = files
 
     def _record(self, row: JsonValue | RowError, origin: str) -> PictureChat:
-        cells = self._cells(row)
+        cells = self._cells(row, origin)
         column = self._shapes.picture_column(cells)
         listed: list[JsonValue] = []
         if column is not None:
@@ -89,8 +99,11 @@ class PictureRowConverter(RowConverter):
             raise RowError(f"column {shown(self._shapes.pictures[0])} is missing or empty")
         placed = placement.place(chat.messages, listed)
         pictures = tuple(self._files.load(reference) for reference in placed.references)
-        for warning in placed.warnings:
-            self._report.warn(warning, origin)
+        remarks = [*placed.warnings, *(remark for each in pictures for remark in each.remarks)]
+        is_moved = not all(each.keeps_coordinates for each in pictures)
+        if is_moved and _COORDINATES.search(str(placed.messages)):
+            remarks.append(_STALE_COORDINATES)
+        self._report.note(remarks, origin)
         return PictureChat(
             messages=placed.messages,
             origin=origin,

@@ -90,3 +90,11 @@ def test_another_export_is_named_with_advice(tmp_path: Path, program: str, conte
     (path := tmp_path / "export").write_text(content)
     for words in (read(path)[1], read(tmp_path)[1]):
         assert f"an export of {program}" in words and "convert it" in words
+
+
+def test_what_an_export_loses_is_reported_by_reason(tmp_path: Path) -> None:
+    path = tmp_path / "a.json"
+    path.write_text(json.dumps([CLEAR["ChatGPT"]]))
+    _, words = read(path)
+    for remark in ("left out: earlier edits", "left out: tools", "changed: citation", "up to its"):
+        assert remark in words
