@@ -1,4 +1,4 @@
-"""Checks the prepared examples, and warns of lost data and of answers without an end token."""
+"""Checks the prepared examples, and warns of lost data and of doubtful targets."""
 
 from collections.abc import Iterable, Iterator
 
@@ -9,6 +9,7 @@ from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.classes import classes_among, spelling_warnings
 from p2pdiloco.data.losses import NOTABLE_SHARE, Trainable, loss_warnings
 from p2pdiloco.data.records import ChatPiece, DataReport, Example
+from p2pdiloco.data.target_checks import TargetChecks
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.traits import TRAITS
@@ -27,6 +28,7 @@ class Judge:
         self._num_without_end = 0
         self._has_seen_all = False
         self._has_chats = TRAITS[task].marks_answers
+        self._targets = TargetChecks(tokenizer, has_answers=self._has_chats)
 
     def observed(self, examples: Iterable[Example]) -> Iterator[Example]:
         """Yields the examples unchanged, and counts their targets and their missing end tokens."""
@@ -38,6 +40,7 @@ class Judge:
                 self._num_rows += 1
             if self._end_ids and targets[-1] not in self._end_ids:
                 self._num_without_end += 1
+            self._targets.add(example)
             yield example
         self._has_seen_all = True
 
@@ -62,6 +65,7 @@ class Judge:
         """
         yield from loss_warnings(report, self._num_rows, positions, trainable)
         yield from spelling_warnings(classes_among(report.answers))
+        yield from self._targets.warnings()
         if data.max_tokens and not self._has_seen_all:
             yield (
                 f"only the first {data.max_tokens:,} tokens of the data are trained on; leave out "

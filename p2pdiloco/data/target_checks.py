@@ -1,0 +1,134 @@
+"""Warns of targets that nobody would want a model to write.
+
+It reads the tokens of the finished examples, so it holds for every format and chat template.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from random import Random
+
+import numpy as np
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.records import Example
+
+SAMPLE_EXAMPLES = 500
+"""The size of the sample, which shows a fault of one example in fifty about ten times."""
+
+TOKENS_READ = 1024
+"""The most tokens that are read of an answer, and of what precedes it."""
+
+COPY_CHARACTERS_MIN = 20
+"""A shorter answer that is also in the question is more likely a choice than a copy."""
+
+_SERIALIZED = "a list or object written out as text; keep only the answer in its column"
+_PLACEHOLDER = "a placeholder; fill it in"
+_BINARY = "encoded binary data, such as Base64; remove it"
+_COPY = "a copy of the input; check the column of answers"
+_SHARES_MIN = {_SERIALIZED: 0.02, _PLACEHOLDER: 0.02, _BINARY: 0.02, _COPY: 0.5}
+"""The share of the sample from which each fault is reported. General chats have a little of each,
+and in tasks such as proofreading many right answers are copies."""
+
+_ASKS_FOR_STRUCTURE = re.compile(r"(?i)\b(json|python|dict|dictionary|array|list|schema)\b")
+_CONTAINER = re.compile(
+    r"""\[?\{'[^'\n]+':\s | \['.*'\]\Z  # as Python prints it
+    | \[?\{.{0,2000}?"(role":\s?"assistant"|assistant":|answer_start":)  # messages or annotations
+    | \[\{"(type":\s?"text"|from":\s?"(human|gpt)")
+    | \["(?:[^"\s]+\s){4}[^"]*[.?!]"[,\]]  # a list of sentences""",
+    re.VERBOSE | re.DOTALL,
+)
+"""Matches what a dataset wraps answers in. Any other JSON is taken to be the intended answer."""
+_TAG = re.compile(r"(?<!\w)<\|?((?:b?box|ref|image|img|video|audio|region)(?:[-_]\w+|\d*))\|?>")
+_UNFILLED = re.compile(r"\{\{ ?\w[\w ]{0,40}\}\}|\A\$?\{[a-z_]+\}\Z|\[object Object\]")
+_LINE_BREAK = re.compile(r"\n|<[^<>\s]{1,30}>|\[/?INST\]|\b(?i:user|assistant):")
+"""Matches the end of a line, or the markup of a chat template."""
+_ENCODED = re.compile(r"[A-Za-z\d+/]{200,}|;base64,[\w+/]{40}|(\\x[\da-f]{2}){8}")
+
+
+class TargetChecks:
+    """Keeps a uniform sample of the examples, and looks at one answer of each.
+
+    Without `has_answers`, the examples are plain text, in which only binary data is a fault.
+    """
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, *, has_answers: bool) -> None:
+        self._tokenizer = tokenizer
+        self._has_answers = has_answers
+        self._random = Random(0)
+        self._sample: list[tuple[str, str]] = []
+        self._num_examples = 0
+
+    def add(self, example: Example) -> None:
+        self._num_examples += 1
+        if len(self._sample) < SAMPLE_EXAMPLES:
+            self._sample.append(self._exchange(example))
+            return
+        index = self._random.randrange(self._num_examples)
+        if index < SAMPLE_EXAMPLES:
+            self._sample[index] = self._exchange(example)
+
+    def warnings(self) -> Iterator[str]:
+        counts = Counter[str]()
+        instances: dict[str, str] = {}
+        for context, answer in self._sample:
+            for fault, instance in self._faults(context, answer):
+                counts[fault] += 1
+                instances.setdefault(fault, instance)
+        for fault, count in counts.items():
+            share = count / len(self._sample)
+            if share >= _SHARES_MIN[fault]:
+                yield (
+                    f"in about {share:.0%} of the examples, the model learns to write {fault}, "
+                    f"unless that is intended: {instances[fault][:60]!r}"
+                )
+
+    def _exchange(self, example: Example) -> tuple[str, str]:
+        """Returns the text before one of the example's answers, and that answer."""
+        edges = np.flatnonzero(np.diff(example.is_target, prepend=False, append=False))
+        if not len(edges):
+            return "", ""
+        start, end = self._random.choice(edges.reshape(-1, 2).tolist())
+        context = example.tokens[:start][-TOKENS_READ:]
+        answer = example.tokens[start:end][:TOKENS_READ]
+        answer_text = str(self._tokenizer.decode(answer, skip_special_tokens=True))
+        return str(self._tokenizer.decode(context)), answer_text.rpartition("</think>")[2].strip()
+
+    def _faults(self, context: str, answer: str) -> Iterator[tuple[str, str]]:
+        """Yields each fault of an answer, with the text that shows it."""
+        encoded = _ENCODED.search(answer)
+        # A long number, or the letters of a gene, is not Base64.
+        if encoded and not (encoded[0].isalpha() or encoded[0].isdigit()):
+            yield _BINARY, encoded[0]
+        if not self._has_answers:
+            return
+        if _CONTAINER.match(answer) and not _ASKS_FOR_STRUCTURE.search(context):
+            yield _SERIALIZED, answer
+        placeholder = _placeholder_in(answer)
+        if placeholder:
+            yield _PLACEHOLDER, placeholder
+        if _is_copy(context, answer):
+            yield _COPY, answer
+
+
+def _placeholder_in(answer: str) -> str | None:
+    """Returns a template's variable, or a tag that encloses nothing. Code may have both."""
+    prose = "".join(answer.split("```")[::2])
+    for tag in _TAG.finditer(prose):
+        if f"/{tag[1]}" not in prose and not tag[1].endswith(("_start", "_end")):
+            return tag[0]
+    unfilled = _UNFILLED.search(prose)
+    return unfilled[0] if unfilled else None
+
+
+def _is_copy(context: str, answer: str) -> bool:
+    """Returns whether the answer repeats the last line of the question, and begins within it.
+
+    An answer that is merely taken from a passage does not.
+    """
+    lines = (line.strip() for line in _LINE_BREAK.split(context))
+    texts = [line for line in lines if len(line) >= COPY_CHARACTERS_MIN]
+    if not texts:
+        return False
+    before, repeated, _ = answer.partition(texts[-1])
+    return bool(repeated) and before in context
