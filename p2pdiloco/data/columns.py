@@ -104,6 +104,8 @@ def choose_columns(
         return ColumnChoice(named, examples=examples, is_found=not examples, refusal=refusal)
     table = Table(sample.rows)
     choice = _choose_by_rule(table, sample, named, wants_pairs)
+    if sample.usual_shape and not (choice.keys or wants_pairs):
+        choice = _choose_beside_chats(Table(survey.table_beside_chats().rows)) or choice
     return replace(choice, examples=table.examples)
 
 
@@ -174,6 +176,15 @@ def _choose_by_rule(
     if chats:
         return ColumnChoice({"messages_column": chats[0].name}, is_clear=len(chats) == 1)
     return _choose_unnamed(table)
+
+
+def _choose_beside_chats(table: Table) -> ColumnChoice | None:
+    """Chooses for a smaller table that lies beside chats, if it clearly has inputs and answers."""
+    answers = [each for each in table.candidates if each.is_named_answer]
+    if not any(2 * len(each.values) > len(table.rows) for each in answers):
+        return None
+    choice = _choose_unnamed(table)
+    return choice if choice.is_clear and "completion_column" in choice.keys else None
 
 
 def _choose_for_usual_shape(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
@@ -279,7 +290,7 @@ def _choose_unnamed(table: Table) -> ColumnChoice:
     answer = _likeliest_answer(possible_answers or others)
     is_named = answer.is_named_answer or prompt.is_named_prompt
     is_class = answer.is_answer and answer.num_distinct < prompt.num_distinct
-    is_only_answer = possible_answers == [answer]
+    is_only_answer = possible_answers == [answer] and answer.name not in CONTEXTS
     is_clear = is_only_answer and (is_named or is_class) and not prompt.is_named_answer
     has_hint = any(each.is_answer or each.is_named_prompt for each in table.candidates)
     if not is_clear and not has_hint:  # The column that comes first is taken for the prompt.

@@ -21,7 +21,8 @@ from p2pdiloco.data.cells import Binary, Row, check_value, column_name
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.chat.exports import conversion_advice, read_export
 from p2pdiloco.data.formats.excerpts import excerpt
-from p2pdiloco.data.limits import NotDataError, RowError
+from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
+from p2pdiloco.data.nested_rows import flat_rows
 from p2pdiloco.data.pair_rows import CHOSEN
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.reader import FileReader
@@ -159,7 +160,8 @@ class FileSampler(FileReader[JsonValue]):
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[JsonValue]:
         if self._data.header and how.startswith(("CSV", "TSV", "Excel")):
             self._has_header_line = True
-        values = (_valid(row) for _, row in rows)
+        flat = flat_rows(rows, self._shapes, self._report)
+        values = (_valid(row) for _, row in flat if not isinstance(row, NothingToLearnError))
         return self._with_named_columns(values) if self._shapes.named else values
 
     def _with_named_columns(self, rows: Iterable[JsonValue]) -> Iterator[JsonValue]:

@@ -66,9 +66,8 @@ def content_of(record: Record | str | None) -> JsonValue:
 
 class _Comparison:
     def __init__(self, kept: JsonValue) -> None:
-        texts = list(_texts(kept))
-        self._values = set(texts)
-        self._text = "\0".join(texts)
+        self._values = dict.fromkeys(_texts(kept))
+        self._text = "\0".join(self._values)
         self._num_searched = 0
         self._num_found = 0
 

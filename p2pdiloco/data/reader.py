@@ -14,6 +14,7 @@ import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from itertools import chain, islice
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
@@ -37,8 +38,9 @@ from p2pdiloco.data.formats.sheets import sheets
 from p2pdiloco.data.formats.unpacking import UnpackedSize, metered
 from p2pdiloco.data.hub import open_remote, selected_rows
 from p2pdiloco.data.limits import NotDataError
+from p2pdiloco.data.nested_rows import flat_rows
 from p2pdiloco.data.paths import shown, skipped_lines
-from p2pdiloco.data.records import DataReport, Document, Progress, Record
+from p2pdiloco.data.records import Conversation, DataReport, Document, Progress, Record
 from p2pdiloco.data.rows import RowConverter, Shapes
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_sources, unreadable
 from p2pdiloco.errors import UserError, one_line
@@ -350,12 +352,47 @@ class RecordReader(FileReader[Record]):
         self._bytes_done = sum(sizes[:start])
         self._bytes_total = sum(sizes)
         test_files = set() if self._data.dataset else _named_for_evaluation(sources)
+        shapes = self._shapes
+        of_usual_shape = self._of_usual_shape(sources)
         # A file that is named like test data gets its warning only once it has given a record.
         for index, source in enumerate(sources[start:], start):
+            self._shapes = shapes.without_names() if source in of_usual_shape else shapes
             for number, record in enumerate(self._read(source)):
                 if number == 0 and source in test_files:
                     self._warn_of_test_data(shown(source.name))
                 yield index, record
+
+    def _of_usual_shape(self, sources: Sequence[Source]) -> set[Source]:
+        """Returns the files that lack the named columns, but hold chats of a usual shape.
+
+        Some file of the training data must have those columns, so that a misspelt name is refused.
+        """
+        shapes = self._shapes
+        data = self._data
+        is_validation = bool(data.paths) and data.paths == data.eval_paths
+        may_differ = is_validation or (len(sources) > 1 and not data.dataset)
+        if not (shapes.has_rules_of_0_7 and shapes.named and may_differ):
+            return set()
+        lacking = [source for source in sources if self._first_record(source, shapes) is None]
+        if len(lacking) == len(sources) and not is_validation:
+            return set()
+        usual = shapes.without_names()
+        return {
+            each for each in lacking if isinstance(self._first_record(each, usual), Conversation)
+        }
+
+    def _first_record(self, source: Source, shapes: Shapes) -> Record | UserError | None:
+        """Reads the start of a file on trial. Returns None if no row has one of the shapes."""
+        trial = copy(self)
+        trial._shapes = shapes
+        trial._report = DataReport()
+        trial._progress = None
+        try:
+            return next(trial._read(source), None)
+        except NotDataError:
+            return None
+        except UserError as error:
+            return error
 
     def _read(self, source: Source) -> Iterator[Record]:
         if source.kind == "kjv":
@@ -390,7 +427,7 @@ class RecordReader(FileReader[Record]):
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
         converter = RowConverter(self._shapes, self._report, place, how)
-        return _bounded(converter.records(rows))
+        return _bounded(converter.records(flat_rows(rows, self._shapes, self._report)))
 
     def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[Record]:
         self._report.note_read(f"text {how}", place)

@@ -36,6 +36,7 @@ from p2pdiloco.data.chat.conversations import (
     with_other_answer,
 )
 from p2pdiloco.data.chat.exports import read_export
+from p2pdiloco.data.chat.null_fields import without_filled_nulls
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.lost_fields import content_of, lost_fields
 from p2pdiloco.data.marks import VERDICTS, read_marks, truth
@@ -94,9 +95,11 @@ class Shapes:
     def __init__(self, data: DataSpec) -> None:
         self.text = column_name(data.text_column)
         self.messages = column_name(data.messages_column or "messages")
+        self._unnamed = DataSpec(system=data.system, class_names=data.class_names, rules=data.rules)
         self.system = data.system
         self.is_labelled = data.labelled
         self.names_classes = data.class_names
+        self.has_rules_of_0_7 = data.has_rules_of_0_7
         self.has_header = data.header
         self.chosen = (column_name(data.chosen_column),) if data.chosen_column else CHOSEN
         self.rejected = (column_name(data.rejected_column),) if data.rejected_column else REJECTED
@@ -139,6 +142,14 @@ class Shapes:
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
         """Returns the shapes whose columns are all among `names`, in order of preference."""
         return self._matching(tuple(names))
+
+    def matching_named(self, names: Iterable[str]) -> list[tuple[str, ...]]:
+        """Is like `matching`, but only for shapes that the spec names."""
+        return self.matching(names) if self.named else []
+
+    def without_names(self) -> "Shapes":
+        """Returns the usual shapes, for a file that lacks the named columns."""
+        return Shapes(self._unnamed)
 
     def of_row(self, cells: Cells) -> tuple[str, ...]:
         """Returns the first matching shape whose columns are all filled, or else the first match.
@@ -303,7 +314,14 @@ class RowConverter:
             shape = (shape[0], shape[-1])
         else:
             content |= {name: cells[name] for name in shape}
-        return read_conversation(content, shape, origin, self._shapes.system, is_pair=is_pair)
+        return read_conversation(
+            content,
+            shape,
+            origin,
+            self._shapes.system,
+            is_pair=is_pair,
+            joins_calls=self._shapes.has_rules_of_0_7,
+        )
 
     def _prompt_and_answer(self, cells: Cells, shape: tuple[str, ...], *, is_pair: bool) -> Cells:
         """Returns the prompt and the answer, under the first and the last name of `shape`.
@@ -352,7 +370,9 @@ class RowConverter:
         """Reads the rejected side. If `chosen` is a whole chat, it may be just a last answer."""
         is_whole_chat = len(shape) == 1
         if is_whole_chat and isinstance(chosen, Conversation):
-            answered = with_other_answer(chosen, cells[column], column)
+            answered = with_other_answer(
+                chosen, cells[column], column, joins_calls=self._shapes.has_rules_of_0_7
+            )
             if answered:
                 return answered
         with_rejected = cells | {shape[-1]: cells[column]}
@@ -411,6 +431,9 @@ class RowConverter:
         cells = {column_name(name): value for name, value in row.items()}
         if len(cells) < len(row):
             raise RowError("two columns have names that differ only in letter case or blanks")
+        if self._shapes.has_rules_of_0_7:
+            cells, remarks = without_filled_nulls(cells)
+            self._report.note(remarks, origin)
         request = cells.get("input")
         if isinstance(request, dict) and "messages" in request:
             del cells["input"]  # OpenAI's preference data nests the chat under this key.

@@ -66,6 +66,14 @@ class DataSurvey:
         # More than the start would have to be downloaded, or is not trained on.
         self._only_start = bool(data.dataset or data.max_tokens)
 
+    @cached_property
+    def all_sources(self) -> list[Source]:
+        """The files, including pictures."""
+        try:
+            return list_sources(self.data, self.base, DataReport())
+        except UserError:  # Reading the data for the run reports it.
+            return []
+
     def without_header(self) -> "DataSurvey":
         """Returns the survey in which the first line of a table is a row."""
         return DataSurvey(self.data.model_copy(update={"header": False}), self.base, self._cache)
@@ -90,6 +98,14 @@ class DataSurvey:
         """Returns the kind of row that makes up most of the data, whatever its columns are."""
         groups = map(_spread, self._by_ending)
         return _main_table([self._sample(each, len(group)) for each in group] for group in groups)
+
+    def table_beside_chats(self) -> TableSample:
+        """Returns the rows of unusual columns, even if most of the data has a usual shape."""
+        if not self.data.has_rules_of_0_7:
+            return TableSample()
+        groups = map(_spread, self._by_ending)
+        files = [self._sample(each, len(group)) for group in groups for each in group]
+        return as_table([each for each in files if each.kind is RowKind.OTHER], RowKind.OTHER)
 
     def first_rows(self) -> TableSample:
         """Is like `table`, but reads only the starts of the largest files, as 0.5.0 did."""
@@ -138,7 +154,7 @@ class DataSurvey:
     @cached_property
     def _parsing(self) -> DataSpec:
         """The keys of [data] on which the rows of a file depend."""
-        keys = ("header", "encoding", "split")
+        keys = ("header", "encoding", "split", "rules")
         return DataSpec().model_copy(update={key: getattr(self.data, key) for key in keys})
 
     @cached_property
@@ -157,13 +173,9 @@ class DataSurvey:
         """
         if self.data.encoding is not None:
             check_encoding(self.data.encoding)
-        try:
-            sources = list_sources(self.data, self.base, DataReport())
-        except UserError:  # Reading the data for the run reports it.
-            return []
         files = _largest_first(
             source
-            for source in sources
+            for source in self.all_sources
             if source.kind in ("file", "hub") and not is_named_like_image(source.name)
         )
         return files[:1] if self.data.dataset else files

@@ -31,6 +31,7 @@ TEXT_KEYS = (
     "chat_template",
     "sequence_length",
     "long_rows",
+    "rules",
     "max_tokens",
     "eval_paths",
     "system",
@@ -108,6 +109,10 @@ class DataSpec(Section):
     """The treatment of a conversation that is longer than sequence_length. `split` divides it at
     its turns, so that each answer is learnt once; new runs of chats get this. Preference pairs and
     chats with pictures cannot be split, and are truncated instead."""
+    rules: Literal["0.6", "0.7"] = added("0.6")
+    """The release whose rules turn rows into examples. Those of 0.7 also read nested questions and
+    answers, files of several shapes and folders of pictures, join tool calls into one turn, and
+    hold related rows out together."""
     image_column: str | None = added(None)
     """The column of a table that holds images, where it has several."""
     question: str | None = added(None, min_length=1)
@@ -126,6 +131,10 @@ class DataSpec(Section):
     augment: Augmentation = added("none")
     """`shift`: move each training image at random by up to an eighth of its side;
     `shift-and-flip`: also mirror half of them, which suits photos but not digits or letters."""
+
+    @property
+    def has_rules_of_0_7(self) -> bool:
+        return self.rules != "0.6"
 
     @model_validator(mode="after")
     def _source_has_what_it_needs(self) -> Self:

@@ -131,6 +131,7 @@ OF_DATA = (
         lambda run: run.manifest and run.manifest.has_default_system,
     ),
     Requirement(11, '`data.long_rows = "split"`', lambda run: run.data.long_rows == "split"),
+    Requirement(11, '`data.rules = "0.7"`', lambda run: run.data.has_rules_of_0_7),
 )
 """The descriptions of a run's files, data and rollouts."""
 

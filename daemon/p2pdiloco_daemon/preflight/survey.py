@@ -17,6 +17,7 @@ from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
@@ -51,7 +52,8 @@ def survey(request: SurveyRequest) -> Survey:
     length = draft.data.sequence_length
     limit = min(positions or SEQUENCE_LENGTH_MAX, SEQUENCE_LENGTH_MAX)
     # The length is chosen for whole chats, since splitting shortens history and repeats tokens.
-    data = draft.data.model_copy(update={"sequence_length": limit, "long_rows": "truncate"})
+    data = with_defaults(draft).data
+    data = data.model_copy(update={"sequence_length": limit, "long_rows": "truncate"})
     notes = []
     if data.prompt_column and not (draft.task or tokenizer.chat_template):
         draft = draft.model_copy(update={"task": "text"})

@@ -95,9 +95,10 @@ def _is_readable(data: DataSpec, task: TaskDefinition) -> bool:
 
 
 def _with_picture_columns(data: DataSpec, named: Keys) -> DataSpec:
-    from p2pdiloco.data.pictures.detection import find_pictures
+    from p2pdiloco.data.pictures.detection import find_picture_folder, find_pictures
 
-    choice = find_pictures(DataSurvey(data, _HERE), named)
+    survey = DataSurvey(data, _HERE)
+    choice = find_pictures(survey, named) or find_picture_folder(survey)
     if choice is None:  # The reader says what is wrong with the data.
         return with_keys(data, named)
     if not choice.is_clear:

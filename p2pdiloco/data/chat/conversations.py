@@ -7,7 +7,14 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import as_text, is_blank, structured
 from p2pdiloco.data.chat.parts import read_content
-from p2pdiloco.data.chat.turns import Turn, is_message, read_tools, read_turns, turn
+from p2pdiloco.data.chat.turns import (
+    Turn,
+    is_message,
+    read_tools,
+    read_turns,
+    turn,
+    with_calls_joined,
+)
 from p2pdiloco.data.limits import NothingToLearnError, RowError
 from p2pdiloco.data.records import Conversation
 
@@ -25,7 +32,13 @@ Cells = dict[str, JsonValue]
 
 
 def read_conversation(
-    cells: Cells, shape: tuple[str, ...], origin: str, system: str | None, *, is_pair: bool
+    cells: Cells,
+    shape: tuple[str, ...],
+    origin: str,
+    system: str | None,
+    *,
+    is_pair: bool,
+    joins_calls: bool,
 ) -> tuple[Conversation, list[str]]:
     """Returns the conversation in the columns of `shape`, and the warnings about its messages.
 
@@ -38,6 +51,8 @@ def read_conversation(
         raise RowError(f"column {missing[0]} is empty")
     extras = {name: value for name, value in cells.items() if name not in shape}
     turns = _turns(cells, shape, extras, is_pair=is_pair)
+    if joins_calls:
+        turns = with_calls_joined(turns)
     for name in SYSTEMS:
         if name in extras:
             turns = _with_system(turns, extras[name])
@@ -59,13 +74,15 @@ def read_conversation(
 
 
 def with_other_answer(
-    chat: Conversation, value: JsonValue, column: str
+    chat: Conversation, value: JsonValue, column: str, *, joins_calls: bool
 ) -> tuple[Conversation, list[str]] | None:
     """Returns the chat with `value` in place of its last answer, and the warnings about `value`.
 
     Returns None if `value` has a user message, and is therefore a chat of its own.
     """
     answer = _answer(value, column, is_pair=True)
+    if joins_calls:
+        answer = with_calls_joined(answer)
     roles = [each.role for each in answer]
     if "user" in roles:
         return None

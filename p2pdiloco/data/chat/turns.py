@@ -4,7 +4,7 @@ It reads the forms of OpenAI, Anthropic, Gemini and ShareGPT.
 """
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pydantic import JsonValue
 
@@ -13,7 +13,7 @@ from p2pdiloco.data.chat.parts import Content, read_content
 from p2pdiloco.data.chat.reasoning import REASONING_KEYS
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.marks import read_marks
-from p2pdiloco.data.records import Message, Piece
+from p2pdiloco.data.records import Change, Message, Piece
 from p2pdiloco.data.unused import unused_in_chat
 
 _CALL_ROLES = ("function_call", "tool_call")
@@ -25,6 +25,8 @@ _ROLES = {
     **dict.fromkeys(("tool", "function", "observation", "ipython"), "tool"),
     **dict.fromkeys(("tool_response", "function_response"), "tool"),
 }
+_JOINED = Change("a remark and the tool calls after it are joined into one turn")
+_SUCCESSIVE = "successive answers are learnt as separate turns, so the model stops after the first"
 _DECLARATIONS = ("functionDeclarations", "function_declarations")
 
 
@@ -63,6 +65,27 @@ def read_turns(value: JsonValue, column: str) -> list[Turn]:
     return [each for item in items for each in _read_message(_object(item, "a message"))]
 
 
+def with_calls_joined(turns: list[Turn]) -> list[Turn]:
+    """Adds each message that only calls tools to the assistant's message before it.
+
+    As a turn of its own, it would teach the model to stop before the call.
+    """
+    joined = turns[:1]
+    for each in turns[1:]:
+        last = joined[-1]
+        calls = each.message.get("tool_calls")
+        earlier = last.message.get("tool_calls", [])
+        if isinstance(calls, list) and isinstance(earlier, list) and _continues(last, each):
+            message = last.message | {"tool_calls": earlier + calls}
+            warnings = tuple(dict.fromkeys([*last.warnings, *each.warnings, _JOINED]))
+            joined[-1] = replace(last, message=message, warnings=warnings)
+        elif last.role == each.role == "assistant" and last.is_learnt:
+            joined.append(replace(each, warnings=(*each.warnings, _SUCCESSIVE)))
+        else:
+            joined.append(each)
+    return joined
+
+
 def read_tools(value: JsonValue) -> list[JsonValue] | None:
     """Returns the tools as {"type": "function", "function": {...}}, or None if there are none."""
     tools: list[JsonValue] = []
@@ -78,6 +101,12 @@ def read_tools(value: JsonValue) -> list[JsonValue] | None:
                 function["parameters"] = structured(parameters, "a tool's parameter list")
             tools.append({"type": "function", "function": function})
     return tools or None
+
+
+def _continues(last: Turn, call: Turn) -> bool:
+    has_text = any(call.message.get(key) for key in ("content", *REASONING_KEYS))
+    is_alike = last.role == call.role == "assistant" and last.is_learnt == call.is_learnt
+    return is_alike and not has_text
 
 
 def _read_message(item: Message) -> list[Turn]:

@@ -21,6 +21,7 @@ from p2pdiloco.data.cells import JSON_DECODER, Row, column_name, json_problem, p
 from p2pdiloco.data.chat.turns import is_message
 from p2pdiloco.data.formats.decoding import split_lines
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
+from p2pdiloco.data.nested_rows import has_subject, nests_rows
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.rows import Shapes
@@ -82,7 +83,7 @@ class JsonRows:
             except RowError as error:
                 yield origin, error
             else:
-                yield from ((origin, row) for row in self._unwrap(value))
+                yield from ((origin, row) for row in self._unwrap(value, is_line=True))
 
     def from_values(self, chunks: Iterable[str]) -> Iterator[Row]:
         """Yields the rows of a JSON file.
@@ -144,12 +145,15 @@ class JsonRows:
         else:
             self._report_unused(list(fields))
 
-    def _unwrap(self, value: JsonValue) -> Iterable[JsonValue]:
+    def _unwrap(self, value: JsonValue, *, is_line: bool = False) -> Iterable[JsonValue]:
         """Returns the rows of a parsed array or wrapper. Any other value is itself a row."""
         if isinstance(value, list) and value and self._is_row(value[0]):
             return [value] if is_message(value[0]) else value
         if not isinstance(value, dict) or self._is_row(value):
             return [value]
+        may_be_row = (is_line or has_subject(value)) and _SPLITS.isdisjoint(value)
+        if may_be_row and nests_rows(value, self._shapes):
+            return [value]  # Its other keys belong to each of the rows in its list.
         lists = {
             key: self._in_split(key, items)
             for key, items in value.items()

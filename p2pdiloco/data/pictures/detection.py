@@ -11,6 +11,7 @@ from p2pdiloco.data.chat.conversations import CONTEXTS
 from p2pdiloco.data.columns import Keys, names_in, names_under
 from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.pair_rows import CHOSEN
+from p2pdiloco.data.pictures.folders import picture_folder
 from p2pdiloco.data.pictures.reader import DEFAULT_QUESTION
 from p2pdiloco.data.pictures.rows import PICTURE_COLUMNS
 from p2pdiloco.data.pictures.sample import PictureSample, picture_sample
@@ -60,6 +61,15 @@ def find_pictures(survey: DataSurvey, named: Keys | None = None) -> PictureChoic
         if sample.has_parts or any(name in sample.table.examples for name in columns):
             return replace(_choice(sample, columns, named), examples=sample.table.examples)
     return None
+
+
+def find_picture_folder(survey: DataSurvey) -> PictureChoice | None:
+    """Returns how to read pictures that have captions beside them or lie in folders of classes."""
+    folder = picture_folder(survey.all_sources) if survey.data.has_rules_of_0_7 else None
+    if folder is None:
+        return None
+    question = LABEL_QUESTION if folder.answer == "label" else DEFAULT_QUESTION
+    return PictureChoice({"image_column": "image", "completion_column": folder.answer}, question)
 
 
 def _choice(sample: PictureSample, columns: Sequence[str], named: Keys) -> PictureChoice:

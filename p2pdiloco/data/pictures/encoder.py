@@ -11,10 +11,13 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import RenderedChat, UnusableChatError
 from p2pdiloco.data.examples import ChatEncoder, Tokens
-from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.pictures.chat import PictureChat
 from p2pdiloco.data.pictures.processor import PictureProcessor
-from p2pdiloco.data.pictures.reader import list_picture_sources, read_picture_sources
+from p2pdiloco.data.pictures.reader import (
+    data_files_among,
+    list_picture_sources,
+    read_picture_sources,
+)
 from p2pdiloco.data.pictures.rendering import ExpandedChat, PictureTemplate
 from p2pdiloco.data.pictures.settings import PictureSettings
 from p2pdiloco.data.records import DataReport, PictureExample, Progress, Record
@@ -38,7 +41,7 @@ class PictureReader(TaskReader):
         return list_picture_sources(self._data, base, report)
 
     def files(self, base: Path, report: DataReport) -> list[Source]:
-        return [each for each in super().files(base, report) if not is_named_like_image(each.name)]
+        return data_files_among(super().files(base, report), self._data)
 
     def records(
         self,

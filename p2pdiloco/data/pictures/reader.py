@@ -9,8 +9,10 @@ from p2pdiloco.data.formats.unpacking import UnpackedSize
 from p2pdiloco.data.ignored import IGNORED
 from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.limits import NotDataError
+from p2pdiloco.data.nested_rows import flat_rows
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.pictures.chat import PictureChat
+from p2pdiloco.data.pictures.folders import PictureFolder, picture_folder
 from p2pdiloco.data.pictures.references import PictureFiles
 from p2pdiloco.data.pictures.rows import PictureRowConverter, PictureShapes
 from p2pdiloco.data.reader import RecordReader
@@ -52,7 +54,7 @@ def list_picture_sources(data: DataSpec, base: Path, report: DataReport) -> list
     if IGNORED in report.skipped:
         what = "a picture that a row names is trained on even if git ignores it"
         report.warn(what, shown(data.dataset or ", ".join(data.paths)))
-    data_files = [source for source in sources if not is_named_like_image(source.name)]
+    data_files = data_files_among(sources, data)
     if sources and not data_files:
         names = shown(data.dataset or ", ".join(data.paths))
         raise UserError(
@@ -61,6 +63,16 @@ def list_picture_sources(data: DataSpec, base: Path, report: DataReport) -> list
             f"{skipped_lines(report)}"
         )
     return data_files
+
+
+def data_files_among(sources: Sequence[Source], data: DataSpec) -> list[Source]:
+    """Returns the sources that give rows, with a `PictureFolder` if it has the spec's columns."""
+    files = [source for source in sources if not is_named_like_image(source.name)]
+    folder = picture_folder(sources) if data.has_rules_of_0_7 else None
+    if folder is None or (data.image_column, data.completion_column) != ("image", folder.answer):
+        return files
+    captions = {caption for _, caption in folder.pictures}
+    return [folder, *(source for source in files if source not in captions)]
 
 
 def read_picture_sources(
@@ -101,6 +113,9 @@ class _PictureReader(RecordReader):
         if source.kind == "kjv":
             raise UserError("the built-in text has no pictures; name your files in data.paths")
         self._folder = _folder_of(source)
+        if isinstance(source, PictureFolder):
+            rows = source.rows(self._data.encoding, self._report)
+            return self._from_rows(rows, shown(source.name), "a folder of pictures")
         return super()._read(source)
 
     def _archive(
@@ -110,7 +125,8 @@ class _PictureReader(RecordReader):
         return super()._archive(file, place, size, layers)
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
-        files = PictureFiles(self._folder, self._side_max)
+        files = PictureFiles(self._folder, self._side_max, looks_above=self._data.has_rules_of_0_7)
+        rows = flat_rows(rows, self._shapes, self._report)
         return PictureRowConverter(self._shapes, files, self._report, place, how).records(rows)
 
     def _check_plain_text(self, head: str, place: str) -> None:

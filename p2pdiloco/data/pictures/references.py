@@ -28,6 +28,9 @@ NAME_CHARACTERS_SHOWN = 120
 SUBFOLDER = "images"
 """Data in LLaVA's format often names its pictures relative to such a folder beside the file."""
 
+LEVELS_ABOVE = 2
+"""Other trainers begin paths at the project's folder, as in project/data/set/rows.json."""
+
 _KEYS = (
     *("bytes", "data", "image", "image_url", "url", "path"),
     *("source", "inline_data", "inlinedata"),
@@ -50,10 +53,11 @@ class PictureFiles:
     """Loads the pictures of one data file.
 
     `folder` is that file's folder. It is None for data in an archive or on the hub, whose paths do
-    not refer to this machine.
+    not refer to this machine. With `looks_above`, a path may also begin at a folder above it.
     """
 
-    def __init__(self, folder: Path | None, side_max: int) -> None:
+    def __init__(self, folder: Path | None, side_max: int, *, looks_above: bool) -> None:
+        self._looks_above = looks_above
         self._folder = folder
         self._side_max = side_max
         self._lookup = FileLookup()
@@ -92,6 +96,13 @@ class PictureFiles:
             )
         for name in _spellings(written):
             for folder in (self._folder, self._folder / SUBFOLDER):
+                file = self._lookup.find(folder / name)
+                if file:
+                    return file
+        name = _spellings(written)[-1]
+        # A bare name could meet an unrelated picture up there.
+        if self._looks_above and len(Path(name).parts) > 1:
+            for folder in self._folder.resolve().parents[:LEVELS_ABOVE]:
                 file = self._lookup.find(folder / name)
                 if file:
                     return file

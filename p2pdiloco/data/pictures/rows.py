@@ -58,6 +58,9 @@ class PictureShapes(Shapes):
                 "data.completion_column and data.messages_column"
             )
 
+    def without_names(self) -> "PictureShapes":
+        return PictureShapes(self._unnamed, self.question)
+
     def mismatch(self, names: Collection[str]) -> str:
         if self.named:
             return super().mismatch(names)
@@ -90,7 +93,7 @@ class PictureRowConverter(RowConverter):
         if column is not None:
             listed = listed_references(cells[column])
             cells[column] = self._shapes.question
-        placement = Placement()
+        placement = Placement(reads_values=self._shapes.has_rules_of_0_7)
         tagged = {name: placement.tagged(cell) for name, cell in cells.items()}
         chat = super()._record(tagged, origin)
         if not isinstance(chat, Conversation):

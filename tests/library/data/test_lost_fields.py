@@ -20,7 +20,11 @@ from p2pdiloco.spec import DataSpec
 
 GALLERY = (Path(__file__).parents[3] / "docs/reference/data-examples.md").read_text("utf-8")
 ROWS = [json.loads(text) for text in re.findall(r"(?ms)^```json\n(\{.*?)^```", GALLERY)]
-DATA = DataSpec(source="files", paths=("a.json",))
+ROWS += [
+    {"story": "S", "qas": [{"question": "Q", "answers": [{"text": "A", "answer_start": 0}]}]},
+    {"texts": [{"user": "Q", "assistant": "A"}]},
+]
+DATA = DataSpec(source="files", paths=("a.json",), rules="0.7")
 PLANTED = "a planted sentence"
 INSERTIONS = [
     PLANTED,

@@ -14,12 +14,12 @@ from pydantic import BaseModel
 
 from p2pdiloco.data.columns import ColumnChoice, Keys, as_flags, names_in
 from p2pdiloco.data.fallback_columns import read_error
-from p2pdiloco.data.pictures.detection import PictureChoice, find_pictures
+from p2pdiloco.data.pictures.detection import PictureChoice, find_picture_folder, find_pictures
 from p2pdiloco.data.pictures.fallback import is_usable_as_text, why_unreadable
 from p2pdiloco.data.survey import DataSurvey, SampleCache
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec import DEFAULTS, DataSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.reading.column_questions import listing
 from p2pdiloco_daemon.reading.columns import SURVEY_S
@@ -68,9 +68,15 @@ def with_picture_task(
     """
     if options.task or not (options.model and options.data):
         return options, []
-    data = data_of(options.data, None, is_own=options.own_data)
+    data = _data(options)
     # Local data is quicker to inspect than the model, and a dataset is slower.
-    may_suit = not os.path.lexists(file) if data.dataset else has_pictures(options, cache)
+    is_new = not os.path.lexists(file)
+    if data.dataset:
+        may_suit = is_new
+    else:
+        seen = _inspect(data, options, cache)
+        # An existing run of text goes on, although an earlier release overlooked its pictures.
+        may_suit = seen.choice is not None and (is_new or not _is_older_text_run(file))
     if not (may_suit and _takes_pictures(options.model)):
         return options, []
     is_wanted = bool(options.settings.keys() & _PICTURE_SETTINGS) or _is_picture_run(file)
@@ -96,8 +102,8 @@ def refuse_text_model(options: DraftOptions, cache: SampleCache) -> None:
     """
     if options.task or options.columns or not (options.model and options.data):
         return
-    data = data_of(options.data, None, is_own=options.own_data)
-    choice = _inspect(data, options, cache).choice if data.paths else None
+    data = _data(options)
+    choice = _local_choice(data, options, cache)
     if choice is None or not choice.is_clear:
         return
     if not _has_architecture(config_of(options.model), _TEXT_MODELS):
@@ -115,9 +121,9 @@ def refuse_text_model(options: DraftOptions, cache: SampleCache) -> None:
 
 
 def has_pictures(options: DraftOptions, cache: SampleCache) -> bool:
-    """Returns whether the data is on this machine and has pictures."""
-    data = data_of(options.data, None, is_own=options.own_data)
-    return bool(data.paths) and _inspect(data, options, cache).choice is not None
+    """Returns whether the data is on this machine and has rows with pictures."""
+    data = _data(options)
+    return _local_choice(data, options, cache) is not None
 
 
 def picture_columns(
@@ -127,7 +133,7 @@ def picture_columns(
 
     Raises UserError if it is not clear which columns to learn from.
     """
-    data = data_of(options.data, None, is_own=options.own_data)
+    data = _data(options)
     choice = _inspect(data, options, cache).choice if options.data else None
     if choice is None:  # `check` says what is wrong with the data, if anything is.
         return dict(options.columns), []
@@ -148,10 +154,24 @@ def picture_columns(
     return settings, notes
 
 
+def _data(options: DraftOptions) -> DataSpec:
+    """Returns the table [data] with the rules that the draft will get from its recipe."""
+    data = data_of(options.data, None, is_own=options.own_data)
+    release = options.settings.get("data.rules", options.settings.get("defaults", DEFAULTS))
+    return data.model_copy(update={"rules": "0.7"}) if str(release) == DEFAULTS else data
+
+
 def _is_picture_run(file: Path) -> bool:
     """Returns whether the file describes such a run, which resumes without its picture files."""
     with suppress(UserError):
         return os.path.isfile(file) and read_spec_file(file).traits.takes_pictures
+    return False
+
+
+def _is_older_text_run(file: Path) -> bool:
+    with suppress(UserError):
+        spec = read_spec_file(file)
+        return spec.defaults != DEFAULTS and not spec.traits.takes_pictures
     return False
 
 
@@ -183,6 +203,17 @@ def _has_architecture(config: Mapping[str, object], endings: tuple[str, ...]) ->
     return False
 
 
+def _named(options: DraftOptions) -> Keys:
+    given = [*options.columns, "data.image_column", "data.header"]
+    return {k.removeprefix("data."): options.settings[k] for k in given if k in options.settings}
+
+
+def _local_choice(
+    data: DataSpec, options: DraftOptions, cache: SampleCache
+) -> PictureChoice | None:
+    return find_pictures(DataSurvey(data, Path(), cache), _named(options)) if data.paths else None
+
+
 def _inspect(
     data: DataSpec, options: DraftOptions, cache: SampleCache, *, tries_reading: bool = False
 ) -> _Found:
@@ -191,9 +222,7 @@ def _inspect(
     A dataset on the hub is read in a child process, unless `datasets` is imported already. The
     child has a deadline, and keeps the heavy imports out of this process.
     """
-    given = [*options.columns, "data.image_column", "data.header"]
-    named = {k.removeprefix("data."): options.settings[k] for k in given if k in options.settings}
-    request = _Request(data=data, named=named, tries_reading=tries_reading)
+    request = _Request(data=data, named=_named(options), tries_reading=tries_reading)
     if not data.dataset or "datasets" in sys.modules:
         return _find(request, cache)
     with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
@@ -205,6 +234,8 @@ def _find(request: _Request, cache: SampleCache) -> _Found:
     data = request.data
     survey = DataSurvey(data, Path(), cache)
     choice = find_pictures(survey, request.named)
+    if not (choice or request.named):
+        choice = find_picture_folder(survey)
     if choice and request.tries_reading and is_usable_as_text(survey, request.named, choice):
         error = why_unreadable(data, Path(), choice) if choice.is_clear else None
         return _Found(choice=choice, is_usable_as_text=True, picture_error=error)

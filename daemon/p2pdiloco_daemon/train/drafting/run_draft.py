@@ -170,7 +170,12 @@ def _with_columns(
             base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to it.
         wants_pairs = draft.task_definition.rows == "pairs"
         keys, notes = settled_columns(
-            draft.data, base, keys, wants_pairs=wants_pairs, must_settle=must_settle, cache=cache
+            with_defaults(draft).data,
+            base,
+            keys,
+            wants_pairs=wants_pairs,
+            must_settle=must_settle,
+            cache=cache,
         )
     chosen: dict[str, object] = {f"data.{key}": value for key, value in keys.items()}
     if "prompt_column" in keys:

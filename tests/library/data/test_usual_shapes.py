@@ -1,0 +1,152 @@
+"""New runs read the usual nested shapes and layouts, and runs of earlier rules keep their data."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pyarrow.parquet
+import pytest
+from PIL import Image
+
+from p2pdiloco.data.columns import Keys, choose_columns
+from p2pdiloco.data.fallback_columns import with_keys
+from p2pdiloco.data.pictures.detection import find_picture_folder, find_pictures
+from p2pdiloco.data.pictures.reader import read_picture_chats
+from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.survey import DataSurvey
+from p2pdiloco.data.validation import Validation
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+NEW = DataSpec(source="files", paths=("data",), rules="0.7")
+OLD = DataSpec(source="files", paths=("data",))
+SPAN = {"text": "A", "answer_start": 3}
+CHAT = [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+
+
+def write(rows: list[Any], ending: str = "jsonl") -> None:
+    path = Path(f"data/rows.{ending}")
+    if ending == "parquet":
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+    elif ending == "json":
+        path.write_text(json.dumps({"version": 1, "data": rows}))
+    else:
+        path.write_text("\n".join(map(json.dumps, rows)))
+
+
+def read(data: DataSpec = NEW) -> list[Any]:
+    return list(read_records(data, Path(), DataReport()))
+
+
+def drafted() -> list[list[str]]:
+    choice = choose_columns(DataSurvey(NEW, Path()), {}, wants_pairs=False, may_lack_header=True)
+    assert choice.is_clear
+    chats = read(with_keys(NEW, choice.keys))
+    return [[each["content"] for each in chat.messages] for chat in chats]
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "json", "parquet"])
+@pytest.mark.parametrize(
+    ("row", "chat"),
+    [
+        (
+            {"context": "S", "question": "Q", "answers": {"text": ["A"], "answer_start": [3]}},
+            ["Q\n\nS", "A"],
+        ),
+        (
+            {"paragraphs": [{"context": "S", "qas": [{"question": "Q", "answers": [SPAN]}]}]},
+            ["Q\n\nS", "A"],
+        ),
+        ({"story": "S", "qas": [{"question": "Q", "answer": "A"}]}, ["Q\n\nS", "A"]),
+        ({"instruction": "Q", "instances": [{"input": "S", "output": "A"}]}, ["Q\n\nS", "A"]),
+        ({"question": "Q", "answers": ["B", "A", "A"]}, ["Q", "A"]),
+        ({"question": "Q", "answer": {"value": "A", "aliases": ["B"]}}, ["Q", "A"]),
+        (
+            {"story": "S", "questions": ["Q", "R"], "answers": {"input_text": ["A", "B"]}},
+            ["S\n\nQ", "A", "R", "B"],
+        ),
+        ({"texts": [{"user": "Q", "assistant": "A"}] * 2}, ["Q", "A", "Q", "A"]),
+    ],
+)
+def test_nested_questions_keep_their_passage_and_answer(row: Any, chat: Any, ending: str) -> None:
+    write([row, row], ending)
+    assert drafted() == [chat, chat]
+
+
+@pytest.mark.parametrize("value", [["A", "B"], {"text": "A"}, [{"question": "Q", "answer": "A"}]])
+def test_a_named_column_is_still_learnt_as_json(value: Any) -> None:
+    write([{"question": "Q", "answers": value}])
+    [chat] = read(with_keys(NEW, {"prompt_column": "question", "completion_column": "answers"}))
+    assert json.loads(chat.messages[-1]["content"]) == value
+
+
+def test_earlier_rules_read_nested_questions_as_they_did() -> None:
+    write([{"story": "S", "qas": [{"question": "Q", "answer": "A"}]}])
+    assert read(OLD)[0].messages == CHAT
+
+
+def test_a_remark_and_its_calls_are_one_turn() -> None:
+    call = {"role": "tool_call", "content": '{"name": "tide", "arguments": {}}'}
+    write([{"messages": [*CHAT, call, call]}])
+    _, answer = read()[0].messages
+    assert (answer["content"], len(answer["tool_calls"])) == ("A", 2)
+    assert len(read(OLD)[0].messages) == 4
+
+
+@pytest.mark.parametrize("is_filled", [True, False])
+def test_only_nulls_that_a_table_has_added_are_removed(is_filled: bool) -> None:
+    question = {**CHAT[0], "tool_calls": None} if is_filled else CHAT[0]
+    call = {"name": "tide", "arguments": {"port": "North", "recipient": None}}
+    write([{"messages": [question, {"role": "assistant", "tool_calls": [call]}]}])
+    assert ("recipient" in str(read()[0].messages)) != is_filled
+    assert "recipient" in str(read(OLD)[0].messages)
+
+
+@pytest.mark.parametrize("num_chats", [1, 100])
+def test_a_table_and_chats_are_learnt_together(num_chats: int) -> None:
+    write([{"messages": CHAT}] * num_chats)
+    lines = [f"Ticket number {number},{'xy'[number % 2]}\n" for number in range(20)]
+    Path("data/tickets.csv").write_text("text,label\n" + "".join(lines))
+    assert [answer for _, answer in drafted()] == ["A"] * num_chats + ["x", "y"] * 10
+    with pytest.raises(UserError):
+        read(with_keys(NEW, {"prompt_column": "text", "completion_column": "misspelt"}))
+
+
+@pytest.mark.parametrize("layout", ["classes", "captions", "project", "value", "lists"])
+def test_pictures_are_learnt_in_their_usual_layouts(layout: str) -> None:
+    rows: list[Any] = []
+    for name in ("boat", "buoy"):
+        path = Path("data", name, "0.png")
+        path.parent.mkdir()
+        Image.new("RGB", (8, 8)).save(path)
+        answer = {"role": "assistant", "content": name}
+        if layout == "captions":
+            path.with_suffix(".txt").write_text(f"{name}\n", "utf-8-sig")
+        elif layout == "project":
+            rows.append({"messages": [CHAT[0], answer], "image": str(path)})
+        elif layout == "value":
+            part = {"type": "image_url", "value": f"{name}/0.png"}
+            rows.append({"messages": [{"role": "user", "content": [part]}, answer]})
+        elif layout == "lists":
+            rows.append({"image": f"{name}/0.png", "captions": [name]})
+    if rows:
+        write(rows)
+    survey = DataSurvey(NEW, Path())
+    choice = find_pictures(survey) or find_picture_folder(survey)
+    assert choice and choice.is_clear
+    chats = read_picture_chats(with_keys(NEW, choice.keys), Path(), DataReport(), side_max=8)
+    learnt = [(len(chat.pictures), chat.messages[-1]["content"]) for chat in chats]
+    assert learnt == [(1, "boat"), (1, "buoy")]
+
+
+def test_chats_may_be_the_validation_data_of_a_table() -> None:
+    write([{"messages": CHAT}])
+    keys: Keys = {"prompt_column": "text", "completion_column": "label", "eval_paths": ["data"]}
+    assert Validation(with_keys(NEW, keys), Path()).leaves_out(read()[0], DataReport())
