@@ -33,6 +33,7 @@ from p2pdiloco.data.chat.rendering import (
     UnusableChatError,
 )
 from p2pdiloco.data.classes import count_answer
+from p2pdiloco.data.groups import group_keys
 from p2pdiloco.data.packing import Continued, end_of_document_id
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record, Span
 from p2pdiloco.data.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
@@ -149,6 +150,13 @@ def nonempty(examples: Iterator[Example], report: DataReport) -> Iterator[Exampl
     return chain(_require_first(examples, report), examples)
 
 
+def with_group_keys(example: Example, record: Record, data: DataSpec) -> Example:
+    """Returns the example with its record's group keys, if the run holds out by groups."""
+    is_grouped = data.has_rules_of_0_7
+    keys = group_keys(record) if is_grouped and isinstance(record, Conversation) else b""
+    return replace(example, group_keys=keys) if keys else example
+
+
 class ChatEncoder:
     """Makes one example of each conversation, with the assistant's turns as targets."""
 
@@ -184,9 +192,12 @@ class ChatEncoder:
             encodings = self._encode([chat for _, chat in batch], self._character_limits[0])
             for (whole, chat), encoding in zip(batch, encodings, strict=True):
                 try:
-                    yield from self._examples_of(whole, chat, self._long_enough(chat, encoding))
+                    examples = self._examples_of(whole, chat, self._long_enough(chat, encoding))
                 except UnusableChatError as error:
                     self._skip(str(error), whole)
+                    continue
+                yield with_group_keys(examples[0], whole, self._data)
+                yield from examples[1:]
             del encodings  # Encodings are large, so two batches of them must not coexist.
         self._unknown.require_mostly_known()
 

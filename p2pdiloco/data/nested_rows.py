@@ -18,11 +18,10 @@ from p2pdiloco.data.chat.conversations import CONTEXTS, Cells
 from p2pdiloco.data.limits import NothingToLearnError, RowError
 from p2pdiloco.data.lost_fields import lost_fields
 from p2pdiloco.data.records import Change, DataReport, Omission
-from p2pdiloco.data.rows import CLASS_NAME, COMPLETIONS, PROMPTS, Shapes
+from p2pdiloco.data.rows import CLASS_NAME, COMPLETIONS, PASSAGES, PROMPTS, Shapes
 from p2pdiloco.data.unused import is_media
 
 _SPEAKERS = [(user, model) for user in ("user", "human") for model in ("assistant", "gpt", "bot")]
-_PASSAGES = (*CONTEXTS, "story", "article", "document", "paragraph", "content", "body", "abstract")
 _TEXT_KEYS = ("text", "input_text", "value", "answer", "raw")
 _ANNOTATION = re.compile(r"(answer|span)_\w+|turn_id|tokens|(normalized_)?aliases")
 """Matches the keys with which datasets annotate a text. Other objects may be meant as JSON."""
@@ -59,7 +58,7 @@ def nests_rows(row: Cells, shapes: Shapes) -> bool:
 
 def has_subject(row: Cells) -> bool:
     """Returns whether an object has a picture or a passage that its questions may be about."""
-    return any(is_media(name) or name in _PASSAGES for name in map(column_name, row))
+    return any(is_media(name) or name in PASSAGES for name in map(column_name, row))
 
 
 class _Flattener:
@@ -198,7 +197,7 @@ def _has_questions(value: JsonValue) -> bool:
 
 
 def _passage(cells: Cells) -> str:
-    values = (cells.get(name) for name in _PASSAGES)
+    values = (cells.get(name) for name in PASSAGES)
     return "\n\n".join(value for value in values if value and isinstance(value, str))
 
 

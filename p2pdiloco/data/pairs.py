@@ -13,7 +13,12 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.reasoning import reasoning_of
 from p2pdiloco.data.chat.rendering import NO_REASONING, ChatTemplate, UnusableChatError
-from p2pdiloco.data.examples import CHARACTERS_PER_TOKEN, UNKNOWN_TEXT, num_characters
+from p2pdiloco.data.examples import (
+    CHARACTERS_PER_TOKEN,
+    UNKNOWN_TEXT,
+    num_characters,
+    with_group_keys,
+)
 from p2pdiloco.data.pair_rows import NO_PROMPT, num_shared
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.tokenizer import UnknownTokens
@@ -78,7 +83,7 @@ class PairEncoder:
                 continue
             for warning in self._pair_report.warnings:
                 self._report.warn(warning, record.origin)
-            yield example
+            yield with_group_keys(example, record, self._data)
         self._require_prompts()
         self._unknown.require_mostly_known()
 

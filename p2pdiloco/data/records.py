@@ -79,6 +79,8 @@ class Conversation:
     """For each assistant message that is learnt only in part: all its pieces, reasoning first."""
     rejected: "Record | str | None" = None
     """In a preference pair, the side that was not chosen, or the reason why it cannot be read."""
+    subjects: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
+    """What its row is about, as others may be too: passages, digests of pictures, ids of chats."""
 
 
 Record = Document | Conversation
@@ -93,6 +95,8 @@ class Example:
     is_target: npt.NDArray[np.bool_]
     """Whether each token is predicted from those before it, of shape [n] and not shifted. The first
     token is never a target, whatever its entry says."""
+    group_keys: bytes = field(default=b"", kw_only=True, repr=False)
+    """Keeps related examples on one side of the held-out split; see `groups.py`."""
 
     @property
     def num_targets(self) -> int:

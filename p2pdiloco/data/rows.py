@@ -69,6 +69,8 @@ EMPTY_TEXT = "the text is empty"
 _MESSAGES = ("messages", "conversations", "conversation", "contents")
 PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
 COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assistant")
+PASSAGES = (*CONTEXTS, "story", "article", "document", "paragraph", "content", "body", "abstract")
+_GROUP_ID = re.compile(r"(conv(ersation)?|chat|dialog(ue)?|thread|session|doc(ument)?|group)_?id")
 CLASS_NAME = re.compile(
     r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
 )
@@ -293,6 +295,7 @@ class RowConverter:
             warnings += unused_beside_text(others, record.text, is_named=bool(self._shapes.named))
         else:
             warnings += self._unused_columns(others, record)
+            record = _with_subjects(record, cells, used)
         count_unseen(others, record, self._report.columns)
         # A rejected side that cannot be read is reported with its cause.
         unread = rejected if isinstance(record.rejected, str) else None
@@ -481,6 +484,17 @@ class RowConverter:
         if unused:
             columns += f" (not used: {shown(unused[:200])})"
         self._report.note_read(f"{self._how}, {columns}", self._place)
+
+
+def _with_subjects(chat: Conversation, cells: Cells, used: Collection[str]) -> Conversation:
+    """Adds the passages that the model reads, and any id of the row's chat or document."""
+    subjects = tuple(
+        str(value)
+        for name, value in cells.items()
+        if ((name in PASSAGES and name in used) or _GROUP_ID.fullmatch(name))
+        and not is_blank(value)
+    )
+    return replace(chat, subjects=subjects) if subjects else chat
 
 
 def _require_learnt(marks: dict[str, bool]) -> None:

@@ -9,7 +9,7 @@ import os
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count, pairwise
 from pathlib import Path
 from zipfile import BadZipFile
@@ -75,6 +75,8 @@ class SegmentLog:
                     continued=np.array([isinstance(each, Continued) for each in examples]),
                     is_piece=np.array([isinstance(each, ChatPiece) for each in examples]),
                     openings=np.concatenate([tokens[:0], *openings]).astype(np.uint32),
+                    keys=np.frombuffer(b"".join(each.group_keys for each in examples), np.uint8),
+                    key_lengths=np.array([len(each.group_keys) for each in examples], np.uint32),
                     opening_lengths=np.array([len(each) for each in openings], np.uint32),
                 )
             os.replace(file.name, path)  # The zip's checksums reveal damage from a power cut.
@@ -99,6 +101,8 @@ def _load(path: Path) -> tuple[Position, DataReport, list[Example]]:
         piece_indexes = np.flatnonzero(saved["is_piece"]).tolist()
         openings = saved["openings"].astype(np.int64)
         opening_spans = _spans(saved["opening_lengths"])
+        keys = saved["keys"].tobytes()
+        key_spans = _spans(saved["key_lengths"])
     examples = [
         kind(tokens[start:end], targets[start:end])
         for kind, (start, end) in zip(kinds, spans, strict=True)
@@ -106,6 +110,9 @@ def _load(path: Path) -> tuple[Position, DataReport, list[Example]]:
     for index, (start, end) in zip(piece_indexes, opening_spans, strict=True):
         opening = openings[start:end] if end > start else None
         examples[index] = ChatPiece(examples[index].tokens, examples[index].is_target, opening)
+    for index, (start, end) in enumerate(key_spans):
+        if end > start:
+            examples[index] = replace(examples[index], group_keys=keys[start:end])
     return position, report, examples
 
 

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, TypeVar, overload
 
 import numpy as np
 
+from p2pdiloco.data.groups import Groups
 from p2pdiloco.data.held_out import (
     ALL_TRAINED,
     ALL_TRAINED_FILE,
@@ -101,7 +102,7 @@ class ShardSummary:
     num_validation: int = 0
     """The examples in the owner's validation files, of which the held-out ones are a sample."""
     num_copies: int = 0
-    """The examples that are left out because they repeat a held-out one."""
+    """The examples that are left out because they repeat a held-out one, or share its group."""
     num_rows: int = 0
     """The training examples, if all pieces of a split chat count as one."""
     num_held_out_rows: int = 0
@@ -259,18 +260,22 @@ def write_shards(
 def _row_of(example: Example, form: RowFormat) -> Row:
     content = form.encode(example)
     if not isinstance(example, ChatPiece):
-        return Row(content)
+        return Row(content, group_keys=example.group_keys)
     if example.opening is None:
         return Row(content, is_piece=True)
     # An opening has no targets, so its row differs from that of any whole chat.
     opening = Example(example.opening, np.zeros(len(example.opening), np.bool_))
-    return Row(content, is_piece=True, opening=form.encode(opening))
+    return Row(content, is_piece=True, opening=form.encode(opening), group_keys=example.group_keys)
 
 
 @contextmanager
 def _spooled(rows: Iterable[Row], folder: Path) -> Iterator[GroupedRows]:
-    with TemporaryFile(dir=folder) as file, TemporaryFile(dir=folder) as pieces_file:
-        yield GroupedRows(file, pieces_file, rows)
+    with (
+        TemporaryFile(dir=folder) as file,
+        TemporaryFile(dir=folder) as pieces_file,
+        TemporaryFile(dir=folder) as keys_file,
+    ):
+        yield GroupedRows(file, pieces_file, Groups(keys_file), rows)
 
 
 def _within_limit(rows: Iterable[Row], form: RowFormat, max_tokens: int | None) -> Iterator[Row]:
@@ -335,8 +340,9 @@ def _write_shard_files(
         chosen = hold_out(
             data.spool, form.tokens_of, text_width, data.num_examples_of, num_held_out_wanted
         )
-        held_out = data.examples_of(chosen)
-        num_held_out_rows = len(chosen)
+        chosen = data.groups.completed(chosen, data.spool)
+        held_out = data.examples_of(chosen[:HELD_OUT_MAX])[:HELD_OUT_EXAMPLES_MAX]
+        num_held_out_rows = min(len(chosen), HELD_OUT_MAX)
         copies = Copies(chosen, form.tokens_of)
     evaluation_rows = held_out
     if not held_out:

@@ -11,6 +11,7 @@ from hashlib import blake2b
 from itertools import chain, cycle, islice, zip_longest
 from typing import IO, NamedTuple
 
+from p2pdiloco.data.groups import Groups
 from p2pdiloco.data.spool import Spool
 
 _DIGEST_BYTES = 16
@@ -23,6 +24,7 @@ class Row(NamedTuple):
     is_piece: bool = False
     opening: bytes | None = None
     """The chat's opening in the form of a row, if this is its first piece."""
+    group_keys: bytes = b""
 
 
 class GroupedRows:
@@ -31,7 +33,10 @@ class GroupedRows:
     `spool` has each whole row, and the opening of each split chat.
     """
 
-    def __init__(self, file: IO[bytes], pieces_file: IO[bytes], rows: Iterable[Row]) -> None:
+    def __init__(
+        self, file: IO[bytes], pieces_file: IO[bytes], groups: Groups, rows: Iterable[Row]
+    ) -> None:
+        self.groups = groups
         self._pieces = Spool(pieces_file, ())
         self._places = defaultdict[bytes, list[range]](list)
         """For the digest of each opening: where each chat with that opening is in `_pieces`."""
@@ -89,6 +94,7 @@ class GroupedRows:
         for row in rows:
             self.num_examples += 1
             self.num_bytes += len(row.content)
+            self.groups.add(row.opening or row.content, row.group_keys)
             if not row.is_piece:
                 yield row.content
                 continue

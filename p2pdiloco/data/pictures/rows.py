@@ -115,6 +115,7 @@ class PictureRowConverter(RowConverter):
             context_parts=chat.context_parts,
             rejected=_NO_PAIRS if chat.rejected else None,
             pictures=pictures,
+            subjects=(*chat.subjects, *(each.digest.hex() for each in pictures)),
         )
 
     def _extras(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:

@@ -1,0 +1,62 @@
+"""Rows that belong together are on one side of the held-out split."""
+
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Literal
+
+import pytest
+from token_builders import each, small_tokenizer
+
+from p2pdiloco.data import preparation
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.shards import Shard, write_shards
+from p2pdiloco.spec import DataSpec
+
+TURNS = each("{{ m.role }}: {{ m.content }}</s>\n")
+TOKENIZER = small_tokenizer(TURNS + "{% if add_generation_prompt %}assistant: {% endif %}")
+LONG = "The bay is wide. " * 12
+Columns = Callable[[int], dict[str, object]]
+SHARED: dict[str, Columns] = {
+    "passage": lambda group: {"context": f"Bay {group}", "system": LONG},
+    "passage in a message": lambda group: {"system": f"{LONG}{group}"},
+    "id": lambda group: {"conversation_id": group},
+    "opening": lambda group: {"history": [["Which bay?", f"Bay {group}"]]},
+}
+
+
+def write(folder: Path, columns: Columns) -> None:
+    rows = (
+        {"question": f"Boat {number}?", "answer": f"group {number // 5}", **columns(number // 5)}
+        for number in range(250)
+    )
+    (folder / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
+
+
+def split(folder: Path, rules: Literal["0.6", "0.7"]) -> list[list[str]]:
+    """Returns the group of each held-out example, and of each training example."""
+    data = DataSpec(source="files", paths=("a.jsonl",), sequence_length=512, rules=rules)
+    job = preparation.Preparation(data, "chat", TOKENIZER, folder, DataReport(), folder / "saved")
+    task, examples = job.examples()
+    write_shards(examples, task, TOKENIZER, 512, folder / rules)
+    shards = map(Shard, sorted((folder / rules).glob("*.shard")))
+    texts = (str([TOKENIZER.decode(example.tokens) for example in shard]) for shard in shards)
+    return [re.findall(r"group \d+", text) for text in texts]
+
+
+@pytest.mark.parametrize("kind", SHARED)
+def test_a_group_is_held_out_whole_also_after_resuming(
+    tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 10_000)
+    write(tmp_path, SHARED[kind])
+    held_out, trained = split(tmp_path, "0.7")
+    assert held_out and set(held_out).isdisjoint(trained)
+    assert len(held_out) + len(trained) == 250
+    assert split(tmp_path, "0.7") == [held_out, trained]
+
+
+def test_an_instruction_that_all_rows_share_makes_no_group(tmp_path: Path) -> None:
+    write(tmp_path, lambda _: {"system": LONG})
+    assert split(tmp_path, "0.7") == split(tmp_path, "0.6")
