@@ -23,6 +23,8 @@ class Judge:
         self._added_ids = list(tokenizer.added_tokens_decoder)
         id_max = max(tokenizer.get_vocab().values())
         self._num_examples_by_target = np.zeros(id_max + 1, np.int64)
+        self._is_read = np.zeros(id_max + 1, np.bool_)
+        self._own_ids = _added_outside_template(tokenizer)
         self._num_examples = 0
         self._num_rows = 0
         self._num_without_end = 0
@@ -35,6 +37,8 @@ class Judge:
         for example in examples:
             targets = example.tokens[1:][example.is_target[1:]]
             self._num_examples_by_target[targets] += 1
+            read = example.tokens[~example.is_target] if self._has_chats else example.tokens
+            self._is_read[read] = True
             self._num_examples += 1
             if not isinstance(example, ChatPiece) or example.opening is not None:
                 self._num_rows += 1
@@ -51,6 +55,10 @@ class Judge:
         is_key = counts >= max(1, NOTABLE_SHARE * self._num_examples)
         is_key[self._added_ids] = counts[self._added_ids] > 0
         return np.flatnonzero(is_key).tolist()
+
+    def key_inputs(self) -> list[int]:
+        """Returns the added tokens that the data's own text gives the model to read."""
+        return [token for token in self._own_ids if self._is_read[token]]
 
     def warnings(
         self,
@@ -83,3 +91,11 @@ class Judge:
                 "of their last answer, so the model may not stop; if they are truncated, raise "
                 f"data.sequence_length{or_skip}"
             )
+
+
+def _added_outside_template(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Returns the added tokens that are not markup, whose meaning a model can tell by its place."""
+    named = [name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)]
+    markup = f"{tokenizer.chat_template} {named}"
+    added = tokenizer.added_tokens_decoder
+    return [index for index, token in added.items() if token.content not in markup]

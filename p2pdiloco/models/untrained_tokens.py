@@ -1,7 +1,8 @@
-"""Finds the tokens that a frozen head cannot produce, from a few of its rows in the checkpoint.
+"""Finds the tokens that a frozen head cannot write, or a frozen embedding cannot tell apart.
 
 A token that was added and never trained has the mean of all rows, zeros, or nearly the row of
-another such token. No adapter below the head can then make its logit stand out.
+another such token. No adapter below the head can then make its logit stand out. Only a few rows of
+the checkpoint are read.
 """
 
 import json
@@ -31,11 +32,17 @@ _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
 def untrained_tokens(
-    model: PreTrainedModel, folder: Path, tokens: Sequence[int], added: Collection[int]
+    model: PreTrainedModel,
+    folder: Path,
+    tokens: Sequence[int],
+    added: Collection[int],
+    *,
+    as_input: bool = False,
 ) -> list[int]:
     """Returns those of `tokens` that the checkpoint in `folder` has never learnt.
 
-    `added` holds the tokenizer's added tokens. The model need not have weights.
+    `added` holds the tokenizer's added tokens. The model need not have weights. The embedding is
+    judged if the tokens are read `as_input`, and otherwise the head.
     """
     size = len(model.get_output_embeddings().weight)
     tokens = [token for token in tokens if token < size]
@@ -44,7 +51,7 @@ def untrained_tokens(
     wanted = [*tokens, *sorted(others - set(tokens))]
     if not tokens:
         return []
-    rows = _head_rows(model, folder, wanted)
+    rows = _stored_rows(model, folder, wanted, as_input)
     if rows is None:
         return []
     ours = rows[: len(tokens)]
@@ -61,6 +68,15 @@ def trains_head(adapted: PreTrainedModel) -> bool:
     return any(each.requires_grad for each in adapted.get_output_embeddings().parameters())
 
 
+def trains_embedding(adapted: PreTrainedModel) -> bool:
+    return any(each.requires_grad for each in adapted.get_input_embeddings().parameters())
+
+
+def embedding_target(model: PreTrainedModel) -> str:
+    """Returns the name of the embedding in `adapter.targets`."""
+    return _leaf(model, model.get_input_embeddings())
+
+
 def targets_with_head(adapted: PreTrainedModel) -> tuple[str, ...]:
     """Returns the `adapter.targets` that name the adapted layers of the text model and its head."""
     linear = set(linear_layers(adapted).values())
@@ -73,13 +89,16 @@ def targets_with_head(adapted: PreTrainedModel) -> tuple[str, ...]:
     return (*sorted(names), _leaf(adapted, adapted.get_output_embeddings()))
 
 
-def _head_rows(model: PreTrainedModel, folder: Path, tokens: list[int]) -> Tensor | None:
-    """Reads the head's rows for these tokens from the checkpoint, or returns None if it cannot.
+def _stored_rows(
+    model: PreTrainedModel, folder: Path, tokens: list[int], as_input: bool
+) -> Tensor | None:
+    """Reads the rows for these tokens from the checkpoint, or returns None if it cannot.
 
     The embedding stands in for a head that is tied to it, or that is packed in 4 bits.
     """
     shape = list(model.get_output_embeddings().weight.shape)
-    for end in (model.get_output_embeddings(), model.get_input_embeddings()):
+    embedding = model.get_input_embeddings()
+    for end in [embedding] if as_input else [model.get_output_embeddings(), embedding]:
         ending = f".{_leaf(model, end)}.weight"
         for name in (name for name in weight_files(folder) if name.endswith(".safetensors")):
             with (folder / name).open("rb") as file:

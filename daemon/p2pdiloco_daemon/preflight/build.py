@@ -47,7 +47,13 @@ from p2pdiloco.models.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.models.towers import dropped_towers
-from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
+from p2pdiloco.models.untrained_tokens import (
+    embedding_target,
+    targets_with_head,
+    trains_embedding,
+    trains_head,
+    untrained_tokens,
+)
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import AdapterSpec, Footprint, GenesisSpec, Manifest
 from p2pdiloco.spec.files import RunFiles
@@ -404,6 +410,8 @@ def _warn_about_data(
     inputs.warnings += judge.warnings(inputs.report, draft.data, positions, trainable)
     if not trains_head(model):
         inputs.warnings += _untrained_token_warnings(inputs, model, judge.key_tokens())
+    if not trains_embedding(model):
+        inputs.warnings += _unreadable_token_warnings(inputs, model, judge.key_inputs())
 
 
 def _data_facts(
@@ -457,6 +465,23 @@ def _untrained_token_warnings(
         "with a frozen head it can hardly learn to write that; set adapter.targets = "
         f"{json.dumps(targets_with_head(model))}, or take an instruct model"
     )
+
+
+def _unreadable_token_warnings(
+    inputs: Inputs, model: PreTrainedModel, tokens: list[int]
+) -> Iterator[str]:
+    """Yields a warning about input tokens that a frozen embedding makes look alike."""
+    tokenizer = inputs.tokenizer
+    folder = checkpoint_folder(str(inputs.model.checkpoint))
+    added = tokenizer.added_tokens_decoder
+    untrained = untrained_tokens(model, folder, tokens, added, as_input=True)
+    if untrained:
+        listing = ", ".join(repr(tokenizer.decode([each])) for each in untrained[:_TOKENS_SHOWN])
+        yield (
+            f"the model has never learnt to read {listing}, and with a frozen embedding it can "
+            f"hardly tell such tokens apart; name {embedding_target(model)} in adapter.targets "
+            "beside the other layers, or use ordinary words"
+        )
 
 
 def _task_without_data(inputs: Inputs) -> TaskName:

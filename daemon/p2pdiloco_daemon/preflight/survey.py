@@ -16,7 +16,13 @@ from p2pdiloco.data.values import CLASS_NUMBERS
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
 from p2pdiloco.models.skeleton import meta_model
-from p2pdiloco.models.untrained_tokens import targets_with_head, trains_head, untrained_tokens
+from p2pdiloco.models.untrained_tokens import (
+    embedding_target,
+    targets_with_head,
+    trains_embedding,
+    trains_head,
+    untrained_tokens,
+)
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
 from p2pdiloco.registry import DataFormat
@@ -102,21 +108,32 @@ def _longest_sequence(examples: list[Example], report: DataReport, task: DataFor
 def _choose_targets(
     request: SurveyRequest, inputs: Inputs, config: PretrainedConfig, judge: Judge
 ) -> tuple[tuple[str, ...], list[str]]:
-    """Returns new `adapter.targets` and a note if the data needs a trained head, or else none."""
+    """Returns new `adapter.targets` and notes if the data needs a trained head or embedding."""
     draft = request.draft
-    untrained = _untrained(inputs, config, judge.key_tokens()) if draft.adapter else []
-    if not (draft.adapter and untrained):
+    if not draft.adapter or "adapter.targets" in request.fixed:
+        return (), []
+    written = _untrained(inputs, config, judge.key_tokens())
+    # The embedding is left alone where pictures take the place of some of its rows.
+    own = [] if draft.traits.takes_pictures else judge.key_inputs()
+    read = _untrained(inputs, config, own, as_input=True) if own else []
+    if not (written or read):
         return (), []
     model = meta_model(config)
     add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
-    if trains_head(model) or "adapter.targets" in request.fixed:
-        return (), []
     *usual, head = targets_with_head(model)
-    note = (
-        f"adapter.targets includes {head}, because the data has tokens that the "
-        f"model seems never to have learnt, such as {inputs.tokenizer.decode(untrained[:1])!r}"
-    )
-    return (*(draft.adapter.targets or usual), head), [note]
+    needed = {}
+    if written and not trains_head(model):
+        needed[head] = written
+    if read and not trains_embedding(model):
+        needed[embedding_target(model)] = read
+    if not needed:
+        return (), []
+    notes = [
+        f"adapter.targets includes {name}, because the data has tokens that the "
+        f"model seems never to have learnt, such as {inputs.tokenizer.decode(tokens[:1])!r}"
+        for name, tokens in needed.items()
+    ]
+    return (*(draft.adapter.targets or usual), *needed), notes
 
 
 def _choose_epochs(records: list[Record], task: DataFormat, length: int) -> int:
@@ -176,7 +193,9 @@ def _length_note(length: int, longest: int, limit: int, positions: int | None, v
     return f"data.sequence_length is {length:,} tokens, {outcome}"
 
 
-def _untrained(inputs: Inputs, config: PretrainedConfig, tokens: list[int]) -> list[int]:
+def _untrained(
+    inputs: Inputs, config: PretrainedConfig, tokens: list[int], *, as_input: bool = False
+) -> list[int]:
     """Returns those of `tokens` that the model seems never to have been trained on.
 
     This downloads no weights. If they are not here yet, it returns the end-of-turn tokens at which
@@ -188,7 +207,9 @@ def _untrained(inputs: Inputs, config: PretrainedConfig, tokens: list[int]) -> l
         model = meta_model(config)
         added = tokenizer.added_tokens_decoder
         with suppress(FileNotFoundError):
-            return untrained_tokens(model, checkpoint_folder(source), tokens, added)
+            return untrained_tokens(
+                model, checkpoint_folder(source), tokens, added, as_input=as_input
+            )
     eos = config.get_text_config().eos_token_id
     with suppress(OSError):
         eos = GenerationConfig.from_pretrained(source).eos_token_id

@@ -10,6 +10,7 @@ import datasets
 import pytest
 from command_lines import train_options
 from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
+from transformers import AutoTokenizer
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import fine_tuning, with_defaults
@@ -225,3 +226,18 @@ def test_the_report_shows_both_answers_of_a_pair(capsys: pytest.CaptureFixture[s
     assert main([*NEW, "--task", "dpo"]) == 0
     assert main(["check", "run.toml"]) == 0
     assert re.search(r'chosen: "Gladly\..*\n +rejected: "No\.', capsys.readouterr().out)
+
+
+def test_new_tokens_in_questions_get_a_trained_embedding_or_a_warning() -> None:
+    tokenizer = AutoTokenizer.from_pretrained("base")
+    tokenizer.add_tokens(["<formal>", "<casual>"], special_tokens=True)
+    model = tiny_model(vocab_size=len(tokenizer))
+    rows = model.get_input_embeddings().weight.data
+    rows[-2:] = rows.mean(0)
+    write_checkpoint(Path("base"), model)
+    tokenizer.save_pretrained("base")
+    write([SHORT | {"question": f"{token}Tea?"} for token in ("<formal>", "<casual>")])
+    assert "never learnt to read '<formal>', '<casual>'" in warnings_of()
+    draft = new()
+    assert draft.adapter and "embed_tokens" in draft.adapter.targets
+    assert "never learnt" not in warnings_of(draft, "second")
