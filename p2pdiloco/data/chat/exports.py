@@ -29,6 +29,7 @@ _SIGNATURES = {
 }
 """For each program, a pattern that matches near the start of its exports."""
 
+_CHAT_MINER = ("Telegram", "WhatsApp", "Messenger or Instagram")
 _SIGNATURE_CHARACTERS = 1 << 14
 _CITATION = re.compile("\ue200[^\ue200\ue201]*\ue201")
 
@@ -54,11 +55,12 @@ def conversion_advice(head: str) -> str | None:
     """Returns advice if a file that begins with `head` is an export whose roles are unclear."""
     for program, signature in _SIGNATURES.items():
         if re.search(signature, head[:_SIGNATURE_CHARACTERS]):
+            tool = "; the package chat-miner can parse it" if program in _CHAT_MINER else ""
             return (
                 f"an export of {program}, which is not read as chats; choose whose messages the "
                 'model is to learn, and convert it to rows {"messages": [{"role": "user", '
                 '"content": "..."}, {"role": "assistant", "content": "..."}]}'
-            )
+            ) + tool
     return None
 
 

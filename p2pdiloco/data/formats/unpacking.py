@@ -51,9 +51,12 @@ _FORMATS = {
     "Parquet": rb"PAR1[\x00-\x09\x0e-\x1f]",
     "Arrow": rb"ARROW1\x00|\xff\xff\xff\xff...\x00",
 }
-_OFFICE = "an office document or e-book (such as xls, ods or docx); save it as xlsx, CSV or text"
+_OFFICE = (
+    "an office document or e-book; convert docx or EPUB to text with markitdown, and save a table "
+    "as xlsx or CSV"
+)
 _UNSUPPORTED = {
-    "a PDF file; extract its text first, for example with pdftotext": rb"%PDF-\d",
+    "a PDF file; extract its text first, for example with markitdown or pdftotext": rb"%PDF-\d",
     _OFFICE: rb"\xd0\xcf\x11\xe0|\{\\rtf1",
     "a 7z or RAR archive; unpack it first": rb"7z\xbc\xaf|Rar!\x1a",
     "an image, not text": rb"\x89PNG|\xff\xd8\xff|GIF8[79]a",
