@@ -101,6 +101,12 @@ def path(host: Host, other: Host) -> str | None:
     return found.words if found else None
 
 
+def remote_address(host: Host, other: Host) -> str | None:
+    assert host.tunnel
+    newest = list(host.tunnel.legs.values())[::-1]
+    return next((each.remote_address for each in newest if each.peer == other.peer_id), None)
+
+
 async def until_asking(one: Host, other: Host, condition: Callable[[], bool]) -> None:
     """Both go on asking, as nodes do with their heartbeats, until the condition holds."""
     async with asyncio.timeout(PATIENCE_S):
@@ -275,7 +281,10 @@ def test_a_pair_survives_a_new_address_blocked_udp_and_a_killed_relay(homes: Hom
             owner = await homes.behind_nat("owner")
             ann = await homes.behind_nat("ann", owner)
             await until_direct(ann, owner)
+            before = remote_address(owner, ann)
             homes.lab.move(homes.lab.hosts["ann"])
+            # iroh still reports the old path for some seconds after the relay has taken over.
+            await until_asking(ann, owner, lambda: remote_address(owner, ann) not in (before, None))
             await until_direct(ann, owner)
 
             homes.relay.kill()
