@@ -20,6 +20,7 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.planning.scaling import rate_factor
+from p2pdiloco.protocol.orders import DataSize
 from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec
@@ -50,7 +51,7 @@ class OwnDataJob:
 
     def spec(self, files: Sequence[File], defaults: str, settings: Mapping[str, Any]) -> RunSpec:
         """Returns what `train --own-data` drafts for the first file, with an end for all files."""
-        tokens = sum(each.num_targets for file in files for each in self.examples(file))
+        tokens = sum(self.size_of(file).tokens for file in files)
         options = DraftOptions(
             model=str(self._base_folder),
             adapter="lora",
@@ -92,6 +93,10 @@ class OwnDataJob:
         """Returns the loss by which the file's member checks unwitnessed work."""
         loss, _ = _score(trainer, _read(self._prepared(file).data / HELD_OUT_SHARD))
         return loss
+
+    def size_of(self, file: File) -> DataSize:
+        examples = self.examples(file)
+        return DataSize(len(examples), sum(each.num_targets for each in examples))
 
     def examples(self, *files: File) -> list[Example]:
         """Returns the examples on which a machine with these files trains."""

@@ -15,6 +15,7 @@ from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.virtual_swarm import SAVE_PERIOD_S, Member, VirtualSwarm
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.protocol.events import DataCounted
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco_daemon.doctor.comparisons import weights_of
@@ -103,8 +104,10 @@ class _Run:
             file = self._cell.files[index]
             return HeldOutScore(self._job.held_out_loss(self._holding(anchors), file))
 
-        def evaluate_on_own_rows(shell: NodeShell) -> None:
-            vars(shell)["held_out_loss"] = held_out_loss
+        def give_own_rows(shell: NodeShell) -> None:
+            shell.held_out_loss = held_out_loss
+            if self.swarm.spec.sync.rules == "0.7":
+                shell.post(DataCounted(self._job.size_of(self._cell.files[index])))
 
         trainer = self._trainers[index]
         trainer.steps[:] = trainer.tokens[:] = [0] * len(trainer.fragments)
@@ -115,7 +118,7 @@ class _Run:
             step_s=EXAMPLE_S / speed,
             overhead_s=OVERHEAD_S / speed,
             uplink_mbit_s=UPLINK_MBIT_S,
-            tamper=evaluate_on_own_rows,
+            tamper=give_own_rows,
         )
 
     def _scores(self, anchors: Sequence[Vector]) -> dict[str, Any]:

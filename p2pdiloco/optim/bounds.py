@@ -8,14 +8,14 @@ The comparisons use medians, in which all keys of one member together count once
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_high
 from typing import Protocol
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.sparse import DENSITY_MIN
-from p2pdiloco.optim.merge import token_weight
-from p2pdiloco.planning.scaling import Counters
+from p2pdiloco.optim.weighting import Counts, size_factors, weights_of
+from p2pdiloco.planning.scaling import Weighting
 
 OTHERS_MIN = 2
 """The fewest other voices that a comparison needs. If there are only two contributions, nobody can
@@ -29,7 +29,7 @@ DENSITY_EXPONENT = 0.18
 """With error feedback, 64 times the density about doubles the norm."""
 
 
-class Claim(Counters, Protocol):
+class Claim(Counts, Protocol):
     """The steps and tokens that a contribution claims, and the member that it comes from."""
 
     @property
@@ -77,16 +77,18 @@ def size_of(delta: EncodedVector) -> Size:
     return Size(delta.norm, max(DENSITY_MIN, delta.num_sent / delta.shape[0]))
 
 
-def bounds_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Bound]:
+def bounds_of(
+    counters: Sequence[Claim], sizes: Sequence[Size], weighting: Weighting = "tokens"
+) -> list[Bound]:
     """Returns each contribution's bound. The bound of a plausible contribution changes nothing."""
     bounds = []
-    for part, found in zip(counters, excesses_of(counters, sizes), strict=True):
+    weights = weights_of(counters, weighting)
+    for part, weight, found in zip(counters, weights, excesses_of(counters, sizes), strict=True):
         excess = found or Excess()
         scale = LENGTH_SLACK / max(LENGTH_SLACK, excess.length)
         share = STEPS_SLACK / max(STEPS_SLACK, excess.steps)
-        weight = share * token_weight(part.tokens, part.steps)
-        bounds.append(Bound(scale, weight, max(1, round(share * part.tokens))))
-    return bounds
+        bounds.append(Bound(scale, share * weight, max(1, round(share * part.tokens))))
+    return _with_bounded_effects(bounds, counters, sizes) if weighting == "members" else bounds
 
 
 def excesses_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Excess | None]:
@@ -116,6 +118,29 @@ def voices_on(index: int, among: Iterable[int], parts: Sequence[Claim]) -> list[
     if len(members) >= OTHERS_MIN:
         return list(members.values())
     return own if len(own) >= OTHERS_MIN else []
+
+
+def _with_bounded_effects(
+    bounds: Sequence[Bound], counters: Sequence[Claim], sizes: Sequence[Size]
+) -> list[Bound]:
+    """Scales down each contribution whose weighted length is far above those of the others.
+
+    Where fewer steps give more weight, a member could otherwise gain by claiming too few. The
+    factor for the size of its data has a limit of its own, and is left out here.
+    """
+    effects = [
+        bound.scale * size.length * bound.weight / factor
+        for bound, size, factor in zip(bounds, sizes, size_factors(counters), strict=True)
+    ]
+    references = [j for j, effect in enumerate(effects) if effect > 0]
+    limited = list(bounds)
+    for i in references:
+        voices = voices_on(i, references, counters)
+        if voices:
+            usual = median_high(median_high(effects[j] for j in voice) for voice in voices)
+            factor = min(1.0, LENGTH_SLACK * usual / effects[i])
+            limited[i] = replace(bounds[i], scale=factor * bounds[i].scale)
+    return limited
 
 
 def _excess(

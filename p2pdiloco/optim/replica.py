@@ -126,6 +126,8 @@ class Replica:
         scales_outer_only: bool = False,
         counts_group_members: bool = False,
         sends_grids: bool = False,
+        weighting: scaling.Weighting = "tokens",
+        trend_gain: float = 1.0,
     ) -> None:
         """Creates a replica that holds no state yet.
 
@@ -143,7 +145,8 @@ class Replica:
         `counts_group_members`, a group in a two-stage merge counts as its members, and not as one.
 
         `trend_decay` is the decay of the outer EMA, a moving average of the merged outer gradients
-        that takes the place of the momentum. With 0 there is none.
+        that takes the place of the momentum. With 0 there is none. `trend_gain` is a further factor
+        on it in the outer step.
 
         With `mixes_codecs`, any payload of a sparse run may be dense, and is applied like a sparse
         payload. With `sends_grids`, a sparse payload of a high density is a grid.
@@ -168,6 +171,8 @@ class Replica:
         self._scales_outer_only = scales_outer_only
         self._counts_group_members = counts_group_members
         self._trend_decay = trend_decay
+        self._trend_gain = trend_gain
+        self._weighting = weighting
         self.mixes_codecs = mixes_codecs and self.is_sparse
         self._may_be_dense = autoscales or self.mixes_codecs
         self._sends_grids = sends_grids and self.is_sparse
@@ -234,7 +239,12 @@ class Replica:
         lookahead."""
         if not self._autoscales:
             return 1.0
-        return scaling.effective_members(parts, groups if self._counts_group_members else ())
+        counted_groups = groups if self._counts_group_members else ()
+        return scaling.effective_members(parts, counted_groups, self._weighting)
+
+    def weighting_of(self, fragment: int) -> scaling.Weighting:
+        """Returns how contributions are weighted. Buffers do not grow with their steps."""
+        return "tokens" if self.fragments[fragment].holds_buffers else self._weighting
 
     def lookahead_after(self, record: Record) -> float:
         """Returns the share of its error buffer that a contributor keeps in its weights after this
@@ -381,7 +391,10 @@ class Replica:
         density = self._merge_density(density, len(parts))
         rule = self._rule_of(fragment, density)
         wire = self.wire_of(fragment, density)
-        return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit, self._opener)
+        weighting = self.weighting_of(fragment)
+        return robust_merge(
+            deltas, parts, layout, rule, wire, density, norm_limit, self._opener, weighting
+        )
 
     def aggregate_robustly(
         self,
@@ -403,8 +416,9 @@ class Replica:
         rule = self._rule_of(record.fragment, cut_to)
         wire = self.wire_of(record.fragment, cut_to)
         allowed = self._wires_of(record.fragment)
+        weighting = self.weighting_of(record.fragment)
         return flaw_of_merge(
-            record, payload, inputs, layout, rule, wire, cut_to, allowed, self._opener
+            record, payload, inputs, layout, rule, wire, cut_to, allowed, self._opener, weighting
         )
 
     def cosine(self, fragment: int, own: Buffer, merge: Buffer, rng: Random) -> float | None:
@@ -522,7 +536,7 @@ class Replica:
         if decay:
             # `rate` includes the outer factor, which must not scale the EMA too. The momentum is a
             # decayed sum, and 1 - decay turns it into the average.
-            share = scaling.trend_gain(members) / self._outer_factor(members)
+            share = scaling.trend_gain(members, self._trend_gain) / self._outer_factor(members)
             return OuterStep(rate, decay, lookahead=share * (1.0 - decay))
         if self._paced_inner_steps is None:
             return OuterStep.usual(rate, momentum)
@@ -615,6 +629,8 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         scales_outer_only=spec.scales_outer_only,
         counts_group_members=spec.features.counts_group_members,
         sends_grids=spec.features.sends_grids,
+        weighting=spec.sync.weighting,
+        trend_gain=spec.outer.trend_gain,
     )
 
 

@@ -89,6 +89,11 @@ INCLUDED_RATIO = 6.0
 
 That applies only if the batch is divided.
 """
+EQUALIZED_RATIO = 16.0
+"""If members count equally, the period grows for a learner up to this much slower than the pace.
+
+A false step time can therefore stretch it to eight updates at most.
+"""
 SLOW_MIN_S = 0.25
 """The shortest step that counts as slow. Waiting for a shorter one is cheaper than snapshots."""
 UPLINK_ASSUMED = 625e3
@@ -182,6 +187,7 @@ class Scale:
     """The steps per update that `batch.py` chooses for our learner."""
     pace_least_steps: int = 1
     """The steps per update that it chooses for the fastest learner."""
+    weighting: scaling.Weighting = "tokens"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -396,10 +402,13 @@ def scaled(plan: Plan, scale: Scale) -> Plan:
         # An endless run gets no higher rates for being short.
         run_steps = math.inf
     members = scale.effective_members if scale.rates_follow_members else 1.0
+    rate_factor = scaling.rate_factor(batches, members, run_steps)
+    if scale.weighting == "members":
+        rate_factor *= scaling.catch_up_factor(own * scale.own_step_s / plan.period_s)
     return replace(
         plan,
         batch_factor=own,
-        rate_factor=scaling.rate_factor(batches, members, run_steps),
+        rate_factor=rate_factor,
         effective_members=scale.effective_members,
         run_s=scale.run_s,
         lead_steps=max(scale.pace_least_steps, batch_factor(plan.pace_s)),
@@ -483,6 +492,10 @@ def _period_bounds(
         if slow_s > SLOW_RATIO * pace_s:
             included_s = hidden_s + scale.pace_least_steps * slow_s
             bounds.append((included_s, "lengthened, so that slow learners are in every round"))
+    if scale and scale.weighting == "members":
+        slow_s = min(max(measured.steps_s), EQUALIZED_RATIO * pace_s)
+        equal_s = scale.pace_least_steps * slow_s / scaling.CATCH_UP_MAX
+        bounds.append((equal_s, "lengthened, so that the data of slow members counts equally"))
     if payloads.density and measured.uplinks:
         uplink = _planned_uplink(measured)
         if budget:

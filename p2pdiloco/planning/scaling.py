@@ -12,7 +12,10 @@ products and square roots, which IEEE 754 defines exactly.
 import math
 from collections.abc import Iterable, Sequence
 from statistics import median_low
-from typing import Protocol
+from typing import Literal, Protocol, TypeAlias
+
+Weighting: TypeAlias = Literal["tokens", "members"]
+"""The values of `sync.weighting`, which say what counts equally in a merge."""
 
 STEPS_PER_PERIOD = 8
 """The fewest updates in a period. The batch doubles once a period has twice as many."""
@@ -23,6 +26,16 @@ SHORTNESS_MAX = 16.0
 BATCH_FACTOR_MAX = 256
 FRESH_PERIODS = 4.0
 """An update that takes longer than this many periods loses weight in proportion."""
+CATCH_UP_MAX = 2.0
+"""The largest factor by which a slow learner raises its rates for the rounds that it misses.
+
+The bounds would cut a longer contribution, and a long step on so stale a gradient is unstable.
+"""
+RAISED_STEP_MAX = 6.0
+"""`outer.trend_gain` lengthens the outer step to at most this multiple of a steady merge.
+
+Twelve members step that far without it, and may diverge with more.
+"""
 MEMBERS_MAX = 64.0
 """More members than this do not enlarge the step."""
 
@@ -43,13 +56,17 @@ class Group(Protocol):
     def claims(self) -> Sequence[int]: ...
 
 
-def effective_members(parts: Iterable[Counters], groups: Sequence[Group] = ()) -> float:
+def effective_members(
+    parts: Iterable[Counters], groups: Sequence[Group] = (), weighting: Weighting = "tokens"
+) -> float:
     """Returns the number of equal learners whose merge has the same variance as that of `parts`.
 
     With one of `groups` for each part, a part is itself a mean of n learners, and has 1/n of the
     variance. Otherwise each part counts as one learner.
     """
     weights = [part.tokens * part.tokens / part.steps for part in parts]
+    if weighting == "members":
+        weights = [1.0] * len(weights)
     sizes = _effective_sizes(groups) if len(groups) == len(weights) else [1.0] * len(weights)
     total = math.fsum(weights)
     variance = math.fsum(w * w / size for w, size in zip(weights, sizes, strict=True))
@@ -83,14 +100,16 @@ def outer_factor(members: float, is_outer_only: bool = False) -> float:
     return fourth * math.sqrt(math.sqrt(fourth))
 
 
-def trend_gain(members: float) -> float:
+def trend_gain(members: float, factor: float = 1.0) -> float:
     """Returns the multiple of the outer EMA (in names: *trend*) that the outer step adds.
 
     Simply taking a longer step would overshoot in the steep directions, in which a learner
     converges within a period. The EMA holds only the flat directions, in which one merge after
-    another goes the same way.
+    another goes the same way. `factor` is the spec's `outer.trend_gain`.
     """
-    return math.sqrt(members) - 1
+    root = math.sqrt(members)
+    most = max(root - 1, RAISED_STEP_MAX - root)
+    return min(factor * (root - 1), most)
 
 
 def lookahead_factor(members: float, has_trend: bool = False) -> float:
@@ -109,6 +128,14 @@ def keep_factor(members: float) -> float:
 def age_factor(periods: float) -> float:
     """Returns the weight of an update that takes this many periods, and so ends stale."""
     return FRESH_PERIODS / max(FRESH_PERIODS, periods)
+
+
+def catch_up_factor(periods: float) -> float:
+    """Returns the factor on the rates of a learner whose update takes this many periods.
+
+    It is in only one of that many merges, and makes up for the others if members count equally.
+    """
+    return round(min(CATCH_UP_MAX, max(1.0, periods)), 1)
 
 
 def batch_factor(period_steps: float, run_steps: float) -> int:

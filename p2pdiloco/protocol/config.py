@@ -80,6 +80,8 @@ class NodeConfig:
     """Whether batch, rates and outer step follow the plan and the number of members."""
     scales_outer_only: bool = False
     """Whether only the outer step grows with the number of members, and the inner rates do not."""
+    weighting: scaling.Weighting = "tokens"
+    """What counts equally in a merge."""
     batch_steps: int = 1
     """The number of inner steps into which the spec's batch is divided."""
     critical_steps: int = 0
@@ -122,4 +124,4 @@ class NodeConfig:
     def effective_members(self, record: Record) -> float:
         """Returns the number of equal learners that a merge is worth in this run."""
         groups = record.groups if self.features.counts_group_members else ()
-        return scaling.effective_members(record.contributors, groups)
+        return scaling.effective_members(record.contributors, groups, self.weighting)

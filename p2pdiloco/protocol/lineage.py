@@ -52,6 +52,8 @@ REFUSAL_BYTES_MAX = 320
 """The longest reason for a refusal, so that a record with the most refusals is not too large."""
 TOKENS_MAX = 2**50
 """The most tokens of one contribution; more are a lie or a bug."""
+EXAMPLES_MAX = 2**32 - 1
+"""The largest size of a member's data that a record states, which keeps the field small."""
 REVERT_DEPTH = 8
 """A false merge is reverted only while it is among this many newest merges of its fragment."""
 
@@ -99,6 +101,8 @@ class Contributor:
     """The contributor's signature, in a robust run."""
     member: Annotated[int, Field(ge=0, lt=CONTRIBUTORS_MAX), OMITTED_IF_EMPTY] = 0
     """A number that all keys of one invite share in this record, if the run counts by invite."""
+    examples: Annotated[int, Field(ge=0, le=EXAMPLES_MAX), OMITTED_IF_EMPTY] = 0
+    """The size of the peer's own data as the synchronizer has heard it, if weights depend on it."""
 
 
 class Subject(NamedTuple):

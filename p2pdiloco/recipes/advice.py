@@ -16,6 +16,7 @@ DIFFERENCES_SHOWN_MAX = 5
 """The most differences that one warning lists, because nobody would read more."""
 
 _MOST_IMPORTANT_KEYS = (
+    "sync.weighting",
     "sync.wire",
     "sync.merge",
     "outer.learning_rate",

@@ -50,6 +50,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         decays=spec.inner.schedule == "linear",
         autoscales=spec.autoscales or gossip_autoscales(spec),
         scales_outer_only=spec.scales_outer_only,
+        weighting=spec.sync.weighting,
     )
 
 

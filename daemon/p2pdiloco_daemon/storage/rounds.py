@@ -8,9 +8,10 @@ from typing import ParamSpec, Protocol, TypeVar
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragment_state import FragmentState, payload_digest
-from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
+from p2pdiloco.optim.weighting import weights_of
+from p2pdiloco.planning.scaling import Weighting
 from p2pdiloco.protocol.group_record import GroupRecord
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import Contributor, period_of
@@ -177,7 +178,7 @@ def make_merge(
         norm = merged.norm
         discounted = merged.discounted
     else:
-        payload = replica.merge(p, _weighted(deltas, parts), density)
+        payload = replica.merge(p, _weighted(deltas, parts, replica.weighting_of(p)), density)
         norm = 0.0
         discounted = 0
     delta = replica.open(p, payload)
@@ -202,16 +203,16 @@ def make_aggregate(
     if replica.is_robust:
         payload = replica.aggregate_robustly(p, deltas, parts, density)
     else:
-        payload = replica.aggregate(p, _weighted(deltas, parts), density)
+        payload = replica.aggregate(p, _weighted(deltas, parts, replica.weighting_of(p)), density)
     steps = sum(part.steps for part in parts)
     tokens = sum(part.tokens for part in parts)
     return Prepared(round_id, payload, steps, tokens)
 
 
 def _weighted(
-    deltas: Sequence[EncodedVector], parts: Sequence[Contributor]
+    deltas: Sequence[EncodedVector], parts: Sequence[Contributor], weighting: Weighting
 ) -> list[tuple[EncodedVector, float]]:
-    return [(d, token_weight(p.tokens, p.steps)) for d, p in zip(deltas, parts, strict=True)]
+    return list(zip(deltas, weights_of(parts, weighting), strict=True))
 
 
 def _digest_of(part: Contributor) -> str:

@@ -52,6 +52,8 @@ class Pulled:
     steps: int
     invite: str = ""
     """The contributor's invite, or "" in a run that does not count members by invite."""
+    examples: int = 0
+    """The size of its data. It is fixed here, so that the merge and its record have the same."""
 
 
 @dataclass
@@ -121,6 +123,7 @@ class Round:
                 attestation=self.reports[peer].attestation,
                 # Contributors of the same invite get the same number.
                 member=invites.index(got.invite),
+                examples=got.examples,
             )
             for peer, got in sorted(self.pulled.items())
         )

@@ -428,7 +428,8 @@ class Synchronizer:
                 round_.pull_failed(event.peer, reason)
             else:
                 invite = self.node.invite_of(event.peer) if self.node.config.by_invite else ""
-                round_.pull_done(event.peer, Pulled(event.tokens, event.steps, invite))
+                examples = 0 if round_.groups else self.node.examples_of(event.peer)
+                round_.pull_done(event.peer, Pulled(event.tokens, event.steps, invite, examples))
 
     def pull_failed(self, event: events.PullFailed) -> None:
         if event.hostile:

@@ -32,6 +32,7 @@ NEW_MODELS: dict[str, Keys] = {
 KINDS = NEW_MODELS | {
     "full": PRETRAINED,
     "lora": LORA,
+    "own lora": LORA | {"data.source": "own"},
     "dpo": LORA | {"task": "dpo"},
     "vision lora": LORA | IMAGES,
     "rl lora": LORA | {"rl.code": "rewards.py"},
@@ -114,7 +115,7 @@ def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
                 assert after[key] == (tuple(other) if isinstance(other, list) else other)
                 tried |= changed & {key}
     tunable = {key for key in before if key.startswith(("inner.", "outer.", "sync."))}
-    of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps"}
+    of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps", "sync.weighting"}
     tunable -= {"outer.trend_decay"} if before["outer.momentum"] else set()
     tunable -= {"inner.batch_divisor"} if kind.startswith(("rl", "script")) else set()
     tunable -= {"inner.dpo_beta"} if kind != "dpo" else set()

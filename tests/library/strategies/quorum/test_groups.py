@@ -10,6 +10,7 @@ from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord, bytes_to_sig
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.lineage import (
     CONTRIBUTORS_MAX,
+    EXAMPLES_MAX,
     Attestation,
     Contributor,
     Record,
@@ -65,7 +66,10 @@ def test_a_member_reads_its_tokens_from_the_record() -> None:
 def test_the_largest_record_is_within_the_size_limit(is_grouped: bool) -> None:
     record, signature, most = record_of(2500), bytes(64), 2**52
     attested = Attestation(DIGEST, 2**39, signature)
-    parts = [Contributor(peer, 2**50, 2**39, attested, 63) for peer in PEERS[:CONTRIBUTORS_MAX]]
+    examples = 0 if is_grouped else EXAMPLES_MAX
+    parts = [
+        Contributor(peer, 2**50, 2**39, attested, 63, examples) for peer in PEERS[:CONTRIBUTORS_MAX]
+    ]
     shown = Credential(PEERS[0], Grant(DIGEST, NEVER, signature), signature)
     subject = Subject(0, most, DIGEST, most, most, most, PEERS[0])
     groups = tuple(replace(group, signature=signature) for group in record.groups)

@@ -1,0 +1,53 @@
+"""The weights of the contributions in a merge, for each value of `sync.weighting`.
+
+On shared data any token is as good as another, so a member counts by its tokens. With members' own
+data, that would let speed decide whose data is learnt. The weighting `members` follows FedNova
+(arXiv 2007.07481) instead: it divides each outer gradient by its steps, and weights it by the size
+of its member's data. Ours differs in two points:
+
+- The weights sum to 1, so a merge stands for the harmonic mean of the steps. FedNova's arithmetic
+  mean would enlarge the noise of a slow member.
+- A size counts by its square root, and within narrow limits.
+"""
+
+import math
+from collections.abc import Sequence
+from statistics import median
+from typing import Protocol
+
+from p2pdiloco.optim.merge import token_weight
+from p2pdiloco.planning.scaling import Counters, Weighting
+
+STEPS_FACTOR_MAX = 4
+"""Few steps give a contribution at most this many times the weight of one with the median steps.
+
+A very short one is mostly noise, and a false claim of one step must not take all the weight.
+"""
+SIZE_FACTOR_MAX = 1.5
+"""The size of a member's data raises or lowers its weight by at most this factor.
+
+Nobody can verify a size, and a small file is to be learnt too.
+"""
+
+
+class Counts(Counters, Protocol):
+    """The steps and tokens of a contribution, and the examples that its member has announced."""
+
+    @property
+    def examples(self) -> int: ...
+
+
+def weights_of(parts: Sequence[Counts], weighting: Weighting) -> list[float]:
+    """Returns the weight of each contribution. Only their ratios matter."""
+    if weighting == "tokens":
+        return [token_weight(part.tokens, part.steps) for part in parts]
+    fewest = median(part.steps for part in parts) / STEPS_FACTOR_MAX
+    factors = zip(parts, size_factors(parts), strict=True)
+    return [factor / max(1, fewest, part.steps) for part, factor in factors]
+
+
+def size_factors(parts: Sequence[Counts]) -> list[float]:
+    """Returns each weight's factor for the size of the data. An unknown size is the median."""
+    usual = median([part.examples for part in parts if part.examples] or [1])
+    roots = [math.sqrt((part.examples or usual) / usual) for part in parts]
+    return [min(SIZE_FACTOR_MAX, max(1 / SIZE_FACTOR_MAX, root)) for root in roots]
