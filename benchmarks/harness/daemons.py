@@ -129,6 +129,12 @@ class Daemon:
             self._children += [child for child in living if child not in self._children]
         return self._children
 
+    def learner(self) -> psutil.Process | None:
+        return self._child("p2pdiloco_daemon.learner.process")
+
+    def _child(self, word: str) -> psutil.Process | None:
+        return next((c for c in self.children() if is_running(c) and _runs(c, word)), None)
+
     def kill(self) -> None:
         """Sends SIGKILL to the daemon alone."""
         self.children()
@@ -368,17 +374,11 @@ class NodeProcess(PagedDaemon):
         members = status["members"] if status else []
         return self.trains() and sum(m["ready"] and m["alive"] for m in members) == count
 
-    def learner(self) -> psutil.Process | None:
-        return self._child("p2pdiloco_daemon.learner.process")
-
     def rollout_worker(self) -> psutil.Process | None:
         return self._child("p2pdiloco_daemon.rl.worker.process")
 
     def forkserver(self) -> psutil.Process | None:
         return self._child("forkserver")
-
-    def _child(self, word: str) -> psutil.Process | None:
-        return next((c for c in self.children() if is_running(c) and _runs(c, word)), None)
 
     def network_process(self) -> psutil.Process | None:
         return self._child("p2pd")
