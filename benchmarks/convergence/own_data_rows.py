@@ -4,6 +4,7 @@ Members learn twenty intents of BANKING77, short problems of GSM8K, or verses of
 has learnt the other 57 intents, and other problems and verses.
 """
 
+import csv
 import json
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -17,12 +18,10 @@ import torch
 import transformers
 
 from benchmarks.convergence.own_data_cells import File
-from benchmarks.finetuning import banking
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.text import _read_king_james
 from p2pdiloco.protocol.steering import decay_at
 
-ALL_INTENTS = 77
 NUM_INTENTS = 20
 INTENT_ROWS_MIN = 120
 VOCABULARY_SIZE = 1024
@@ -48,8 +47,8 @@ class Rows:
     """Divides the data sets in `folder` among the base, the members' files and their tests."""
 
     def __init__(self, folder: Path) -> None:
-        self._train = _questions(folder / banking.TRAIN_FILE)
-        self._test = _questions(folder / banking.TEST_FILE)
+        self._train = _questions(folder / "banking77-train.csv")
+        self._test = _questions(folder / "banking77-test.csv")
         counts = Counter(row.answer for row in self._train)
         frequent = sorted(intent for intent in counts if counts[intent] >= INTENT_ROWS_MIN)
         self._intents = Random(0).sample(frequent, NUM_INTENTS)
@@ -139,10 +138,11 @@ def _trained_model(tokens: torch.Tensor) -> transformers.PreTrainedModel:
 
 
 def _questions(path: Path) -> list[Row]:
-    return [
-        Row(each.text.strip().lower(), each.category.lower().replace("_", " "))
-        for each in banking.read_questions(path, ALL_INTENTS)
-    ]
+    with path.open(newline="") as file:
+        return [
+            Row(each["text"].strip().lower(), each["category"].lower().replace("_", " "))
+            for each in csv.DictReader(file)
+        ]
 
 
 def _problems(path: Path) -> list[Row]:
