@@ -35,13 +35,14 @@ class Attendance:
         self._node = node
         self.absent: list[RosterEntry] = []
         """The expected members that cannot train now, whether or not they are waited for."""
+        self.awaited: list[RosterEntry] = []
+        """Those of them for whom the learners rest."""
         self.is_complete = False
         """Whether all who have joined are present, and have had work merged since they came."""
         self.invite_names: Mapping[str, str] = {}
         """At the bootstrap peer: the name that the owner gave to each invite."""
         self._left_s: dict[str, float] = {}
         self._merged: set[str] = set()
-        self._awaited: list[RosterEntry] = []
         self._updated_at = node.now
 
     @property
@@ -96,7 +97,7 @@ class Attendance:
 
     def _count_time(self, expected: Collection[RosterEntry], elapsed_s: float) -> None:
         left_s = {each.invite: self._left_s.get(each.invite, WAIT_MAX_S) for each in expected}
-        for invite in left_s.keys() & {each.invite for each in self._awaited}:
+        for invite in left_s.keys() & {each.invite for each in self.awaited}:
             left_s[invite] = max(0.0, left_s[invite] - elapsed_s)
         for invite in left_s.keys() & self._merged:
             left_s[invite] = min(WAIT_MAX_S, left_s[invite] + REGAINED_SHARE * elapsed_s)
@@ -124,10 +125,10 @@ class Attendance:
         node.wait.left_s = tuple(
             (tag_of_peer(each.invite), math.ceil(self._left_s[each.invite])) for each in missed
         )
-        before = self._awaited
-        self._awaited = [each for each in missed if self._left_s[each.invite] > 0]
-        node.wait.reason = self._reason() if self._awaited else ""
-        if self._awaited != before and could_train:
+        before = self.awaited
+        self.awaited = [each for each in missed if self._left_s[each.invite] > 0]
+        node.wait.reason = self._reason() if self.awaited else ""
+        if self.awaited != before and could_train:
             outcome = f"without {self.names(self.absent)}" if self.absent else "with all members"
             node.note(node.wait.reason or f"the run continues {outcome}")
 
@@ -138,10 +139,10 @@ class Attendance:
         return entry.is_excused or log.last_start > log.roster.last_start
 
     def _reason(self) -> str:
-        minutes = math.ceil(max(self._left_s[each.invite] for each in self._awaited) / 60)
+        minutes = math.ceil(max(self._left_s[each.invite] for each in self.awaited) / 60)
         whose = "" if self._node.config.is_observer else "The owner's "
         return (
-            f"Waiting up to {minutes} min for {self.names(self._awaited)}, whose data the model "
+            f"Waiting up to {minutes} min for {self.names(self.awaited)}, whose data the model "
             f"would lack. {whose}`p2pdiloco start` continues without them."
         )
 

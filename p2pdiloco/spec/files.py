@@ -114,10 +114,10 @@ def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
     """Returns the order in which the members share out the data, or None if they do not.
 
     The built-in text counts as one shard. Each member reads in an order of its own before protocol
-    6, and in a run whose data is the members' own and so has no epochs.
+    6, and in a run whose data is the members' own.
     """
     epoch_tokens = spec.genesis.epoch_tokens if spec.genesis else None
-    if not (spec.features.deals_data and epoch_tokens):
+    if not (spec.features.deals_data and epoch_tokens) or spec.keeps_roster:
         return None
     num_shards = len(training_shards(spec)) or 1
     return Deck(num_shards, epoch_tokens, first_shard(spec.seed, node_key, num_shards))

@@ -44,7 +44,7 @@ class EndSpec(Section):
     tokens: int | None = Field(default=None, ge=1, lt=1 << 62)
     """Merged tokens of all members together. In the task vision an image counts as one token."""
     epochs: float | None = Field(default=None, gt=0, le=1e6)
-    """The same in multiples of the run's training data."""
+    """The same in multiples of the run's training data, or of all members' own data."""
 
     @model_validator(mode="after")
     def _at_most_one(self) -> Self:

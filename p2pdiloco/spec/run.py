@@ -267,7 +267,10 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _epochs_can_be_counted(self) -> Self:
-        if self.end.epochs and not self.shares_data:
+        # A draft may get its rules only later, from the recipe.
+        awaits_rules = self.defaults == DEFAULTS and "rules" not in self.sync.model_fields_set
+        may_keep_roster = self.keeps_roster or (awaits_rules and self._reads_own_files)
+        if self.end.epochs and not (self.shares_data or may_keep_roster):
             if self.rl:
                 reason = "an RL run has no data"
             else:
@@ -355,6 +358,15 @@ class RunSpec(Section):
     def shares_data(self) -> bool:
         """Whether all members learn from one set of data, which has epochs and a held-out part."""
         return not self.traits.rolls_out and self.data.source != "own"
+
+    @property
+    def keeps_roster(self) -> bool:
+        """Whether members announce the size of their own data, and are waited for if absent."""
+        return self._reads_own_files and self.features.keeps_roster
+
+    @property
+    def _reads_own_files(self) -> bool:
+        return self.data.source == "own" and not self.model.module
 
     @property
     def overlaps_merges(self) -> bool:

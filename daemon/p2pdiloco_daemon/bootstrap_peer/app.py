@@ -83,6 +83,10 @@ async def _serve(
         peer = await stack.enter_async_context(_bootstrap_peer(options, ended))
         if reason:
             duties = messages.not_following(reason)
+            if options.signed.spec.keeps_roster:
+                duties.append(
+                    "warning: new members are not waited for, and add nothing to an epoch"
+                )
         else:
             page_url = await _open_page(peer, stack, lambda: observer)
             peer.status.page_url = page_url

@@ -15,10 +15,12 @@ from p2pdiloco_daemon.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.bootstrap_peer.owner_files import (
     DEFAULT_INVITE,
     OWNER_INVITE,
+    PLACEHOLDER_PREFIX,
     RELAY_INVITE,
     InviteEntry,
     is_closed,
 )
+from p2pdiloco_daemon.bootstrap_peer.roster_signer import RosterSigner
 
 
 class MembersWriter:
@@ -29,6 +31,9 @@ class MembersWriter:
         self._observer = observer
         self._outage = Outage("cannot write the members file")
         self._saving = threading.Lock()
+        self._roster = None
+        if observer and peer.options.signed.spec.keeps_roster:
+            self._roster = RosterSigner(peer.options, observer.shell.node)
 
     async def run(self, take_orders: Callable[[], Awaitable[None]]) -> None:
         """Writes the file periodically, and a last time when cancelled.
@@ -44,13 +49,17 @@ class MembersWriter:
             await self.write(is_running=False)
 
     async def write(self, is_running: bool = True) -> None:
-        """Writes the file. Around the run's start and end, the core gets the invites."""
+        """Writes the file. The core gets the invites whenever it may wait for members."""
         peer = self._peer
+        invited: list[str] = []
         if peer.gate:
             owner_file = await asyncio.to_thread(peer.options.owner_files.read)
             peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
-            if self._observer and self._observer.shell.node.state.pauses_learner:
+            if self._observer and (self._roster or self._observer.shell.node.state.pauses_learner):
                 self._observer.shell.post(self._listed(owner_file.invites))
+            invited = self._expected(owner_file.invites)
+        if self._roster and is_running:
+            await self._roster.update(invited)
         if self._observer:
             await self._observer.update_registry()
             peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_final)
@@ -70,11 +79,7 @@ class MembersWriter:
         named = [each for each in invites if each.name not in ("", DEFAULT_INVITE, RELAY_INVITE)]
         names = {each.key: each.name for each in named}
         used = {each.invite for each in members}
-        usable = [
-            each
-            for each in named
-            if each.expires_at > time.time() and not (orders and is_closed(orders, each.key))
-        ]
+        usable = filter(self._is_usable, named)
         joined = {PeerId(each.peer): names[each.invite] for each in members if each.invite in names}
         unused = [each for each in usable if each.key not in used and each.name != OWNER_INVITE]
         stages = {
@@ -82,7 +87,29 @@ class MembersWriter:
             for each in members
             if each.stage and not (orders and orders.revocation_of(each.peer, each.invite))
         }
-        return InvitesListed(joined, tuple(each.name for each in unused), stages)
+        return InvitesListed(joined, tuple(each.name for each in unused), stages, names)
+
+    def _expected(self, invites: Sequence[InviteEntry]) -> list[str]:
+        """Returns one invite of each named person: the one that is in use, or else the newest."""
+        options = self._peer.options
+        if not options.signed.spec.security.by_invite:  # The core cannot tell who has used which.
+            return []
+        impersonal = {"", DEFAULT_INVITE, RELAY_INVITE}
+        if not options.starts_node:
+            impersonal.add(OWNER_INVITE)
+        registry = self._peer.registry
+        used = {each.invite for each in registry.entries.values()}
+        of_relays = {
+            each.invite for each in registry.entries.values() if each.peer in registry.run.relays
+        }
+        usable = sorted(filter(self._is_usable, invites), key=lambda each: each.key in used)
+        named = [each for each in usable if not each.name.startswith(PLACEHOLDER_PREFIX)]
+        keys = {each.name: each.key for each in named if each.name not in impersonal}
+        return [key for key in keys.values() if key not in of_relays]
+
+    def _is_usable(self, invite: InviteEntry) -> bool:
+        orders = self._peer.orders
+        return invite.expires_at > time.time() and not (orders and is_closed(orders, invite.key))
 
     def _save(self, members: MembersFile) -> None:
         with self._saving:  # A write whose caller was cancelled may still be running.

@@ -31,6 +31,7 @@ from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.serving import Body
+from p2pdiloco_daemon.bootstrap_peer.absences import AbsenceWatcher
 from p2pdiloco_daemon.bootstrap_peer.best_model import Scale
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.bootstrap_peer.curves import CurveWriter, scalars_of
@@ -148,6 +149,9 @@ class Observer:
             self._retention = CheckpointRetention(
                 options.owner_files, shell.node.state, shell.storage
             )
+        self._absences = None
+        if self._retention and options.signed.spec.keeps_roster:
+            self._absences = AbsenceWatcher(shell.node, self._retention, options.export_command)
         self._evaluator = Evaluator(
             options.directory,
             shell.node,
@@ -233,6 +237,9 @@ class Observer:
             )
         if self._retention:
             background["kept states"] = self._retention.run()
+        if self._absences:
+            background["absences"] = self._absences.run()
+            background["waits"] = self._absences.tell_of_waits()
         background |= self.workload.background_tasks()
         learner = self._learner
         if self.workload.evaluates_loss and not self.why_not_evaluated:
@@ -348,6 +355,8 @@ class Observer:
                 words = farewell(options, tokens, how, evaluator.status(), width)
                 with suppress(OSError):  # The terminal is gone, but the page shows the result too.
                     options.say(words)
+                if self._absences:
+                    self._absences.warn_at_end()
             if is_over:
                 self.concluded.set()
             else:

@@ -41,6 +41,8 @@ RELAY_INVITE = "relay"
 """The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
 OWNER_INVITE = "owner"
 """The name of the invite with which `train` joins on the owner's machine."""
+PLACEHOLDER_PREFIX = "friend-"
+"""Begins the names of the invites that `train` makes unasked."""
 _RESERVED_NAMES = (DEFAULT_INVITE, RELAY_INVITE, OWNER_INVITE)
 SHARED_INVITE = (
     "all who share an invite are one member: they have one voice, are left out together for a "

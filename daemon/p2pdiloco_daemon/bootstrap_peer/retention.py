@@ -5,7 +5,8 @@ the learning rates or the run's length, and the *write budget* limits the bytes 
 
 The peer keeps three kinds of state, which differ in what happens when that budget is spent:
 
-- The state with the best evaluation result waits in memory until it can be written.
+- The state with the best evaluation result waits in memory until it can be written. If members
+  have their own data, the last state in which all had a part takes its place.
 - The state before each amendment is written anyway, and overdraws the budget.
 - Other states are skipped.
 
@@ -28,7 +29,12 @@ from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage.checkpoint import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
-from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
+from p2pdiloco_daemon.storage.kept_states import (
+    KeptState,
+    KeptStates,
+    best_of,
+    last_with_all_members,
+)
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
@@ -80,7 +86,7 @@ class CheckpointRetention:
         storage.disk.set_budget(KEPT, KEPT_SHARE, self._num_bytes)
         self._written = self._disk.listed()
         self._unwritten: KeptState | None = None
-        """The best state, while it waits to be written."""
+        """The best state or the last with all members, while it waits to be written."""
         self._lacks_room = False
         self._has_score = False
         """Whether an evaluated state has been offered in this period."""
@@ -91,7 +97,17 @@ class CheckpointRetention:
     @property
     def best(self) -> KeptState | None:
         """The kept state with the lowest loss, whether or not it is on disk yet."""
-        return self._unwritten or best_of(self._written)
+        return best_of(self._states)
+
+    @property
+    def with_all_members(self) -> KeptState | None:
+        """The last state in which all members had a part, whether or not it is on disk yet."""
+        return last_with_all_members(self._states)
+
+    @property
+    def _states(self) -> list[KeptState]:
+        unwritten = self._unwritten
+        return [*self._written, unwritten] if unwritten else self._written
 
     def candidate(self) -> Candidate | None:
         """Returns the current model, or None unless it is whole and the core knows its merges."""
@@ -118,14 +134,20 @@ class CheckpointRetention:
         if same and (loss is None or same[0].loss is not None):
             return
         disk = self._storage.disk
-        write = partial(self._write, replace(candidate, kept=kept))
+        candidate = replace(candidate, kept=kept)
         contenders = [self.best, kept] if self.best else [kept]
         if best_of(contenders) is kept:
-            self._unwritten = kept
-            disk.defer(KEPT, write)
-            disk.save_deferred()
+            self._write_within_budget(candidate)
         elif KEPT not in disk.deferred_writes and disk.try_spend(KEPT):
-            disk.save(KEPT, write)
+            disk.save(KEPT, self._write, candidate)
+
+    def keep_with_all_members(self) -> bool:
+        """Keeps the current model as the last with all members, and returns whether it is whole."""
+        candidate = self.candidate()
+        if candidate:
+            kept = candidate.kept.model_copy(update={"has_all_members": True})
+            self._write_within_budget(replace(candidate, kept=kept))
+        return candidate is not None
 
     async def run(self) -> None:
         """Offers a state in each period without an evaluation, since evaluation may be slow or
@@ -167,6 +189,12 @@ class CheckpointRetention:
         await self._storage.disk.write_now(KEPT)
         await self._storage.disk.run(describe)
 
+    def _write_within_budget(self, candidate: Candidate) -> None:
+        """Saves the candidate as soon as the write budget allows, and holds it until then."""
+        self._unwritten = candidate.kept
+        self._storage.disk.defer(KEPT, partial(self._write, candidate))
+        self._storage.disk.save_deferred()
+
     def _write_before(self, number: int, candidate: Candidate | None) -> None:
         """Saves the candidate, marked as the state before the order with this number.
 
@@ -193,7 +221,11 @@ class CheckpointRetention:
             same = next((each for each in before if each.targets == kept.targets), None)
             if same:
                 loss = same.loss if kept.loss is None else kept.loss
-                known = {"loss": loss, "before_order": same.before_order or kept.before_order}
+                known = {
+                    "loss": loss,
+                    "before_order": same.before_order or kept.before_order,
+                    "has_all_members": same.has_all_members or kept.has_all_members,
+                }
                 self._disk.describe(same.model_copy(update=known))
             else:
                 self._add(candidate, before)
@@ -206,8 +238,8 @@ class CheckpointRetention:
         """Saves a new state if it would survive the thinning, and removes the states that do not.
 
         The owner names a state by its version, so only one state of each version is kept. The new
-        state replaces an earlier one, unless that is the best, precedes an amendment, or is the
-        target of a rollback.
+        state replaces an earlier one, unless that is the best, precedes an amendment or an absence,
+        or is the target of a rollback.
         """
         kept = candidate.kept
         capacity = self._capacity(len(before))
@@ -223,8 +255,13 @@ class CheckpointRetention:
                 if (
                     is_best
                     or same_version.before_order
+                    or same_version.has_all_members
                     or same_version.version in self._rollback_versions(epoch)
                 ):
+                    if kept.has_all_members:  # The earlier state is less than a period older.
+                        self._disk.describe(
+                            same_version.model_copy(update={"has_all_members": True})
+                        )
                     return
                 self._disk.keep_only(others)
         self._disk.write(kept, candidate.checkpoint)
@@ -262,12 +299,13 @@ def capacity_of(state_bytes: int, free_bytes: int) -> int:
 def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) -> list[KeptState]:
     """Returns the `num` states that are most worth keeping. `states` must be oldest first.
 
-    The best state and the `named` versions always stay, even beyond `num`. States from before
-    recent amendments are dropped last, and may fill half of the places, or at least two.
+    The best state, the last with all members and the `named` versions always stay, even beyond
+    `num`. States from before recent amendments are dropped last, and may fill half of the places,
+    or at least two.
     """
-    best = best_of(states)
+    prized = (best_of(states), last_with_all_members(states))
     now = states[-1].taken_at
-    fixed = [each for each in states if each is best or each.version in named]
+    fixed = [each for each in states if each in prized or each.version in named]
     marked = [each for each in states if each.before_order and now - each.taken_at <= REACH_S]
     spared = _spaced(marked, max(2, num // 2), fixed)
     # The second pass drops spared states too, if the first could not get down to `num`.

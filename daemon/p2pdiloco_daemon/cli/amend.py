@@ -52,7 +52,7 @@ def run(arguments: argparse.Namespace) -> int:
     owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
     owned.require_orders()
     rates = _rates(arguments, owned.spec)
-    end_tokens = _end_tokens(arguments, owned.spec)
+    end_tokens = _end_tokens(arguments, owned)
     if not rates and end_tokens is None:
         raise UserError("name what to change, for example --outer-lr 0.5 or --end-tokens 50M")
     with owned.files.locked():
@@ -107,16 +107,19 @@ def _rates(arguments: argparse.Namespace, spec: RunSpec) -> dict[str, float]:
     return {name: rate for name, rate in given.items() if rate}
 
 
-def _end_tokens(arguments: argparse.Namespace, spec: RunSpec) -> int | None:
+def _end_tokens(arguments: argparse.Namespace, owned: OwnedRun) -> int | None:
     """Returns the new end in tokens, 0 for `--no-end`, or None if the end is not to change."""
     if arguments.epochs is None:
         return 0 if arguments.no_end else arguments.end_tokens
-    if not (spec.genesis and spec.genesis.epoch_tokens):
+    spec = owned.spec
+    assert spec.genesis
+    epoch_tokens = owned.files.orders().roster.epoch_tokens or spec.genesis.epoch_tokens
+    if not epoch_tokens:
         raise UserError(
             f"the run {spec.name} has no epochs, because the size of its data is not known; "
             "use --end-tokens"
         )
-    return math.ceil(float(arguments.epochs) * spec.genesis.epoch_tokens)
+    return math.ceil(float(arguments.epochs) * epoch_tokens)
 
 
 def _describe_rates(before: Amendment, after: Amendment, spec: RunSpec) -> list[str]:

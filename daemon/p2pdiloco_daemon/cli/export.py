@@ -23,6 +23,7 @@ from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.bootstrap_peer.best_model import best_path
 from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
+from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
 from p2pdiloco_daemon.export.freshness import newest_peer, saved_progress, why_not_final
 from p2pdiloco_daemon.export.ollama import create_model, require_ollama
@@ -87,6 +88,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         action="store_true",
         help="write the model with the best held-out loss or reward, kept by the bootstrap peer",
     )
+    which.add_argument(
+        "--kept",
+        type=kept_version,
+        metavar="VERSION",
+        help="write a state that the bootstrap peer has kept, which `p2pdiloco rollback` lists",
+    )
     form = parser.add_mutually_exclusive_group()
     form.add_argument(
         "--gguf",
@@ -147,7 +154,7 @@ def run(arguments: argparse.Namespace) -> int:
     require_free_directory(arguments.directory)
     source = _saved_source(local, arguments)
     node = source.directory
-    if not (arguments.best or arguments.newest):
+    if not (_needs_bootstrap_peer(arguments) or arguments.newest):
         arguments.best = _falls_back_to_best(source, local)
     _require_model(node, arguments.best)
     _require_usable_flags(arguments)
@@ -165,6 +172,7 @@ def run(arguments: argparse.Namespace) -> int:
         adapter_only=arguments.adapter,
         best=arguments.best,
         newest=arguments.newest,
+        kept=arguments.kept,
         gguf=arguments.gguf,
         evaluates=not arguments.no_evaluate,
         device=arguments.device,
@@ -177,8 +185,12 @@ def run(arguments: argparse.Namespace) -> int:
         brief=f"the model is in {arguments.directory}, {merges}",
     )
     say(Detail(f"fragment versions: {', '.join(map(str, exported.versions))}"))
-    _tell_evaluation(exported, source, local, is_final=not_final is None)
-    _print_warnings(exported.warnings, not_final)
+    if arguments.kept is None:
+        _tell_evaluation(exported, source, local, is_final=not_final is None)
+        _print_warnings(exported.warnings, not_final)
+    else:
+        print(f"it is the kept version {arguments.kept}, and not the run's newest model")
+        _print_warnings(exported.warnings, None)
     _tell_what_it_needs(arguments.directory)
     _tell_how_to_use(arguments, exported.is_state_dict)
     if arguments.ollama is not None:
@@ -369,11 +381,15 @@ def _tell_how_recent(node: Path) -> None:
         )
 
 
+def _needs_bootstrap_peer(arguments: argparse.Namespace) -> bool:
+    return bool(arguments.best) or arguments.kept is not None
+
+
 def _default_run(arguments: argparse.Namespace) -> LocalRun:
     """Chooses the run to export when `--from` is not given."""
     # An upload must not guess among several running runs, so it counts as a change.
     purpose = Purpose.READ if arguments.push is None else Purpose.CHANGE
-    if arguments.best:
+    if _needs_bootstrap_peer(arguments):
         with suppress(NoRunError):  # `_require_model` explains that nodes keep no best model.
             return choose_run(arguments.wanted_run, Need.BOOTSTRAP_PEER, purpose)
     return choose_run(arguments.wanted_run, Need.ANY, purpose)
@@ -384,7 +400,7 @@ def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
     named: LocalPeer | None = None
     if arguments.node:
         named = local.peers[0]
-    elif arguments.best:
+    elif _needs_bootstrap_peer(arguments):
         named = local.peer(Need.BOOTSTRAP_PEER)
     candidates = (named,) if named else local.peers
     for peer in candidates:

@@ -79,7 +79,7 @@ def _finish(owned: OwnedRun) -> None:
         order = earlier or owned.files.issue(log, owned.owner, Finish())
     print(f"the run {'was told to end before' if earlier else 'ends once the last work is merged'}")
     spec = owned.spec
-    end = log.amendment.end_instead_of(spec.end_tokens)
+    end = log.end_instead_of(spec.end_tokens)
     is_decayed = end and owned.members().tokens_merged >= DECAYED_SHARE * end
     if not (earlier or is_decayed or _why_no_cool_down(spec)):
         averages = is_averaged(spec) and not end
@@ -105,7 +105,7 @@ def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
         if log.has_finish:
             raise UserError(f"the run {owned.spec.name} was ended by `finish`, which is final")
         merged = _tokens_merged(known)
-        current_end = log.amendment.end_instead_of(owned.spec.end_tokens)
+        current_end = log.end_instead_of(owned.spec.end_tokens)
         more_tokens = math.ceil(length * merged) if isinstance(length, Fraction) else length
         end = merged + more_tokens
         if current_end and current_end <= end:

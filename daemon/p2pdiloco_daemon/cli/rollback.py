@@ -38,7 +38,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument(
         "--best", action="store_true", help="the state with the best held-out loss or reward"
     )
-    which.add_argument("--to", type=_version, metavar="VERSION", help="a version from the list")
+    which.add_argument("--to", type=kept_version, metavar="VERSION", help="a version from the list")
     add_run_options(parser)
     parser.set_defaults(run=run)
 
@@ -62,7 +62,7 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _version(text: str) -> int:
+def kept_version(text: str) -> int:
     if not re.fullmatch(r"v?[0-9]{1,16}", text):
         raise argparse.ArgumentTypeError(
             f"expected a version that `p2pdiloco rollback` lists, such as 120, got {text!r}"
@@ -157,6 +157,8 @@ def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
         marks = []
         if kept.before_order:
             marks.append(f"before `{amendments.get(kept.before_order, 'amend')}`")
+        if kept.has_all_members:
+            marks.append("before a member left")
         if kept is best:
             marks.append("best")
         notes.append(", ".join(marks))

@@ -49,6 +49,7 @@ from p2pdiloco_daemon.bootstrap_peer.best_model import (
     on_sample,
     read_best,
 )
+from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
 from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
 from p2pdiloco_daemon.export.conversion import export_gguf
@@ -56,8 +57,10 @@ from p2pdiloco_daemon.preflight.room import NoRoom, load_to_evaluate, room_to_ev
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
+from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.ownership import refuse_relay
+from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import progress_bar
@@ -100,6 +103,7 @@ def export_checkpoint(
     adapter_only: bool = False,
     best: bool = False,
     newest: bool = False,
+    kept: int | None = None,
     gguf: str | None = None,
     evaluates: bool = True,
     device: str = "auto",
@@ -108,8 +112,8 @@ def export_checkpoint(
     """Writes the model of a node or bootstrap peer to `directory`. The node may be running.
 
     By default this is the node's average of recent models, if it has one. `newest` selects the
-    newest anchors instead, and `best` the bootstrap peer's best model. With `gguf`, a type such as
-    "f16", a GGUF file and a Modelfile are written in place of a checkpoint.
+    newest anchors instead, `best` the bootstrap peer's best model, and `kept` a version that it has
+    kept. With `gguf`, a type such as "f16", a GGUF file and a Modelfile replace the checkpoint.
 
     With `evaluates`, the model is then evaluated on `device`. That comes last, so that the export
     survives if the evaluation crashes.
@@ -124,6 +128,8 @@ def export_checkpoint(
     _require_model_files(spec, files)
     if best:
         exported, anchors = _best_model(spec, node_directory)
+    elif kept is not None:
+        exported, anchors = _kept_model(spec, node_directory, kept)
     else:
         exported, anchors = current_model(spec, node_directory, newest=newest)
     task = open_task(spec, files)
@@ -216,6 +222,24 @@ def _best_model(spec: RunSpec, node_directory: Path) -> tuple[Exported, list[Vec
     evaluation, anchors = read_best(node_directory, sizes)
     evaluation = read_scores(node_directory).fullest_score(evaluation)
     return Exported(evaluation.versions, evaluation, tokens=evaluation.tokens), anchors
+
+
+def _kept_model(spec: RunSpec, directory: Path, version: int) -> tuple[Exported, list[Vector]]:
+    """Returns the description and the values of a state that the bootstrap peer has kept."""
+    disk = KeptStates(kept_folder(directory), Scratch(None))
+    kept = next((state for state in disk.listed() if state.version == version), None)
+    if kept is None:
+        raise UserError(
+            f"version {version} is not kept in {directory}; on the owner's machine, "
+            "`p2pdiloco rollback` lists the versions that the bootstrap peer has kept"
+        )
+    exported = Exported(
+        versions=tuple(target.version for target in kept.targets),
+        is_state_dict=bool(spec.model.module),
+        tokens=kept.tokens,
+        digests=kept.digests,
+    )
+    return exported, disk.anchors(kept)
 
 
 def _outcome(node_directory: Path, exported: Exported, held_out: str | None) -> Outcome:

@@ -10,10 +10,12 @@ from pathlib import Path
 
 from aiohttp import web
 
+from p2pdiloco.data.own_size import own_data_size
 from p2pdiloco.data.processed_tokens import processed_per_target
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.replica import replica_of
+from p2pdiloco.protocol.events import DataCounted
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -182,6 +184,8 @@ async def open_node(
     )
     files = RunFiles.in_directory(peer.node_dir.directory)
     factor = await storage.disk.run(processed_per_target, spec, files)
+    announces_data = spec.keeps_roster and not status.is_observer
+    data_size = await storage.disk.run(own_data_size, spec, files) if announces_data else None
     now = asyncio.get_running_loop().time()
     core = await storage.disk.run(restore, storage, signed, peer.identity, peer.node_dir, now)
     async with asyncio.TaskGroup() as tasks:
@@ -189,6 +193,8 @@ async def open_node(
         if peer.gate:
             peer.gate.on_orders = shell.take_orders
             shell.credential_of = peer.gate.credential_of
+        if data_size:
+            shell.post(DataCounted(data_size))
         node = OpenNode(peer, spec, shell, tasks)
         node.reporter.processed_per_target = factor
         with naming_members(node.reporter.with_names):

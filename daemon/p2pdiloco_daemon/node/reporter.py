@@ -263,6 +263,8 @@ class Reporter:
     def _with_stage(self, facts: Facts) -> Facts:
         """Adds how far the node is on its way from fetching the model to the run's end."""
         state = self.node.state
+        attendance = self.node.attendance
+        left_behind = attendance.left_behind
         ending = self.node.ending
         return replace(
             facts,
@@ -270,6 +272,8 @@ class Reporter:
             num_fragments=len(state.registers),
             # This sentence names the members that must be ready before anybody starts.
             awaited=state.awaited,
+            why_waiting=state.wait.reason,
+            left_behind=attendance.names(left_behind) if left_behind else "",
             # A finished node stays finished while it leaves, because an open page keeps showing the
             # last status that it got.
             condition=Condition.FINISHED if ending.is_finished else self.node.condition,

@@ -78,7 +78,7 @@ def read_progress(peer: LocalPeer, spec: RunSpec, log: OrderLog, has_ended: bool
     tokens = min((head.weight.tokens_total for head in heads), default=0)
     if spec.sync.gossips:
         tokens = _tallied(directory) // spec.sync.num_fragments
-    end = log.amendment.end_instead_of(spec.end_tokens)
+    end = log.end_instead_of(spec.end_tokens)
     is_at_end = log.has_finish or (end is not None and tokens >= end)
     has_finished = is_at_end and has_ended
     return SavedProgress(

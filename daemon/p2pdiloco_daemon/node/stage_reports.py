@@ -51,6 +51,7 @@ _STAGES = {
     Cause.LEARNER_STARTING: MemberStage.LOADING,
     Cause.NO_SCRIPT: MemberStage.NO_SCRIPT,
     Cause.AWAITING_START: MemberStage.READY,
+    Cause.AWAITING_MEMBER: MemberStage.READY,
     Cause.TRAINING: MemberStage.TRAINING,
     Cause.ALONE: MemberStage.TRAINING,
     Cause.ISOLATED: MemberStage.TRAINING,

@@ -205,6 +205,8 @@ class EndFacts(BaseModel):
     """The target tokens in the training data, where that is known."""
     takes_orders: bool
     """Whether members obey the owner's orders, such as `finish`. If not, the run has no end."""
+    own_epochs: float | None = None
+    """The epochs over the members' own data. `tokens` then covers only the owner's sample."""
 
 
 class GgufFacts(BaseModel):
@@ -370,7 +372,8 @@ def end_of(spec: RunSpec) -> EndFacts:
     assert spec.genesis
     return EndFacts(
         tokens=spec.end_tokens,
-        epoch_tokens=spec.genesis.epoch_tokens,
+        epoch_tokens=None if spec.keeps_roster else spec.genesis.epoch_tokens,
+        own_epochs=spec.end.epochs if spec.keeps_roster else None,
         takes_orders=spec.takes_orders,
     )
 
@@ -395,6 +398,10 @@ def sharing_of(spec: RunSpec) -> str:
 def _end_line(end: EndFacts, unit: str) -> str:
     if not end.takes_orders:
         return "none: it trains until its nodes are stopped; [end] sets one"
+    if end.own_epochs:
+        noun = "epoch" if end.own_epochs == 1 else "epochs"
+        words = f"after {end.own_epochs:,g} {noun} of all members' data, counted as they join"
+        return f"{words}; the times below are for your data alone" if end.tokens else words
     if end.tokens is None:
         epoch = f"; an epoch has {end.epoch_tokens:,} {unit}" if end.epoch_tokens else ""
         return f"when you run `p2pdiloco finish`{epoch}"

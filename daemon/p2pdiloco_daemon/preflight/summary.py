@@ -113,6 +113,8 @@ def _device(report: Report) -> str:
 
 
 def _expected_time(report: Report, trains_here: bool) -> str:
+    if report.end.own_epochs:
+        return "unknown until the members have joined with their data"
     if report.end.tokens is None:
         return "until you run `p2pdiloco finish`"
     if not trains_here:

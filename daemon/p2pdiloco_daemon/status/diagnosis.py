@@ -31,12 +31,14 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     activity.starting,
     activity.going_back,
     activity.awaiting_start,
+    activity.awaiting_member,
     activity.without_training,
     activity.cut_off,
     network.slow_uplink,
     activity.waiting_for_learner,
     activity.isolated,
     activity.training,
+    activity.member_absent,
     machine.gpu_unused,
     network.relayed,
     run.step_overdue,
@@ -78,9 +80,21 @@ def diagnose(facts: Facts) -> Diagnosis:
     return Diagnosis(foremost.cause.state, shown)
 
 
-_ALWAYS_SHOWN = (Cause.DISK_FULL, Cause.DISK_ERROR, Cause.LOSS_JUMPED, Cause.WORK_REFUSED)
+_ALWAYS_SHOWN = (
+    Cause.DISK_FULL,
+    Cause.DISK_ERROR,
+    Cause.LOSS_JUMPED,
+    Cause.WORK_REFUSED,
+    Cause.MEMBER_ABSENT,
+)
 """The problems that still matter to a node that has stopped working."""
-_MAY_RELAY = (Cause.STARTING, Cause.AWAITING_START, Cause.FOLLOWING, Cause.TRAINING)
+_MAY_RELAY = (
+    Cause.STARTING,
+    Cause.AWAITING_START,
+    Cause.AWAITING_MEMBER,
+    Cause.FOLLOWING,
+    Cause.TRAINING,
+)
 """The causes under which a peer may be relaying for others, and which have no advice of their
 own."""
 

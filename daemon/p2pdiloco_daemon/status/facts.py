@@ -38,6 +38,10 @@ class Facts:
     is_settled: bool = False
     awaited: str = ""
     """The core's sentence on whom it waits for, while the node is ready for the common start."""
+    why_waiting: str = ""
+    """The core's sentence on the absent members for whom the learners rest."""
+    left_behind: str = ""
+    """The names of the absent members that the run no longer waits for."""
     is_unconfirmed: bool = False
     """Whether the node has finished with a model that may not be the final one."""
     only_serves: bool = False

@@ -47,6 +47,7 @@ class Cause(Enum):
     FETCHING_MODEL = "fetching_model", "Fetching", "busy", NodeState.FETCHING
     FINISHING = "finishing", "Finishing", "busy", NodeState.FINISHING
     AWAITING_START = "awaiting_start", "Waiting to start", "busy", NodeState.STARTING
+    AWAITING_MEMBER = "awaiting_member", "Waiting for a member", "busy", NodeState.FOLLOWING
     FOLLOWING = "following", "Following", "good", NodeState.FOLLOWING
     SETTLING = "settling", "Settling", "busy", NodeState.TRAINING
     CUT_OFF = "cut_off", "Waiting for the others", "warn", NodeState.ISOLATED
@@ -57,6 +58,7 @@ class Cause(Enum):
     ISOLATED = "isolated", "Isolated", "warn", NodeState.ISOLATED
     ALONE = "alone", "Training alone", "busy", NodeState.ISOLATED
     TRAINING = "training", "Training", "good", NodeState.TRAINING
+    MEMBER_ABSENT = "member_absent", "Member absent", "warn", None
     GPU_UNUSED = "gpu_unused", "GPU unused", "warn", None
     RELAYED = "relayed", "Relayed", "warn", None
     STEP_OVERDUE = "step_overdue", "Step overdue", "warn", None

@@ -21,6 +21,7 @@ from p2pdiloco.optim.fragment_state import (
     state_parts,
     unpack_state,
 )
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.lineage import Record, unpack_record
 from p2pdiloco.protocol.orders import Rollback, Target
@@ -59,6 +60,8 @@ class KeptState(BaseModel, frozen=True):
     """The held-out loss at that time, in nats per token. In an RL run, the negative reward."""
     before_order: int | None = None
     """The number of the amendment before which the state was kept, if that was the occasion."""
+    has_all_members: bool = False
+    """Whether the state was kept because a member with its own data had just gone."""
 
     @property
     def version(self) -> int:
@@ -69,6 +72,11 @@ def best_of(states: Sequence[KeptState]) -> KeptState | None:
     """Returns the state with the lowest held-out loss, or None if none was evaluated."""
     evaluated = [state for state in states if state.loss is not None]
     return min(evaluated, key=lambda state: state.loss or 0.0, default=None)
+
+
+def last_with_all_members(states: Sequence[KeptState]) -> KeptState | None:
+    """Returns the newest state in which all members had a part. `states` must be oldest first."""
+    return next((state for state in reversed(states) if state.has_all_members), None)
 
 
 class KeptStates:
@@ -122,6 +130,10 @@ class KeptStates:
         """Raises StoreError unless every fragment can be read."""
         for fragment in range(len(kept.targets)):
             self._read(kept, fragment)
+
+    def anchors(self, kept: KeptState) -> list[Vector]:
+        """Returns the merged weights of each fragment. Raises StoreError."""
+        return [self._read(kept, fragment).anchor for fragment in range(len(kept.targets))]
 
     def page(
         self, fragment: int, target: Target

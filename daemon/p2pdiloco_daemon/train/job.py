@@ -20,7 +20,12 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
-from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, OWNER_INVITE, RELAY_INVITE
+from p2pdiloco_daemon.bootstrap_peer.owner_files import (
+    DEFAULT_INVITE,
+    OWNER_INVITE,
+    PLACEHOLDER_PREFIX,
+    RELAY_INVITE,
+)
 from p2pdiloco_daemon.export.freshness import saved_progress
 from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
 from p2pdiloco_daemon.limits.options import require_servable
@@ -159,7 +164,7 @@ def _serve(
             trains=node is not None,
             node_stays=options.stay and generates_text,
         )
-        if spec.end_tokens is None:
+        if not (spec.end.tokens or spec.end.epochs):
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         prints_invites = _prints_invites(options, peer.directory)
         invitees = _invitees(options.invitees, peer, num_own) if prints_invites else ()
@@ -281,6 +286,6 @@ def _invitees(names: Sequence[str], peer: "BootstrapPeerOptions", num_own: int) 
     names = names or list(peer.owner_files.invitees())
     num_wanted = min(INVITES_MAX, max(1, peer.signed.spec.sync.wait_for - num_own))
     num_missing = max(0, num_wanted - len(names))
-    placeholders = [f"friend-{number}" for number in range(1, num_wanted + 1)]
+    placeholders = [f"{PLACEHOLDER_PREFIX}{number}" for number in range(1, num_wanted + 1)]
     unused = [name for name in placeholders if name not in names]
     return (*names, *unused[:num_missing])

@@ -169,7 +169,11 @@ async def _go_on_at_enter(peer: BootstrapPeer, observer: Observer) -> None:
     if node.state.awaits_start and not node.strategy.tokens_merged:
         await _order_at_enter(options, Start(), lambda: node.state.awaits_start)
     while True:
-        await _until(lambda: node.ending.awaited)
+        await _until(lambda: node.ending.awaited or node.state.wait.reason)
+        if node.state.wait.reason:
+            await _order_at_enter(options, Start(), lambda: node.state.wait.reason)
+            await _until(lambda: not node.state.wait.reason)
+            continue
         await _order_at_enter(options, Finish(), lambda: node.ending.awaited)
         await _until(lambda: not node.ending.awaited)
 

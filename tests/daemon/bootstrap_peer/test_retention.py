@@ -119,6 +119,19 @@ def run(
         yield run
 
 
+@pytest.mark.parametrize("is_kept_already", [False, True])
+def test_the_last_state_with_all_members_outlasts_thinning_and_a_restart(
+    run: Run, is_kept_already: bool
+) -> None:
+    for _ in range(2):
+        run.merge(None, None, is_offered=is_kept_already)
+        assert run.retention.keep_with_all_members()
+    run.merge(*[None] * 3 * STATES_MAX)
+    run.start()
+    assert run.retention.with_all_members.version == 4 and run.retention.best is None
+    assert "before a member left" in run.say()
+
+
 def test_after_a_night_the_best_is_kept_and_others_of_all_ages() -> None:
     states: list[KeptState] = []
     for minute in range(1, 720):

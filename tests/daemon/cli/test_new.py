@@ -169,13 +169,12 @@ def test_what_is_no_count_of_tokens_is_refused(count: str) -> None:
         token_count(count)
 
 
+@pytest.mark.parametrize("flags", [[], ["--own-data"]])
 def test_the_end_is_given_in_epochs_where_they_can_be_counted(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    flags: list[str], tmp_path: Path
 ) -> None:
     command = ["new", str(tmp_path / "run.toml"), "--epochs", "2"]
-    assert main([*command, "--own-data"]) == 2
-    assert "use --end-tokens" in capsys.readouterr().err
-    assert main(command) == 0
+    assert main([*command, *flags]) == 0
     assert read_spec_file(tmp_path / "run.toml").end == EndSpec(epochs=2)
 
 
@@ -301,7 +300,7 @@ def test_an_unknown_width_is_told_and_so_is_a_rate_that_then_proves_too_high(
         ([], EndSpec(epochs=3), "the run ends after 3 epochs"),
         (["--epochs", "1"], EndSpec(epochs=1), ""),
         (["--end-tokens", "5"], EndSpec(tokens=5), ""),
-        (["--own-data"], EndSpec(), "does not decay"),
+        (["--own-data"], EndSpec(epochs=3), "the data of all who have joined"),
         (["--own-data", "--end-tokens", "5"], EndSpec(tokens=5), ""),
         (["--code", __file__], EndSpec(), ""),
     ],

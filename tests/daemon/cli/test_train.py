@@ -55,6 +55,14 @@ def test_any_name_of_the_data_names_a_run(data: str, file: str) -> None:
     assert spec_file("--model base --data", data) == file
 
 
+def test_a_run_on_own_data_from_before_its_default_end_resumes() -> None:
+    file = Path(spec_file(f"{JOB} --own-data"))
+    assert read_spec_file(file).end.epochs
+    file.write_text(file.read_text().replace("\nepochs =", "\n# epochs ="))
+    assert not read_spec_file(file).end.epochs
+    assert spec_file(f"{JOB} --own-data") == file.name
+
+
 def test_private_data_names_no_run_but_one_of_an_earlier_release_resumes() -> None:
     assert spec_file(f"chats.toml {JOB} --own-data") == spec_file(f"{JOB} --own-data")
     other = f"{JOB} --own-data --seed 1"

@@ -79,6 +79,8 @@ EVENTS: dict[str, dict[str, Any]] = {
     "newcomer": {"num_unready": 1, "hears_anybody": True},
     "faulty": {"is_faulty": True},
     "refusing": {"why_work_is_refused": "the lone work of invite ab is refused: too fast"},
+    "resting": {"why_waiting": "Waiting up to 60 min for Anna."},
+    "deserted": {"left_behind": "Anna"},
     "early": {"awaited": "Waiting to start: 2 of 3 members are ready."},
     "ordered": {"going_back_to": 40},
     "jumped": {"jump": LossJump(loss=7.0, kept_version=40, kept_loss=2.0)},
@@ -116,6 +118,9 @@ swarm                      | training  | training                      | with 2 
 swarm offline refused      | training  | training                      | with 2 other nodes
 swarm loading              | starting  | learner_starting              | 2 other nodes continue
 swarm loading early        | starting  | awaiting_start                | 2 of 3 members are ready
+swarm resting              | following | awaiting_member               | 60 min for Anna
+first resting              | following | awaiting_member               | 60 min for Anna
+swarm deserted             | training  | training member_absent        | without Anna
 first early                | starting  | awaiting_start                | 2 of 3 members are ready
 alone early offline        | starting  | awaiting_start isolated       | can be reached. The peers
 swarm early paused         | paused    | paused                        | Paused until 18:00.

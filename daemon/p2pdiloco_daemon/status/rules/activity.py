@@ -37,6 +37,24 @@ def awaiting_start(facts: Facts) -> Finding | None:
     return Finding.of(Cause.AWAITING_START, facts.awaited) if facts.awaited else None
 
 
+def awaiting_member(facts: Facts) -> Finding | None:
+    """Reports the wait for an absent member, unless this node could not train anyway."""
+    is_idle = facts.condition in (Condition.FETCHING, Condition.SETTLED)
+    if not facts.why_waiting or is_idle or facts.is_learner_starting:
+        return None
+    return Finding.of(Cause.AWAITING_MEMBER, facts.why_waiting)
+
+
+def member_absent(facts: Facts) -> Finding | None:
+    if not facts.left_behind:
+        return None
+    return Finding.of(
+        Cause.MEMBER_ABSENT,
+        f"The run has continued without {facts.left_behind}.",
+        "A model soon forgets the data of a member that does not train.",
+    )
+
+
 def without_training(facts: Facts) -> Finding | None:
     """Reports a node that is fetching the model, finishing, settling, or only following."""
     stopped = "Training has stopped, as asked; "
@@ -72,7 +90,7 @@ def waiting_for_learner(facts: Facts) -> Finding | None:
     """Reports a learner that is starting, or a script that is missing or takes no steps."""
     verb = "continues" if facts.num_ready == 1 else "continue"
     meanwhile = f"{plural(facts.num_ready, 'other node')} {verb} meanwhile."
-    others = meanwhile if facts.num_ready and not facts.awaited else ""
+    others = meanwhile if facts.num_ready and not (facts.awaited or facts.why_waiting) else ""
     if facts.why_detached is not None:
         return Finding.of(
             Cause.NO_SCRIPT,
@@ -100,7 +118,7 @@ def isolated(facts: Facts) -> Finding | None:
         return None
     if cut_off(facts):
         return None
-    waits = facts.awaited or waiting_for_learner(facts)
+    waits = facts.awaited or facts.why_waiting or waiting_for_learner(facts)
     trains = not (facts.learner_death or facts.learner_still_s or waits)
     if not (facts.isolation_reason or (facts.num_silent and trains)):
         return None

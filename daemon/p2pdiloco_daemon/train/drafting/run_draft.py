@@ -51,9 +51,9 @@ _DEFAULT_END = (
     "the run ends after {}, and its learning rate decays towards that end; --epochs or "
     "--end-tokens chooses another"
 )
-_NO_END = (
-    "the run has no end, so its learning rate does not decay and the model will be worse; epochs "
-    "cannot be counted with --own-data, so set end.tokens (--end-tokens)"
+_OWN_DATA = (
+    "an epoch counts the data of all who have joined; with `train --invite NAME`, the run waits "
+    "for that friend"
 )
 
 
@@ -70,11 +70,6 @@ def draft_run(
     the data. With `must_settle_columns`, the owner is asked about unclear columns instead of just
     being warned. Raises UserError.
     """
-    if options.epochs and options.own_data:
-        raise UserError(
-            "--epochs cannot be counted with --own-data, because the size of the members' data is "
-            "unknown; use --end-tokens"
-        )
     options = _with_implied(options)
     cache = SampleCache()
     draft, notes = _described(options, file, cache)
@@ -88,12 +83,11 @@ def draft_run(
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")
     if options.model and not options.is_rl and not has_end:
-        if options.own_data:
-            notes.append(_NO_END)
-        else:
-            epochs = draft.end.epochs or FINE_TUNING_EPOCHS
-            end = end.model_copy(update={"epochs": float(epochs)})
-            notes.append(_default_end_note(epochs))
+        epochs = draft.end.epochs or FINE_TUNING_EPOCHS
+        end = end.model_copy(update={"epochs": float(epochs)})
+        notes.append(_default_end_note(epochs))
+    if options.own_data and end.epochs:
+        notes.append(_OWN_DATA)
     if draft.data.dataset:
         notes.append(
             f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub"

@@ -1,0 +1,67 @@
+"""Keeps the last model in which all members had a part, and tells the owner how to export it."""
+
+import asyncio
+import logging
+
+from p2pdiloco.node import Node
+from p2pdiloco_daemon.bootstrap_peer.retention import CheckpointRetention
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
+
+POLL_S = 0.25
+"""This is far shorter than the time that it takes to notice that a member is gone."""
+
+logger = logging.getLogger(__name__)
+
+
+class AbsenceWatcher:
+    """Watches the core's `Attendance`, in a run on the members' own data."""
+
+    def __init__(self, node: Node, retention: CheckpointRetention, export_command: str) -> None:
+        self._wait = node.state.wait
+        self._attendance = node.attendance
+        self._retention = retention
+        self._export_command = export_command
+
+    async def run(self) -> None:
+        """Keeps the model when a member goes, and says so if the run continues without it."""
+        attendance = self._attendance
+        was_complete = False
+        told = ""
+        while True:
+            await asyncio.sleep(POLL_S)
+            was_complete |= attendance.is_complete
+            has_lost_member = was_complete and any(each.size for each in attendance.absent)
+            if has_lost_member and self._retention.keep_with_all_members():
+                was_complete = False
+            advice = self._advice()
+            if advice and advice != told:
+                logger.warning("%s", advice)
+            told = advice
+
+    async def tell_of_waits(self) -> None:
+        """Logs each new wait, since the progress line is cut short, and rare without a terminal."""
+        told: set[str] = set()
+        while True:
+            await asyncio.sleep(POLL_S)
+            awaited = {each.invite for each in self._attendance.awaited}
+            if awaited - told:
+                logger.info("%s", self._wait.reason, extra=ESSENTIAL)
+            told = awaited
+
+    def warn_at_end(self) -> None:
+        """Tells the owner if the final model was trained without some members."""
+        missing = self._attendance.left_behind
+        if missing:
+            names = self._attendance.names(missing)
+            lack = f"the run has ended without {names}, so its model may not know their data"
+            logger.warning("%s", "; ".join(filter(None, (lack, self._advice()))))
+
+    def _advice(self) -> str:
+        kept = self._retention.with_all_members
+        departed = [each for each in self._attendance.left_behind if each.size]
+        if not (kept and departed):
+            return ""
+        return (
+            "the last model in which all members had a part is kept: "
+            f"`{self._export_command} --kept {kept.version}` writes it"
+        )
