@@ -139,6 +139,7 @@ def counting_only(gib: int, packs: bool) -> Iterator[None]:
         patch.object(cross_entropy, "_probe", probe_head),
         patch.multiple(InnerLoop, _packs=packs, _takes_trees=packs),
         patch.object(shortcuts._ProbePass, "equals", return_value=True),
+        patch.object(shortcuts, "_ignores_positions", return_value=False),
     ):
         yield
 
