@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 
 from p2pdiloco.data.spool import Spool
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import listed
+from p2pdiloco.spec.files import RunFiles, listed
 
 HELD_OUT_SHARE = 0.02
 HELD_OUT_MAX = 256
@@ -140,9 +140,13 @@ def is_all_trained(spec: RunSpec) -> bool:
     return bool(listed(spec, f"data/{ALL_TRAINED_FILE}"))
 
 
-def scored_on(spec: RunSpec) -> str:
-    """Returns "held-out" or "training-set", whichever describes the loss that the run reports."""
-    return "training-set" if is_all_trained(spec) else "held-out"
+def scored_on(spec: RunSpec, files: RunFiles | None = None) -> str:
+    """Returns "held-out" or "training-set", whichever describes the loss that the run reports.
+
+    Only a member's `files` tell that of its own data.
+    """
+    has_mark = files is not None and (files.data / ALL_TRAINED_FILE).exists()
+    return "training-set" if has_mark or is_all_trained(spec) else "held-out"
 
 
 def distinct(rows: Iterable[bytes], count: int) -> list[bytes]:

@@ -73,6 +73,10 @@ UNATTENDED_RUN_S = 3600.0
 Somebody is waiting for a short run. An hour allows 450 s, which covers 100 chats of 8,000 tokens
 on a machine that trains 900 tokens a second.
 """
+OWN_RESULT_S_MIN = 20.0
+OWN_RESULT_S_MAX = 200.0
+"""The time for each model of a member's result on its own data. The least covers a small file of
+short rows, and the most 50 chats of 4 s. The owner waits for the slowest member."""
 STANDARD_SAMPLE = 1.0
 SAMPLE_SHARE_MIN = 1 / 16
 """The smallest part of the standard sample: about 200 tokens, or four short chats.
@@ -382,6 +386,14 @@ def result_share(run_s: float, standard_sample_s: float, held_out: HeldOutSize) 
     share_of_time = max(RESULT_SHARE_MIN, RESULT_SHARE_MAX * min(1.0, run_s / UNATTENDED_RUN_S))
     affordable = held_out.rounded(min(RESULT_S_MAX, share_of_time * run_s) / standard_sample_s)
     return max(held_out.least_result_share, affordable)
+
+
+def own_result_share(costs: Costs, held_out: HeldOutSize) -> float:
+    """Returns the sample for a member's result on its own data."""
+    if not costs.standard_sample_s:
+        return held_out.least_result_share
+    budget_s = min(OWN_RESULT_S_MAX, max(OWN_RESULT_S_MIN, LONG_RUN_SHARE * costs.elapsed_s))
+    return max(held_out.least_result_share, held_out.rounded(budget_s / costs.standard_sample_s))
 
 
 def is_too_large_for_child(sample_share: float, child_sample_s: float) -> bool:

@@ -139,7 +139,7 @@ def why_not_evaluated(spec: RunSpec) -> str | None:
     if not (spec.traits.has_held_out or spec.traits.rolls_out):
         return spec.traits.why_not_evaluated
     if spec.data.source == "own":
-        return "the members keep their data to themselves; their pages show their held-out loss"
+        return "the members keep their data to themselves, and evaluate the final model on it"
     return None
 
 

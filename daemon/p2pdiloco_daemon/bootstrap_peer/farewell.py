@@ -1,5 +1,6 @@
 """Formats the result of a finished run for its owner."""
 
+from collections.abc import Sequence
 from io import StringIO
 
 from rich.console import Console
@@ -9,6 +10,7 @@ from rich.text import Text
 from p2pdiloco.display import escaped, printable
 from p2pdiloco_daemon.bootstrap_peer.best_model import Scale, on_sample
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
+from p2pdiloco_daemon.status.results import ResultRow, result_lines
 from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, Sample
 
 SIDE_BY_SIDE_COLUMNS = 80
@@ -22,7 +24,12 @@ _LAYOUT = "\n\xa0\u202f\u3000\u200c\u200d"
 
 
 def farewell(
-    options: BootstrapPeerOptions, tokens: int, how: str, scores: Evaluation, width: int
+    options: BootstrapPeerOptions,
+    tokens: int,
+    how: str,
+    scores: Evaluation,
+    width: int,
+    by_member: Sequence[ResultRow] = (),
 ) -> str:
     """Returns the final message: sample answers, the losses, and how to export the model.
 
@@ -36,7 +43,8 @@ def farewell(
         lines += [_side_by_side(each, min(width, COLUMNS_MAX)) for each in scores.samples]
     results = scores.comparison, scores.comparison_problem
     lines += [printable(each) for each in results if each]
-    if scores.problem and not scores.comparison:
+    lines += result_lines(by_member)
+    if scores.problem and not (scores.comparison or by_member):
         name = Scale.of_run(options.signed.spec).title
         lines.append(f"there is no final {name}: {printable(scores.problem)}")
     return "\n".join([*lines, *_models(options, scores)])

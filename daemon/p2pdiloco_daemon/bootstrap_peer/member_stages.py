@@ -90,6 +90,7 @@ class MemberStages:
             download=report.download.words if report.download and is_current else None,
             obstacle=obstacle.words if obstacle else None,
             advice=obstacle.advice if obstacle else None,
+            result=report.result or entry.result,
         )
         # The owner's own node prints its problems itself.
         if obstacle and stage != SILENT and entry.invite_name != OWNER_INVITE:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from p2pdiloco.learn.member_result import MemberResult
 from p2pdiloco_daemon.bootstrap_peer.directory import FOLDER, read_model, write_model
 
 WRITE_PERIOD_S = 2.0
@@ -51,6 +52,8 @@ class MemberEntry(BaseModel, frozen=True):
     """What holds it up, by its last report."""
     advice: str | None = None
     """What the owner can do about the obstacle."""
+    result: MemberResult | None = None
+    """Its scores on its own data, by its last report that had any."""
 
     @property
     def is_member(self) -> bool:

@@ -21,6 +21,7 @@ from functools import partial
 from aiohttp import web
 
 from p2pdiloco.errors import PayloadError, StoreError
+from p2pdiloco.learn.member_result import model_tag
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.merge import Vector
@@ -39,6 +40,7 @@ from p2pdiloco_daemon.bootstrap_peer.evaluation_child import why_no_room, why_no
 from p2pdiloco_daemon.bootstrap_peer.evaluation_loop import POLL_S, EvaluationLoop
 from p2pdiloco_daemon.bootstrap_peer.evaluator import Evaluator
 from p2pdiloco_daemon.bootstrap_peer.farewell import farewell
+from p2pdiloco_daemon.bootstrap_peer.member_results import MemberResults
 from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.bootstrap_peer.own_learner import OwnLearner
 from p2pdiloco_daemon.bootstrap_peer.retention import CheckpointRetention
@@ -172,6 +174,14 @@ class Observer:
         self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
+        self._results = None
+        if spec.data.source == "own" and spec.traits.has_held_out:
+            accuracy_name = spec.traits.accuracy_name
+            self._results = MemberResults(peer.registry, self._final_model, accuracy_name)
+            peer.status.results = self._results.rows
+
+    def _final_model(self) -> int | None:
+        return model_tag(self.shell.node.state.heads) if self.shell.finished.is_set() else None
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates a model for the core's trial of unwitnessed work, or returns None if it
@@ -347,12 +357,17 @@ class Observer:
                     options.say("the run has ended; evaluating the final model ...")
             if is_over and tokens != told_at_tokens:
                 await final_model_saved(self.shell)
+                if self._results:
+                    await self._results.wait(options.say)
+                    if not self.shell.finished.is_set():
+                        continue
                 await evaluator.save_choice()
                 tokens = node.strategy.tokens_merged
                 told_at_tokens = tokens
                 how = node.ending.explanation
                 width = shutil.get_terminal_size().columns
-                words = farewell(options, tokens, how, evaluator.status(), width)
+                results = self._peer.status.results()
+                words = farewell(options, tokens, how, evaluator.status(), width, results)
                 with suppress(OSError):  # The terminal is gone, but the page shows the result too.
                     options.say(words)
                 if self._absences:

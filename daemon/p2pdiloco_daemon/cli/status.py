@@ -163,7 +163,7 @@ def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
 
 
 def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
-    """Yields rows on the flagged members, the export command and the run's progress."""
+    """Yields rows on the flagged members, the export command, the progress and the results."""
     defences = status.get("defences")
     if defences:
         for flagged in defences["named"]:
@@ -172,6 +172,9 @@ def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     if completion:
         yield "export with", completion["export_command"]
         yield "progress", completion["words"]
+    for row in status.get("results", ()):
+        yield "result", f"{row['member']}: {row['words']}"
+        yield "warning", row["warning"]
 
 
 def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:

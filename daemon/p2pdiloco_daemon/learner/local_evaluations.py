@@ -22,6 +22,8 @@ class LocalEvaluations:
     def __init__(self, every_steps: int, has_own_data: bool) -> None:
         self.account = TimeAccount()
         self.held_out = UNKNOWN_SIZE
+        self.is_counted = False
+        """Whether the learner has reported `held_out`."""
         self.is_lent = False
         """Whether the learner also evaluates for a bootstrap peer."""
         self._every_steps = every_steps
@@ -47,6 +49,7 @@ class LocalEvaluations:
             case messages.SampleCounted():
                 self.account.sample_tokens = message.num_tokens
                 self.held_out = HeldOutSize(*message.held_out)
+                self.is_counted = True
             case messages.Evaluated():
                 self.account.charge(message.seconds, STANDARD_SAMPLE)
                 self._begin_period(now)

@@ -69,6 +69,8 @@ class NodeOptions:
     """The member's own data, as absolute paths or patterns."""
     data_settings: tuple[str, ...] = ()
     """How that data is read, as `data.KEY=VALUE`."""
+    hides_result: bool = False
+    """Whether the scores on that data are kept from the owner."""
     base: Path | None = None
     """A folder with the checkpoint that the run adapts."""
     allowed_code: str | None = None

@@ -47,6 +47,7 @@ from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_
 from p2pdiloco_daemon.node.context import NodeContext, bootstrap_peers, find_spec, node_context
 from p2pdiloco_daemon.node.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.node.handover import InheritedFds
+from p2pdiloco_daemon.node.own_result import OwnResult
 from p2pdiloco_daemon.node.stage_reports import reporting_stages
 from p2pdiloco_daemon.preflight.summary import what_is_trained
 from p2pdiloco_daemon.provision.donors import Donors
@@ -61,6 +62,7 @@ from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.periodic import discover, drain_when_asked
 from p2pdiloco_daemon.shell.pressure import measure_machine
 from p2pdiloco_daemon.status.progress_line import losses_of, send_losses, show_progress
+from p2pdiloco_daemon.status.results import result_lines
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
@@ -256,6 +258,7 @@ def _background_tasks(
 
     To *settle* is to stop training at the user's request, and to let the last merges arrive.
     """
+    result = _own_result(context, run, learner)
     background = run.node.background_tasks() | {
         "uplink": (
             report_uplink_capacity(run.shell, context.exchange, context.traffic, context.network)
@@ -264,7 +267,7 @@ def _background_tasks(
         ),
         "settling": drain_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),
-        "the end": _until_finished(context, run, learner),
+        "the end": _until_finished(context, run, result),
         "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
     }
     # A supervised node, such as that of `train`, sends its losses to its supervisor instead.
@@ -274,6 +277,8 @@ def _background_tasks(
         background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
     if run.provisioner.shards:
         background["fetching shards"] = run.provisioner.shards.run()
+    if result:
+        background["own result"] = result.run()
     background |= run.workload.background_tasks()
     # With slack, a merge may be put off while this machine is busy, so its load is measured.
     if run.signed.spec.sync.slack_steps:
@@ -289,7 +294,25 @@ def _background_tasks(
     return background
 
 
-async def _until_finished(context: NodeContext, run: RunContext, learner: Learner) -> None:
+def _own_result(context: NodeContext, run: RunContext, learner: Learner) -> OwnResult | None:
+    """Returns the evaluation of the member's own data, if it has any, and adds it to the status."""
+    status = context.status
+    scored_on = status.provision.scored_on
+    if not (scored_on and run.signed.spec.traits.has_held_out):
+        return None
+    result = OwnResult(
+        run.signed.spec,
+        run.node,
+        learner,
+        is_held_out=scored_on == "held-out",
+        is_hidden=context.options.hides_result,
+    )
+    status.results = result.rows
+    status.final_report = result.report
+    return result
+
+
+async def _until_finished(context: NodeContext, run: RunContext, result: OwnResult | None) -> None:
     """Waits for the end of the run, and then stops the node unless it is meant to stay."""
 
     async def stop_when_free() -> None:
@@ -303,14 +326,15 @@ async def _until_finished(context: NodeContext, run: RunContext, learner: Learne
     stays = context.options.stays or context.options.attaches
     leave = None if stays else lambda: run.shell.start(stop_when_free(), "last evaluations")
     say = partial(_say_with_loss, context)
-    await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit)
+    until_evaluated = result.until_evaluated if result else None
+    await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit, until_evaluated)
     context.control.note_finished()
 
 
 def _say_with_loss(context: NodeContext, words: str) -> None:
-    """Prints `words` after the node's last losses."""
+    """Prints `words` after the node's last losses, and before any result on its own data."""
     losses = [f"this node ends with {each}" for each in losses_of(context.status.build())]
-    context.options.say("\n".join([*losses, words]))
+    context.options.say("\n".join([*losses, words, *result_lines(context.status.results())]))
 
 
 async def _leave(

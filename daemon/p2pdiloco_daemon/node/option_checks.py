@@ -49,6 +49,7 @@ def node_options(
         allowed_code=options.allow_code,
         pacing_target_s=options.pacing_target,
         stays=options.stay,
+        hides_result=options.hide_result,
         wants_credit=options.credit,
         say=say,
     )

@@ -139,10 +139,16 @@ async def reporting_stages(context: NodeContext) -> AsyncIterator[None]:
         path = context.network.paths().get(peer)
         return path is not None and path.kind is not PathKind.NONE
 
+    def read() -> StageReport:
+        report = report_of(status.causes(), status.provision)
+        if report.stage is MemberStage.FINISHED:
+            return status.final_report().model_copy(update={"obstacle": report.obstacle})
+        return report
+
     sender = StageSender(context.exchange, peer, is_connected)
     try:
         async with asyncio.TaskGroup() as tasks:
-            work = sender.run(lambda: report_of(status.causes(), status.provision))
+            work = sender.run(read)
             sending = tasks.create_task(work, name="stage reports")
             yield
             sending.cancel()
@@ -191,7 +197,7 @@ def obstacle_of(error: Exception) -> MemberObstacle:
 def _last_report(context: NodeContext) -> StageReport:
     """Returns the report of a node that stops without an error."""
     if Cause.FINISHED in context.status.causes():
-        return StageReport(stage=MemberStage.FINISHED)
+        return StageReport(stage=MemberStage.FINISHED, result=context.status.final_report().result)
     if not context.control.comes_back:
         return StageReport(stage=MemberStage.STOPPED)
     pause = context.control.status.pause

@@ -34,6 +34,8 @@ from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
+from p2pdiloco_daemon.status.results import ResultRow
+from p2pdiloco_daemon.status.stages import MemberStage, StageReport
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
@@ -120,6 +122,9 @@ class StatusBuilder:
     """Why each of this machine's GPUs is not used, if the node has fallen back to the CPU."""
     pause: Callable[[], Pause | None] = lambda: None
     """Returns why a bootstrap peer is offline. A member's pause is added by its `Controller`."""
+    results: Callable[[], Sequence[ResultRow]] = lambda: ()
+    final_report: Callable[[], StageReport] = lambda: StageReport(stage=MemberStage.FINISHED)
+    """Returns what a member tells the owner once the run is finished."""
 
     def __post_init__(self) -> None:
         self._started = self.now()
@@ -181,7 +186,7 @@ class StatusBuilder:
                 is_script=spec.model.module is not None,
                 generates_text=spec.traits.generates_text,
                 unit=spec.traits.unit,
-                scored_on=scored_on(spec),
+                scored_on=self.provision.scored_on or scored_on(spec),
                 loss_per=spec.traits.loss_per,
                 accuracy_name=spec.traits.accuracy_name,
                 accuracy_meaning=spec.traits.accuracy_meaning,
@@ -204,6 +209,7 @@ class StatusBuilder:
             progress=self.provision.progress(),
             files=self.provision.files,
             access=access,
+            results=self.results(),
             overview=whole_run.Overview() if self.is_observer else None,
             tokens=self._tokens(),
             uptime_s=self.now() - self._started,

@@ -6,6 +6,7 @@ The shards of that data never enter the `FileStore`, so they cannot be served to
 import asyncio
 from collections.abc import Sequence
 
+from p2pdiloco.data.held_out import scored_on
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -63,4 +64,5 @@ async def tokenize(
             raise OwnDataError(f"--data: {doing.lower()} failed: {error}") from error
     for line in lines:
         report.add_data_note(line)
+    report.scored_on = await asyncio.to_thread(scored_on, spec, files)
     await asyncio.to_thread(remember_paths, files, paths)

@@ -23,6 +23,8 @@ class ProvisionReport:
 
     def __init__(self) -> None:
         self.files = view.Files()
+        self.scored_on: str | None = None
+        """The `held_out.scored_on` of the member's own data, once that is prepared."""
         self.lacks_room = False
         """Whether a full disk is the cause of the problem in `files`."""
         self.error_type: type[Exception] | None = None

@@ -7,7 +7,7 @@ The node saves the final model, tells the user how to export it, and leaves. The
 import asyncio
 import logging
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -34,6 +34,7 @@ async def leave_when_finished(
     say: Callable[[str], None],
     leave: Callable[[], None] | None,
     unit: str = "token",
+    until_evaluated: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
     """Waits until the run is finished and saved, reports that through `say`, and calls `leave`.
 
@@ -42,6 +43,8 @@ async def leave_when_finished(
     """
     while True:
         await final_model_saved(shell)
+        if until_evaluated:
+            await until_evaluated()
         await asyncio.sleep(LAST_POLL_S)
         is_undelivered = await _is_undelivered(shell)
         if shell.finished.is_set():

@@ -10,10 +10,12 @@ from typing import Annotated, Self
 from pydantic import BaseModel, Field
 from rich.filesize import decimal
 
+from p2pdiloco.learn.member_result import MemberResult
+
 STAGE_PATH = "/v1/stage"
 
 REPORT_BYTES_MAX = 512
-"""The largest report. One with all fields has under 200 bytes."""
+"""The largest report. One with all fields has under 450 bytes."""
 
 REPEAT_S = 60.0
 """A member repeats an unchanged report this often, to show that it is still current."""
@@ -37,6 +39,7 @@ class MemberStage(Enum):
     TRAINING = "training", "training"
     IDLE = "idle", "not training"
     FINISHING = "finishing", "finishing"
+    EVALUATING = "evaluating", "evaluating the final model"
     FINISHED = "finished", "finished"
     PAUSED = "paused", "paused"
     STOPPED = "stopped", "stopped"
@@ -133,3 +136,5 @@ class StageReport(BaseModel, frozen=True):
     stage: MemberStage
     obstacle: MemberObstacle | None = None
     download: DownloadProgress | None = None
+    result: MemberResult | None = None
+    """The scores of a finished member on its own data, unless it hides them."""

@@ -25,6 +25,7 @@ from p2pdiloco_daemon.status.figures import Figure, Metric
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
 from p2pdiloco_daemon.status.findings import Finding
 from p2pdiloco_daemon.status.plan import Plan as Plan
+from p2pdiloco_daemon.status.results import ResultRow
 from p2pdiloco_daemon.status.states import LearnerState as LearnerState
 from p2pdiloco_daemon.status.states import NodeState as NodeState
 from p2pdiloco_daemon.status.states import RolloutState as RolloutState
@@ -341,6 +342,8 @@ class Status:
     """None unless the run is robust."""
     overview: whole_run.Overview | None = None
     """The view of the whole run, which only the bootstrap peer has."""
+    results: Sequence[ResultRow] = ()
+    """At the end of a run on own data: this member's result, or on the bootstrap peer all."""
     learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()
@@ -417,6 +420,7 @@ class Status:
             reward_curve=self.reward_curve[-CURVE_POINTS_MAX:],
             rounds=self.rounds[:ROUNDS_MAX],
             members=self.members[:MEMBERS_MAX],
+            results=self.results[:MEMBERS_MAX],
             events=self.events[:EVENTS_MAX],
             counters={},
         )

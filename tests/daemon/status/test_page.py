@@ -15,6 +15,7 @@ from full_disk import FullDisk
 from playwright.sync_api import Browser, Page, expect
 from protocol_builders import B, C
 
+from p2pdiloco.learn.member_result import MemberResult, Scores
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.orders import Finish, Revocation
@@ -27,6 +28,7 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.own_training import NodeNews
+from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.system.processes.death import Death
 from tests.daemon.node.test_run_status import Reported, bootstrap_peer
 from tests.daemon.rl.openai.test_routes import Worker, node_page, part
@@ -377,6 +379,16 @@ def test_the_owner_of_an_rl_run_sees_each_reward_under_its_name(page: Page, node
         ["Held-out reward", "\N{EN DASH}", MARKUP, "0.5", "Answers cut off", "75 %"]
     )
     expect(page.locator("#rewards path")).to_have_count(2)
+
+
+def test_the_owner_sees_each_members_result_as_text(page: Page, node: Served) -> None:
+    running = replace(bootstrap_peer().reporter.status(), control=None)
+    after = Scores(loss=3, accuracy=0.5)
+    worse = MemberResult(model=1, before=Scores(loss=2), after=after, num_examples=30)
+    rows = result_rows({MARKUP: worse, "ben": "has not shared a result"}, "exact match")
+    assert MARKUP not in shows(page, node, replace(running, results=rows))
+    expect(page.locator("#own-results tr")).to_contain_text(["2.000 → 3.000", "Has not shared"])
+    expect(page.locator("#own-results-warnings")).to_contain_text("its loss has risen")
 
 
 def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Served) -> None:

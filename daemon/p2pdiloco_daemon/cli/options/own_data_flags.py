@@ -18,7 +18,7 @@ _COLUMNS = {
 
 
 def add_own_data_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("your own data (its options last until the next --data)")
+    group = parser.add_argument_group("your own data")
     group.add_argument(
         "--data",
         action="append",
@@ -27,6 +27,12 @@ def add_own_data_options(parser: argparse.ArgumentParser) -> None:
         "train on; may be repeated, and is remembered. The files never leave this machine, but "
         "what the model learns from them does",
     )
+    group.add_argument(
+        "--hide-result",
+        action="store_true",
+        help="do not tell the run's owner the loss and accuracy on your data; is remembered",
+    )
+    group = parser.add_argument_group("how it is read (remembered until the next --data)")
     for key, words in _COLUMNS.items():
         _add_setting(group, key, "NAME", words)
     group.add_argument(

@@ -10,7 +10,7 @@ import { drawControls, startControls } from "./controls.js";
 import { drawEpisodes } from "./episodes.js";
 import { experts } from "./experts.js";
 import { drawHero } from "./hero.js";
-import { drawResult } from "./result.js";
+import { drawOwnResults, drawResult } from "./result.js";
 import {
   whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
   inviteNames, withInviteNames, onlyServes,
@@ -372,6 +372,7 @@ function draw(status) {
   drawSetup(status);
   drawHeadline(status);
   drawResult(status);
+  drawOwnResults(status);
   chart.show(status);
   drawRewards(status);
   accuracy.show(status);

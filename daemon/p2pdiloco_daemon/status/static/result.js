@@ -1,10 +1,10 @@
-// What a finished run has given, for its owner. Prompts and answers enter as text nodes only.
+// What a finished run has given. Names, prompts and answers enter as text nodes only.
 
-import { byId, el, fill, setText } from "./text.js";
+import { NONE, byId, clean, count, el, fill, setText } from "./text.js";
 
 export function drawResult({ overview, run }) {
   const { comparison, comparison_problem: problem, earlier_model: earlier, samples = [] } = overview?.evaluation ?? {};
-  const sentences = [comparison, earlier].filter(Boolean).map((each) => `${each[0].toUpperCase()}${each.slice(1)}.`);
+  const sentences = [comparison, earlier].filter(Boolean).map(sentence);
   byId("result-card").hidden = !sentences.length;
   if (!sentences.length) return;
   setText("result-loss", sentences.join(" "));
@@ -12,6 +12,27 @@ export function drawResult({ overview, run }) {
   fill(byId("samples"), samples.map(({ prompt, before, after }) => el("dl", "",
     part("Prompt", "read", { text: prompt }), part("Before training", "written", before), part("After training", "written", after))));
 }
+
+export function drawOwnResults({ results = [], run }) {
+  byId("own-results-card").hidden = !results.length;
+  if (!results.length) return;
+  setText("own-results-accuracy", capitalized(run.accuracy_name));
+  fill(byId("own-results"), results.map((row) => el("tr", "",
+    el("td", "", el("bdi", "", clean(row.member)), row.note && el("p", "soft", sentence(row.note))),
+    el("td", "", change(row.loss_before, row.loss, (loss) => loss.toFixed(3))),
+    el("td", "", change(row.accuracy_before, row.accuracy, (share) => `${Math.round(100 * share)}\u00a0%`)),
+    el("td", "", count(row.num_examples)))));
+  const warnings = results.map((row) => row.warning).filter(Boolean);
+  fill(byId("own-results-warnings"), warnings.map((text) => el("li", "warn", sentence(visible(text)))));
+}
+
+function change(before, after, format) {
+  if (after === null) return NONE;
+  return `${before === null ? "?" : format(before)} → ${format(after)}`;
+}
+
+const capitalized = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
+const sentence = (text) => `${capitalized(text)}.`;
 
 function part(title, className, { text, is_cut: isCut = false }) {
   return el("div", className,

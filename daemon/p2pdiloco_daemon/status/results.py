@@ -1,0 +1,95 @@
+"""The table of members' results on their own data, for the terminal and the page."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from p2pdiloco.learn.member_result import MemberResult, why_hardly_learnt
+from p2pdiloco_daemon.status.figures import plural
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResultRow:
+    """One member's scores before training and with the final model, by its own report."""
+
+    member: str
+    """It may hold a name that the member has chosen, which is untrusted text."""
+    words: str
+    """The row as a line of text, without the member."""
+    loss_before: float | None = None
+    loss: float | None = None
+    accuracy_before: float | None = None
+    accuracy: float | None = None
+    num_examples: int | None = None
+    note: str = ""
+    """What limits the meaning of the scores, or why there are none."""
+    warning: str | None = None
+    """Says that the member's data was hardly learnt."""
+
+
+def result_rows(results: Mapping[str, MemberResult | str], accuracy_name: str) -> list[ResultRow]:
+    """Returns a row for each member, given its result or the reason why it has none."""
+    known = [each for each in results.values() if isinstance(each, MemberResult)]
+    return [
+        ResultRow(member=member, words=result, note=result)
+        if isinstance(result, str)
+        else _row(member, result, known, accuracy_name)
+        for member, result in results.items()
+    ]
+
+
+def result_lines(rows: Sequence[ResultRow]) -> list[str]:
+    """Returns the table for a terminal, followed by its warnings."""
+    if not rows:
+        return []
+    width = max(len(row.member) for row in rows)
+    return [
+        "results on own data, before training -> final model:",
+        *(f"  {row.member:<{width}}  {row.words}" for row in rows),
+        *(f"warning: {row.warning}" for row in rows if row.warning),
+    ]
+
+
+def _row(
+    member: str, result: MemberResult, others: Sequence[MemberResult], accuracy_name: str
+) -> ResultRow:
+    loss_before = result.before.loss if result.before else None
+    accuracy_before = result.before.accuracy if result.before else None
+    after = result.after
+    kind = "held-out" if result.is_held_out else "training-set"
+    parts = [f"{kind} loss {_change(loss_before, after.loss, '.3f')}"]
+    if after.accuracy is not None:
+        parts.append(f"{accuracy_name} {_change(accuracy_before, after.accuracy, '.0%')}")
+    if result.num_examples:
+        parts.append(plural(result.num_examples, "example"))
+    words = ", ".join(parts)
+    note = _caveats(result)
+    sign = why_hardly_learnt(result, others)
+    return ResultRow(
+        member=member,
+        words=f"{words} ({note})" if note else words,
+        loss_before=loss_before,
+        loss=after.loss,
+        accuracy_before=accuracy_before,
+        accuracy=after.accuracy,
+        num_examples=result.num_examples or None,
+        note=note,
+        warning=sign and f"the data of {member} was hardly learnt: {sign}",
+    )
+
+
+def _change(before: float | None, after: float, form: str) -> str:
+    start = "?" if before is None else format(before, form)
+    return f"{start} -> {after:{form}}"
+
+
+def _caveats(result: MemberResult) -> str:
+    caveats = []
+    if not result.is_held_out:
+        caveats.append("too little data to hold any out, so these examples were trained on")
+    elif result.num_examples and not result.can_judge:
+        caveats.append("too few examples to judge by")
+    if result.before is None:
+        caveats.append("the base was not evaluated")
+    elif not result.is_from_base:
+        caveats.append("the first score is from when this data joined the run")
+    return "; ".join(caveats)
