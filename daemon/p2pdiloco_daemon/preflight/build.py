@@ -420,7 +420,7 @@ def _data_facts(
     """Returns what the report says about the data that has been written."""
     tokenizer = inputs.tokenizer
     validation = data_set.validation
-    preview = Preview.of(first_example, tokenizer, inputs.draft.traits)
+    preview = Preview.of(first_example, tokenizer.decode, inputs.draft.traits)
     return DataFacts(
         # `answers` counts how often each short answer occurs. Only the classes that follow from
         # those counts are reported.

@@ -1,15 +1,15 @@
 """Says what the model reads and learns, with the columns and the text of the first example."""
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self
+from typing import Self
+
+import numpy as np
 
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.display import escaped
 from p2pdiloco.spec.task import TaskTraits
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
 
 EXAMPLE_CHARACTERS_MAX = 48
 """The length shown of the first example. With its label, it fits about a line of 80 columns."""
@@ -31,16 +31,16 @@ class Preview:
     rejected: str
 
     @classmethod
-    def of(cls, example: Example, tokenizer: "PreTrainedTokenizerBase", traits: TaskTraits) -> Self:
+    def of(
+        cls, example: Example, decode: Callable[[np.ndarray], object], traits: TaskTraits
+    ) -> Self:
         first, *others = example.sequences(traits.num_sequences)
-        whole = str(tokenizer.decode(first.tokens))
-        prompt = str(tokenizer.decode(first.tokens[: first.is_target.argmax()]))
+        whole = str(decode(first.tokens))
+        prompt = str(decode(first.tokens[: first.is_target.argmax()]))
         if traits.takes_pictures:
             whole = _with_counted_slots(whole)
             prompt = _with_counted_slots(prompt)
-        targets, *rejected = (
-            str(tokenizer.decode(each.tokens[each.is_target])) for each in (first, *others)
-        )
+        targets, *rejected = (str(decode(each.tokens[each.is_target])) for each in (first, *others))
         return cls(whole, prompt, targets, "".join(rejected))
 
     def what_is_read(self, files: DataReport) -> str:
