@@ -5,14 +5,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from PIL import Image
 from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks.definitions.pictures import PICTURES
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.node.options import JoinOptions
 from p2pdiloco_daemon.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.reading.own_columns import own_data_spec
 
 ROWS = [(f"Look into request {n}", ("cards", "bills", "tech")[n % 3]) for n in range(12)]
 BODY = "".join(f"{question},{answer}\n" for question, answer in ROWS)
@@ -114,3 +117,12 @@ def test_the_options_last_until_other_data_is_named() -> None:
 def test_released_abbreviations_keep_their_meaning() -> None:
     whole = parse_options(["--compile", "--no-upnp", "--precision=bf16", "--memory=1GB"])
     assert parse_options(["--comp", "--no", "--pr=bf16", "--me=1GB"]) == whole
+
+
+def test_pictures_are_read_from_a_members_own_columns(tmp_path: Path) -> None:
+    Image.linear_gradient("L").save(tmp_path / "ramp.png")
+    table = tmp_path / "mine.csv"
+    table.write_text("photo,caption\nramp.png,A grey ramp\n")
+    run = DataSpec(source="own", paths=(str(table),), image_column="scan", completion_column="kind")
+    data, _ = own_data_spec(run, PICTURES, ())
+    assert (data.image_column, data.completion_column) == ("photo", "caption")

@@ -175,6 +175,7 @@ def test_batch_normalization_gets_whole_micro_batches_and_survives_single_images
 def test_a_member_with_own_images_is_held_to_the_classes_of_the_run(tmp_path: Path) -> None:
     run = Run(tmp_path, "--own-data", lines='classes = ["blue", "green", "red", "grey"]')
     assert not listed(run.spec, "data/") and not run.task.files.data.exists()
+    assert run.spec.data.paths == ("private",)
 
     def bring(folder: Path) -> list[str]:
         data = run.spec.data.model_copy(update={"paths": (str(folder),)})
