@@ -32,9 +32,6 @@ DENSITY_EXPONENT = 0.18
 class Claim(Counts, Protocol):
     """The steps and tokens that a contribution claims, and the member that it comes from."""
 
-    @property
-    def member(self) -> int: ...
-
 
 @dataclass(frozen=True, slots=True)
 class Size:

@@ -11,7 +11,7 @@ of its member's data. Ours differs in two points:
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import Protocol
 
@@ -35,19 +35,29 @@ class Counts(Counters, Protocol):
 
     @property
     def examples(self) -> int: ...
+    @property
+    def member(self) -> int: ...
 
 
 def weights_of(parts: Sequence[Counts], weighting: Weighting) -> list[float]:
     """Returns the weight of each contribution. Only their ratios matter."""
     if weighting == "tokens":
         return [token_weight(part.tokens, part.steps) for part in parts]
-    fewest = median(part.steps for part in parts) / STEPS_FACTOR_MAX
+    fewest = _median_member((part.member, part.steps) for part in parts) / STEPS_FACTOR_MAX
     factors = zip(parts, size_factors(parts), strict=True)
     return [factor / max(1, fewest, part.steps) for part, factor in factors]
 
 
 def size_factors(parts: Sequence[Counts]) -> list[float]:
     """Returns each weight's factor for the size of the data. An unknown size is the median."""
-    usual = median([part.examples for part in parts if part.examples] or [1])
+    usual = _median_member((part.member, part.examples) for part in parts if part.examples)
     roots = [math.sqrt((part.examples or usual) / usual) for part in parts]
     return [min(SIZE_FACTOR_MAX, max(1 / SIZE_FACTOR_MAX, root)) for root in roots]
+
+
+def _median_member(claims: Iterable[tuple[int, int]]) -> float:
+    """Returns the median of (member, value) pairs, in which all keys of a member count once."""
+    values: dict[int, list[int]] = {}
+    for member, value in claims:
+        values.setdefault(member, []).append(value)
+    return median(median(each) for each in values.values()) if values else 1.0

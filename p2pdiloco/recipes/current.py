@@ -91,6 +91,7 @@ OWN_DATA_TEXT_ADAPTER: Recipe = {
     "sync.num_fragments": 3,
     "sync.error_lookahead": 0.5,
 }
+"""DPO does not get these, because it is far more sensitive to the length of a step."""
 
 IMAGE_ADAPTER: Recipe = {
     "inner.betas": (0.7, 0.95),  # The outer EMA of `outer.trend_decay` already adds momentum.
@@ -146,7 +147,7 @@ def _quorum(draft: RunSpec) -> Recipe:
         recipe |= TEXT_ADAPTER if draft.traits.has_sequences else IMAGE_ADAPTER
     if _has_unlike_data(draft):
         recipe |= OWN_DATA
-        if draft.adapter and draft.traits.has_sequences:
+        if draft.adapter and draft.traits.has_sequences and not draft.traits.has_reference:
             recipe |= OWN_DATA_TEXT_ADAPTER
     if draft.sync.pacing != "fixed":
         recipe |= widest_window(recipe["sync.inner_steps"])

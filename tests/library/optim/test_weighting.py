@@ -49,6 +49,12 @@ def test_no_false_claim_buys_more_than_the_bounds_allow(num_honest: int) -> None
         assert weight <= STEPS_FACTOR_MAX * SIZE_FACTOR_MAX * usual[0] + 1e-9
 
 
+def test_many_keys_of_one_member_do_not_move_the_medians() -> None:
+    honest = [part(member, 100, 500) for member in range(3)]
+    key = part(3, 1, EXAMPLES_MAX)
+    assert weights_of([*honest, *[key] * 9], "members")[:4] == weights_of([*honest, key], "members")
+
+
 def test_inflated_steps_are_discounted_as_on_shared_data() -> None:
     parts = [part(0, 1000), part(1, 1), part(2, 1)]
     assert bounds_of(parts, [Size(1)] * 3, "members")[0].tokens == 30

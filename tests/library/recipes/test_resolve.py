@@ -145,6 +145,18 @@ def test_a_file_that_is_paced_after_its_run_has_started_still_resolves() -> None
     assert with_defaults(paced, with_defaults(draft({}))) == with_defaults(paced)
 
 
+def test_own_data_refuses_no_key_that_the_last_recipe_took() -> None:
+    own = KINDS["own lora"]
+    counts = ("sync.num_fragments", "sync.inner_steps", "sync.overlap_steps")
+    changes: list[Keys] = [{key: num} for key in counts for num in (2, 3, 4, 8)]
+    changes += [{"sync.merge": rule} for rule in ("normalized", "rda", "senders")]
+    changes += [{"outer.momentum": 0.5}, {"outer.trend_decay": 0.0}, {"inner.autoscale": False}]
+    changes += [{"sync.strategy": each} for each in ("gossip", "factored", "diloco")]
+    changes += [{"sync.rules": "0.6"}, {"sync.pacing": "calibrated", "sync.slack_steps": 3}]
+    for change in changes:
+        assert change.items() <= resolved(own | change).items()
+
+
 def test_a_period_too_short_for_pacing_is_blamed_on_the_key_that_was_given() -> None:
     with pytest.raises(UserError, match="inner_steps must be at least 2"):
         with_defaults(draft({"sync.pacing": "calibrated", "sync.inner_steps": 1}))
