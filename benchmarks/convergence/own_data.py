@@ -92,6 +92,9 @@ def _rows(results: Mapping[str, Runs]) -> Iterator[Sequence[object]]:
             time = mean(run["time"] for run in runs.values())
             flagged = sum(len(run["flagged"]) for run in runs.values())
             yield name, recipe, *_scores(runs, pooled), f"{time:.2f}", flagged
+            kept = {seed: run["kept"] for seed, run in runs.items() if run["kept"]}
+            if kept:
+                yield name, f"{recipe}, the kept model", *_scores(kept, pooled), "", ""
 
 
 def _scores(runs: Runs, pooled: Runs) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from benchmarks.convergence.own_data_cells import EXAMPLE_S, OVERHEAD_S, UPLINK_MBIT_S, Cell
 from benchmarks.convergence.own_data_job import OwnDataJob
+from benchmarks.convergence.own_data_owner import Owner
 from benchmarks.convergence.workloads import install
 from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER, SCRATCH
 from benchmarks.harness.shared_decoding import shared_decoding
@@ -61,7 +62,7 @@ class _Run:
 
     async def until_the_end(self) -> dict[str, Any]:
         swarm = self.swarm
-        swarm.start(Member(BOOTSTRAP_PEER, None, uplink_mbit_s=UPLINK_MBIT_S))
+        owner = await self._start_owner()
         flagged: dict[str, str] = {}
         digests = None
         last_merge_time = 0.0
@@ -75,6 +76,7 @@ class _Run:
             if swarm.digests(self._names[0]) != digests:
                 digests = swarm.digests(self._names[0])
                 last_merge_time = self._time()
+        kept = owner.kept_model() if owner else None
         steps_and_sizes = zip((each.num_steps for each in self._trainers), self._sizes, strict=True)
         return self._scores(swarm.anchors(self._names[0])) | {
             "epochs": [round(steps / size, 1) for steps, size in steps_and_sizes],
@@ -82,7 +84,19 @@ class _Run:
             "merges": min(swarm.versions()),
             "models": len({swarm.digests(self._names[index]) for index in self._present}),
             "flagged": flagged,
+            "kept": self._scores(kept) if kept else None,
         }
+
+    async def _start_owner(self) -> Owner | None:
+        """Starts the bootstrap peer, and in a run that waits for absent members also its owner."""
+        self.swarm.start(Member(BOOTSTRAP_PEER, None, uplink_mbit_s=UPLINK_MBIT_S))
+        if not self.swarm.spec.keeps_roster:
+            return None
+        await asyncio.sleep(0)  # The node exists once its task has begun.
+        loses_member = any(each.end is None for each in self._cell.absences)
+        owner = Owner(self.swarm, self._names, ends_waits=loses_member)
+        owner.start()
+        return owner
 
     def _time(self) -> float:
         return asyncio.get_running_loop().time() / self._ideal_s
@@ -106,7 +120,7 @@ class _Run:
 
         def give_own_rows(shell: NodeShell) -> None:
             shell.held_out_loss = held_out_loss
-            if self.swarm.spec.sync.rules == "0.7":
+            if self.swarm.spec.keeps_roster:
                 shell.post(DataCounted(self._job.size_of(self._cell.files[index])))
 
         trainer = self._trainers[index]

@@ -174,7 +174,7 @@ class VirtualSwarm:
         self.spec = spec.with_genesis(spec.genesis.model_copy(update={"state_digests": digests}))
         self.owner, packed = self.identity("owner"), canonical_bytes(self.spec)
         signature = self.owner.sign(bytes_to_sign(packed))
-        self._signed = SignedSpec(packed, self.owner.public_key, signature)
+        self.signed = SignedSpec(packed, self.owner.public_key, signature)
         self.network, self.save_period_s = VirtualNetwork(), SAVE_PERIOD_S
         self.charges_merges = False
         """Whether the arithmetic of merges takes time; see `virtual_worker`. Gossip takes none."""
@@ -207,7 +207,7 @@ class VirtualSwarm:
         return Identity(key, peer_id_of(public), public.hex())
 
     def order_log(self) -> OrderLog:
-        return OrderLog(self._signed.run_id, PeerId(self.owner.peer_id), verify)
+        return OrderLog(self.signed.run_id, PeerId(self.owner.peer_id), verify)
 
     def start(self, *members: Member) -> None:
         for member in members:
@@ -271,13 +271,13 @@ class VirtualSwarm:
         no_bootstrap_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
         orders, is_observer = self.order_log(), member.trainer is None
         invite = self.owner if is_observer else self.identity(f"{member.invite or member.name}'s")
-        run_id, peer = self._signed.run_id, identity.peer_id
+        run_id, peer = self.signed.run_id, identity.peer_id
         grant = make_grant(
             self.owner, run_id, invite.public_key, NEVER if is_observer else NEVER - 1
         )
         self._credentials[peer] = make_certificate(run_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
-        node = restore(storage, self._signed, identity, no_bootstrap_peer, now, orders, is_observer)
+        node = restore(storage, self.signed, identity, no_bootstrap_peer, now, orders, is_observer)
         if self.network.payload_scale != 1 and node.state.config.adaptive:
             _weigh_payloads(node, self.network)
         if self.network.payload_scale != 1 and node.state.config.gossip:
