@@ -1,6 +1,7 @@
 """Measures a member's own training data, whose size it announces to the others."""
 
 from p2pdiloco.data.shards import Shard
+from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.orders import DataSize
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, shard_name, shards_in
@@ -9,8 +10,19 @@ EXAMPLES_READ = 20_000
 """Larger data is estimated from about this many examples, since each shard is a shuffled sample."""
 
 
-def own_data_size(spec: RunSpec, files: RunFiles) -> DataSize:
-    """Returns the size of the training shards. This reads them, and raises StoreError."""
+def own_data_size(spec: RunSpec, files: RunFiles) -> DataSize | None:
+    """Reads the training shards, and returns their size.
+
+    Returns None for an attached script, which has no shards, and for a task's own kind of shard.
+    """
+    try:
+        size = _count(spec, files)
+    except StoreError:  # If the shard is damaged, the learner reports that.
+        return None
+    return size if size.tokens else None
+
+
+def _count(spec: RunSpec, files: RunFiles) -> DataSize:
     paths = [files.data / shard_name(index) for index in shards_in(files.data)]
     if spec.traits.classifies_images:
         from p2pdiloco.data.images.shards import ImageShard  # imported late: it needs Pillow

@@ -18,7 +18,7 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, tag_of_peer
 
 WAIT_MAX_S = 3600.0
-"""The longest wait for a member: enough to download a large model, but a small part of a night."""
+"""The longest wait for a member: enough to ask a friend back, but a small part of a night."""
 REGAINED_SHARE = 0.1
 """A member regains this share of the time for which it is present, up to `WAIT_MAX_S`.
 

@@ -121,6 +121,7 @@ class Heartbeats:
         state = self.state
         log = self.state.orders
         self._sequence += 1
+        may_be_awaited = state.awaits_start or state.data_size or (log and log.roster.entries)
         return Heartbeat(
             run_id=state.config.run_id,
             protocol_version=self.state.config.protocol_version,
@@ -155,7 +156,7 @@ class Heartbeats:
             least_steps=state.least_steps if state.least_steps > 1 else 0,
             shares_cores=state.shares_cores,
             awaits_start=state.awaits_start,
-            is_loaded=bool(state.awaits_start or state.data_size) and state.is_loaded,
+            is_loaded=bool(may_be_awaited) and state.is_loaded,
             data_size=state.data_size,
             waits=state.wait.left_s,
             refuses_work=state.config.features.announces_refusals

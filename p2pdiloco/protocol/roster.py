@@ -25,6 +25,8 @@ SIZE_RATIO_MAX = 10
 """A member's data counts as at most this many times the typical member's."""
 GROWTH_MIN = 1.25
 """A listed size is replaced only by one this much larger, so that a member causes few orders."""
+COOL_DOWN_FACTOR = 1.2
+"""An end moves no closer than this multiple of the merged tokens, so that the rates still decay."""
 ORDERS_USED_MAX = ORDERS_MAX // 4
 """Beyond this many orders only the owner causes a roster, so that members cannot fill the log."""
 
@@ -48,8 +50,12 @@ def next_roster(
         each._replace(is_excused=(each.is_excused or excuses_all) and each.invite not in present)
         for each in _entries(node, invited)
     )
-    epoch_tokens = sum(counted_tokens(entries, sample_tokens).values())
-    end_tokens = min(math.ceil((epochs or 0) * epoch_tokens), ROSTER_MAX * DATA_SIZE_MAX)
+    epoch_tokens = max(sample_tokens, sum(counted_tokens(entries, sample_tokens).values()))
+    end_tokens = log.roster.end_tokens
+    if epochs and epoch_tokens != log.roster.epoch_tokens:
+        earliest = min(end_tokens, COOL_DOWN_FACTOR * node.learner.run_tokens)
+        wanted = min(epochs * epoch_tokens, ROSTER_MAX * DATA_SIZE_MAX)
+        end_tokens = math.ceil(max(earliest, wanted))
     roster = Roster(entries, epoch_tokens, end_tokens, log.last_start)
     return None if roster == log.roster else roster
 

@@ -192,7 +192,7 @@ class Heartbeat:
     awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender waits for the common start of its run."""
     is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender could step. It says so before the start, and if it announces data."""
+    """Whether the sender could step. It says so only where others may wait for it."""
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
     """From protocol 8 on: whether the sender has lately refused some unwitnessed work."""
     least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0

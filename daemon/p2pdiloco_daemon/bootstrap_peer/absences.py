@@ -36,7 +36,7 @@ class AbsenceWatcher:
             advice = self._advice()
             if advice and advice != told:
                 logger.warning("%s", advice)
-            told = advice
+                told = advice
 
     async def tell_of_waits(self) -> None:
         """Logs each new wait, since the progress line is cut short, and rare without a terminal."""

@@ -103,7 +103,11 @@ class MembersWriter:
             each.invite for each in registry.entries.values() if each.peer in registry.run.relays
         }
         usable = sorted(filter(self._is_usable, invites), key=lambda each: each.key in used)
-        named = [each for each in usable if not each.name.startswith(PLACEHOLDER_PREFIX)]
+        named = [
+            each
+            for each in usable
+            if each.key in used or not each.name.startswith(PLACEHOLDER_PREFIX)
+        ]
         keys = {each.name: each.key for each in named if each.name not in impersonal}
         return [key for key in keys.values() if key not in of_relays]
 

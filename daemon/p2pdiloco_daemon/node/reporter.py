@@ -428,8 +428,9 @@ class Reporter:
     def _learner(self, learner: LearnerReport) -> view.Learner:
         state = self.node.state
         is_detached = learner.state is view.LearnerState.DETACHED
-        is_held_by_uplink = state.cannot_help and learner.state is view.LearnerState.TRAINING
-        is_held_by_node = state.is_ending or is_held_by_uplink
+        must_rest = state.cannot_help or bool(state.wait.reason)
+        is_resting = must_rest and learner.state is view.LearnerState.TRAINING
+        is_held_by_node = state.is_ending or is_resting
         takes_no_steps = is_held_by_node or is_detached or self._is_stalled(learner)
         tokens_per_s = None if takes_no_steps else (state.tokens_per_s or None)
         is_paused = learner.paused or is_held_by_node

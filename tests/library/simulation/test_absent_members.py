@@ -1,9 +1,11 @@
 """A run on the members' own data counts its epochs, and waits a while for those who are absent."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from p2pdiloco.data.own_size import own_data_size
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import attendance, events, roster, wire
 from p2pdiloco.protocol.orders import (
@@ -18,6 +20,7 @@ from p2pdiloco.protocol.orders import (
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.world import World
+from p2pdiloco.spec.files import RunFiles
 
 TOKENS = 20_000
 EPOCHS = 3
@@ -180,6 +183,32 @@ def test_a_size_that_keeps_changing_neither_shortens_the_run_nor_fills_the_log()
         friends.start(friends.members[2], tokens)
         friends.run(3)
     assert friends.world.owner.log.orders == orders
+
+
+def test_a_first_member_with_a_tiny_claim_does_not_end_the_run() -> None:
+    friends = Friends(num_present=0)
+    friends.start(friends.members[0], 1)
+    friends.run(10)
+    assert friends.ends() == {EPOCHS * TOKENS}
+
+
+def test_a_member_without_shards_announces_nothing_and_still_counts_as_present(
+    tmp_path: Path,
+) -> None:
+    friends = Friends(num_present=2)
+    assert own_data_size(friends.world.swarm.spec, RunFiles(tmp_path)) is None
+    friends.world.start(friends.members[2])
+    assert not friends.rests() and not friends.observer.node.attendance.absent
+
+
+def test_a_late_revocation_leaves_time_for_the_rates_to_decay() -> None:
+    friends = Friends()
+    while friends.observer.node.strategy.tokens_merged <= EPOCHS * TOKENS:
+        friends.run(1)
+    friends.world.owner.issue(Revocation(invites=tuple(friends.invited[1:])))
+    friends.run(2)
+    state = friends.observer.node.state
+    assert state.end_tokens < 2 * EPOCHS * TOKENS and not state.is_ending
 
 
 def test_tiny_claims_take_nothing_from_an_honest_member() -> None:

@@ -152,8 +152,8 @@ def _add_end_options(parser: argparse._ActionsContainer) -> None:
         type=positive_number_of("epochs"),
         metavar="N",
         help="end it after N times the tokens of the training data, such as 2 or 0.5 (default "
-        f"with --model: {FINE_TUNING_EPOCHS}, or up to {EPOCHS_MAX} of a few chats; none for RL "
-        "and --own-data)",
+        f"with --model: {FINE_TUNING_EPOCHS}, or up to {EPOCHS_MAX} of a few shared chats; none "
+        "for RL)",
     )
     end.add_argument(
         *("--num-train-epochs", "--num_train_epochs"),

@@ -83,7 +83,9 @@ def draft_run(
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")
     if options.model and not options.is_rl and not has_end:
-        epochs = draft.end.epochs or FINE_TUNING_EPOCHS
+        # The owner's sample says nothing about the size of the members' own data.
+        fitted_epochs = None if options.own_data else draft.end.epochs
+        epochs = fitted_epochs or FINE_TUNING_EPOCHS
         end = end.model_copy(update={"epochs": float(epochs)})
         notes.append(_default_end_note(epochs))
     if options.own_data and end.epochs:
