@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from glob import glob
-from itertools import chain, count, takewhile
+from itertools import count
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
@@ -41,8 +41,8 @@ from p2pdiloco_daemon.train.tries import directory_for
 STEM_CHARS_MAX = 40
 """The longest file name, without number and suffix, that is derived from the name of the data."""
 
-OWN_DATA_FILE = Path("own-data.toml")
-"""The file of a run on private data. Members and the model card get a name that follows from it."""
+OWN_DATA_NAME = "own-data"
+"""The name of a run whose file is named after private data. Members and the model card get it."""
 
 _SUBJECT = re.compile(
     r"task$|model\.|adapter\.start|end\.|rl\.(code|prompts)"
@@ -58,8 +58,8 @@ def spec_file_for(options: TrainOptions, get_forkserver: GetForkserver = no_fork
     """Returns the spec file of the run that the options describe, and writes it if it is new.
 
     The file is the first of NAME.toml, NAME-2.toml and so on that describes this run or does not
-    exist yet. NAME comes from the FILE argument, or else from the name of the data, unless that is
-    private. Raises UserError.
+    exist yet. NAME comes from the FILE argument, or else from the name of the data. Raises
+    UserError.
     """
     if options.draft.describes_a_run:
         return _described_file(options.file, options.draft, options.peer.dir, get_forkserver)
@@ -93,7 +93,7 @@ def _described_file(
     if options.epochs:
         given.append("end.epochs")
     options = _with_defaults_of_train(options)
-    for path in numbered(named) if named else _default_files(options):
+    for path in numbered(named or Path(f"{_stem(options)}.toml")):
         if _is_free(path):
             break
         reason = _why_other(path, options, directory)
@@ -101,17 +101,9 @@ def _described_file(
             return path
         say(f"{path} {reason}, and is left alone")
     draft, notes = draft_run(options, path, must_settle_columns=True, get_forkserver=get_forkserver)
+    if options.own_data and not named and "name" not in options.settings:
+        draft = draft.model_copy(update={"name": OWN_DATA_NAME})
     return _written(path, draft, notes, given)
-
-
-def _default_files(options: DraftOptions) -> Iterator[Path]:
-    """Yields the files that may hold the run, if the owner has named none."""
-    named_after_data = numbered(Path(f"{_stem(options)}.toml"))
-    if not options.own_data:
-        return named_after_data
-    # Up to 0.6.0, these runs were named after their data too, and they must still resume.
-    earlier = takewhile(lambda path: not _is_free(path), named_after_data)
-    return chain(earlier, numbered(OWN_DATA_FILE))
 
 
 def _tuned_file(file: Path, options: DraftOptions) -> Path:
@@ -137,7 +129,8 @@ def _tuned_file(file: Path, options: DraftOptions) -> Path:
         found = _spec_in(path)
         if found and not run_changes(found, wanted, is_open=lambda key: key in open_keys):
             return path
-    draft = wanted.model_copy(update={"name": settings.get("name", name_from(path))})
+    name = given.name if given.data.source == "own" else name_from(path)
+    draft = wanted.model_copy(update={"name": settings.get("name", name)})
     note = f"the options change {file}, so this is a new run, and that file is left alone"
     return _written(path, draft, [note], sorted({*settings, *keys_set_by_options(file)}))
 

@@ -63,11 +63,11 @@ def test_a_run_on_own_data_from_before_its_default_end_resumes() -> None:
     assert spec_file(f"{JOB} --own-data") == file.name
 
 
-def test_private_data_names_no_run_but_one_of_an_earlier_release_resumes() -> None:
-    assert spec_file(f"chats.toml {JOB} --own-data") == spec_file(f"{JOB} --own-data")
-    other = f"{JOB} --own-data --seed 1"
-    assert spec_file(other) == spec_file(other) == "own-data.toml"
-    assert read_spec_file(Path("own-data.toml")).name == "own-data"
+def test_private_data_names_the_file_but_not_the_run() -> None:
+    job = f"{JOB} --own-data"
+    files = [spec_file(line) for line in (job, job, "chats.toml --seed 1")]
+    assert files == ["chats.toml", "chats.toml", "chats-2.toml"]
+    assert {read_spec_file(Path(file)).name for file in files} == {"own-data"}
 
 
 @pytest.mark.parametrize(
