@@ -6,7 +6,7 @@ body:
     attributes:
       value: >-
         **Do not paste an invite, a relay's ticket or a key file**: whoever has one can use it.
-        Logs and `doctor` may also show your addresses and paths.
+        Logs and `doctor` may also show your addresses, your paths, and an example of your data.
         Report a vulnerability privately, as SECURITY.md says.
   - type: textarea
     id: what

@@ -28,7 +28,7 @@ class MemberResult(BaseModel, frozen=True):
 
     model: Annotated[int, Field(ge=0, lt=2**32)]
     """The `model_tag` of the final model."""
-    before: Scores | None
+    before: Scores | None = None
     after: Scores
     num_examples: Annotated[int, Field(ge=0, lt=2**32)]
     is_held_out: bool = True
@@ -50,9 +50,9 @@ def why_hardly_learnt(result: MemberResult, others: Iterable[MemberResult]) -> s
     before = result.before
     if before and result.after.loss > before.loss:
         return "its loss has risen"
-    if before and result.after.loss > (1 - LOSS_FALL_MIN) * before.loss:
+    if before and result.is_from_base and result.after.loss > (1 - LOSS_FALL_MIN) * before.loss:
         return f"its loss has fallen by less than {LOSS_FALL_MIN:.0%}"
-    accuracy = result.after.accuracy
+    accuracy = result.after.accuracy if result.num_examples >= RESULT_EXAMPLES_MIN else None
     best = max((each.after.accuracy or 0.0 for each in others if each.can_judge), default=0.0)
     if accuracy is not None and accuracy < ACCURACY_RATIO_MIN * best:
         return f"the model gets {accuracy:.0%} of it right, and {best:.0%} of another member's"

@@ -22,6 +22,7 @@ POLL_S = 0.2
 _AWAITED = [
     stage.words
     for stage in (
+        MemberStage.READY,
         MemberStage.TRAINING,
         MemberStage.IDLE,
         MemberStage.FINISHING,
@@ -40,6 +41,8 @@ class MemberResults:
         self._registry = registry
         self._final_model = final_model
         self._accuracy_name = accuracy_name
+        self.is_waiting = False
+        """Whether `wait` is under way. Clearing it ends the wait."""
 
     def rows(self) -> list[ResultRow]:
         """Returns a row for each member that has taken part, once the run is finished."""
@@ -55,10 +58,12 @@ class MemberResults:
                 f"the run has ended; waiting up to {WAIT_S / 60:.0f} min for the results of "
                 f"{', '.join(self._awaited())}. `p2pdiloco export` need not wait"
             )
+        self.is_waiting = True
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
-                while self._awaited():  # noqa: ASYNC110 (the registry has no event for it)
+                while self.is_waiting and self._awaited():  # noqa: ASYNC110 (there is no event)
                     await asyncio.sleep(POLL_S)
+        self.is_waiting = False
 
     def _members(self) -> list[MemberEntry]:
         if self._final_model() is None:

@@ -174,11 +174,11 @@ class Observer:
         self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
-        self._results = None
+        self.results = None
         if spec.data.source == "own" and spec.traits.has_held_out:
             accuracy_name = spec.traits.accuracy_name
-            self._results = MemberResults(peer.registry, self._final_model, accuracy_name)
-            peer.status.results = self._results.rows
+            self.results = MemberResults(peer.registry, self._final_model, accuracy_name)
+            peer.status.results = self.results.rows
 
     def _final_model(self) -> int | None:
         return model_tag(self.shell.node.state.heads) if self.shell.finished.is_set() else None
@@ -357,8 +357,8 @@ class Observer:
                     options.say("the run has ended; evaluating the final model ...")
             if is_over and tokens != told_at_tokens:
                 await final_model_saved(self.shell)
-                if self._results:
-                    await self._results.wait(options.say)
+                if self.results:
+                    await self.results.wait(options.say)
                     if not self.shell.finished.is_set():
                         continue
                 await evaluator.save_choice()

@@ -1,14 +1,15 @@
 """Evaluates the base and the final model on a member's own data, which nobody else can do.
 
 A new adapter follows from the seed, so its base is evaluated at the end, even by a late member. No
-member keeps any other first weights. It then evaluates the first model that it gets, and stores the
-scores beside its shards, with which they are removed if the data changes.
+member keeps any other first weights. It then evaluates the first model that it gets. Scores are
+stored beside the shards, with which they are removed if the data changes.
 """
 
 import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
 
@@ -27,8 +28,11 @@ from p2pdiloco_daemon.storage.seeded_genesis import seeded_state
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 POLL_S = 0.2
+RESULT_FILE = "result.json"
 BASELINE_FILE = "baseline.json"
 _EVALUATING = "evaluating the final model on this machine's data"
+
+_M = TypeVar("_M", bound=BaseModel)
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +58,7 @@ class OwnResult:
         self._learner = learner
         self._is_held_out = is_held_out
         self._is_hidden = is_hidden
-        self._path = RunFiles.in_directory(self._storage.store.directory).data / BASELINE_FILE
+        self._folder = RunFiles.in_directory(self._storage.store.directory).data
         self._evaluated_model: int | None = None
         self._outcome: MemberResult | str = _EVALUATING
         """The result of that model, or why there is none."""
@@ -66,6 +70,10 @@ class OwnResult:
                 "the owner will see the final scores on your data, unless you add --hide-result",
                 extra=ESSENTIAL,
             )
+        stored = await self._stored(RESULT_FILE, MemberResult)
+        if stored:
+            self._outcome = stored
+            self._evaluated_model = stored.model
         is_seeded = await self._storage.compute(self._seeded_base) is not None
         first = None if is_seeded else await self._first_baseline()
         while await self._shell.finished.wait():
@@ -74,6 +82,7 @@ class OwnResult:
                 model = model_tag(self._shell.node.state.heads)
                 try:
                     self._outcome = await self._result(model, first)
+                    await self._store(RESULT_FILE, self._outcome)
                 except P2PDilocoError as error:
                     self._outcome = f"no result: {error}"
                 self._evaluated_model = model
@@ -135,8 +144,9 @@ class OwnResult:
 
     async def _first_baseline(self) -> _Baseline | None:
         """Returns the stored baseline, or else evaluates the first model, and stores its scores."""
-        with suppress(OSError, ValidationError):
-            return _Baseline.model_validate_json(await asyncio.to_thread(self._path.read_bytes))
+        stored = await self._stored(BASELINE_FILE, _Baseline)
+        if stored:
+            return stored
         try:
             anchors = await self._until_ready()
             state = self._shell.node.state
@@ -147,10 +157,19 @@ class OwnResult:
         except P2PDilocoError as error:
             logger.warning("the result will lack the scores before training: %s", error)
             return None
-        with logging_store_errors():
-            body = baseline.model_dump_json().encode()
-            await asyncio.to_thread(write_whole, self._path, body, ())
+        await self._store(BASELINE_FILE, baseline)
         return baseline
+
+    async def _stored(self, name: str, kind: type[_M]) -> _M | None:
+        path = self._folder / name
+        with suppress(OSError, ValidationError):
+            return kind.model_validate_json(await asyncio.to_thread(path.read_bytes))
+        return None
+
+    async def _store(self, name: str, scores: BaseModel) -> None:
+        body = scores.model_dump_json().encode()
+        with logging_store_errors():
+            await asyncio.to_thread(write_whole, self._folder / name, body, ())
 
     async def _until_ready(self) -> list[Vector]:
         """Waits for the learner and a whole model, and returns that model."""

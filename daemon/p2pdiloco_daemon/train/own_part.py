@@ -12,6 +12,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.orders import Finish, OrderBody, Start
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
+from p2pdiloco_daemon.bootstrap_peer.member_results import MemberResults
 from p2pdiloco_daemon.bootstrap_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OWNER_INVITE
@@ -163,13 +164,21 @@ def _say_that_it_stays(peer: BootstrapPeer, *, has_model: bool) -> None:
 
 
 async def _go_on_at_enter(peer: BootstrapPeer, observer: Observer) -> None:
-    """Lets the owner press Enter to order `start` or `finish`, without a second terminal."""
+    """Lets the owner press Enter to end a wait, without a second terminal."""
     node = observer.shell.node
     options = peer.options
     if node.state.awaits_start and not node.strategy.tokens_merged:
         await _order_at_enter(options, Start(), lambda: node.state.awaits_start)
+    results = observer.results
     while True:
-        await _until(lambda: node.ending.awaited or node.state.wait.reason)
+        await _until(
+            lambda: (
+                node.ending.awaited or node.state.wait.reason or (results and results.is_waiting)
+            )
+        )
+        if results and results.is_waiting:
+            await _export_at_enter(options, results)
+            continue
         if node.state.wait.reason:
             await _order_at_enter(options, Start(), lambda: node.state.wait.reason)
             await _until(lambda: not node.state.wait.reason)
@@ -182,20 +191,33 @@ async def _order_at_enter(
     options: BootstrapPeerOptions, order: OrderBody, waits: Callable[[], object]
 ) -> None:
     """Issues `order` if the owner presses Enter while `waits()` is still true."""
+    caveat = "; the run cannot be extended then" if isinstance(order, Finish) else ""
+    if await _is_entered(options, f"{order.kind} without those who are missing{caveat}", waits):
+        with logging_store_errors():
+            await asyncio.to_thread(options.issue, order)
+
+
+async def _export_at_enter(options: BootstrapPeerOptions, results: MemberResults) -> None:
+    if await _is_entered(options, "export without those results", lambda: results.is_waiting):
+        results.is_waiting = False
+    await _until(lambda: not results.is_waiting)
+
+
+async def _is_entered(
+    options: BootstrapPeerOptions, purpose: str, waits: Callable[[], object]
+) -> bool:
+    """Returns whether the owner presses Enter while `waits()` is still true."""
     loop = asyncio.get_running_loop()
     entered = asyncio.Event()
     if not _clear_input():
-        return
-    caveat = "; the run cannot be extended then" if isinstance(order, Finish) else ""
-    options.say(f"press Enter to {order.kind} without those who are missing{caveat}")
+        return False
+    options.say(f"press Enter to {purpose}")
     loop.add_reader(_STDIN, entered.set)
     try:
         await first_of(entered.wait(), _until(lambda: not waits()))
     finally:
         loop.remove_reader(_STDIN)
-    if entered.is_set() and _clear_input() and waits():
-        with logging_store_errors():
-            await asyncio.to_thread(options.issue, order)
+    return entered.is_set() and _clear_input() and bool(waits())
 
 
 def _clear_input() -> bool:

@@ -27,7 +27,7 @@ def told(stage: MemberStage = MemberStage.FINISHED, **sent: MemberResult | None)
     registry = MemberRegistry(None)
     stages = MemberStages(registry)
     for peer, each in sent.items():
-        body = StageReport(stage=stage, result=each).model_dump_json()
+        body = StageReport(stage=stage, result=each).model_dump_json(exclude_none=True)
         assert len(body) <= REPORT_BYTES_MAX
         registry.update(peer, invite_name=peer, tokens_merged=1)
         stages.take(peer, StageReport.model_validate_json(body))
@@ -42,6 +42,9 @@ def told(stage: MemberStage = MemberStage.FINISHED, **sent: MemberResult | None)
     [
         (result(0.45, 0.47), None),
         (result(4.5), None),
+        (result(4.5, before=None), None),
+        (result(5.3, is_from_base=False), None),
+        (result(0.9, 0.0, num_examples=3), None),
         (result(1.88, 0.04), "4% of it right, and 83% of another"),
         (result(5.3), "less than 5%"),
         (result(6.0), "has risen"),
@@ -90,3 +93,14 @@ def test_only_a_member_that_evaluates_is_awaited_and_not_for_ever(
 
     assert run_virtual(waited_s()) == pytest.approx(wait_s)
     assert ("10 min for the results of anna" in "".join(said)) == bool(wait_s)
+
+
+def test_the_owner_can_end_the_wait() -> None:
+    results = told(MemberStage.EVALUATING, anna=None)
+
+    async def ended() -> None:
+        asyncio.get_running_loop().call_later(1, setattr, results, "is_waiting", False)
+        async with asyncio.timeout(2):
+            await results.wait(lambda _: None)
+
+    run_virtual(ended())
