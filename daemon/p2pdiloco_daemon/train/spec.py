@@ -174,7 +174,7 @@ def _with_defaults_of_train(options: DraftOptions) -> DraftOptions:
         return replace(options, adapter=options.adapter or "lora")
     if not (options.data or options.preset):
         raise UserError("say what to train with --model and --data, or leave out the run's options")
-    if options.names_an_end:
+    if options.names_an_end or not options.allows_default_end:
         return options
     return replace(options, epochs=FINE_TUNING_EPOCHS)
 
@@ -221,11 +221,11 @@ def _fitted_to_data(found: RunSpec, wanted: RunSpec, options: DraftOptions) -> s
     """
     fitted = set()
     may_be_fitted = found.end.epochs in range(FINE_TUNING_EPOCHS, EPOCHS_MAX + 1)
-    if may_be_fitted and options.model and not options.names_an_end:
+    if may_be_fitted and (options.model or options.own_data) and not options.names_an_end:
         fitted.add("end.epochs")
     has_no_end = not (found.end.tokens or found.end.epochs)
     if has_no_end and options.own_data and wanted.end.epochs == FINE_TUNING_EPOCHS:
-        fitted.add("end.epochs")  # Up to 0.6.0, these options wrote a run without an end.
+        fitted.add("end.epochs")  # The file is of 0.6.0, or of before friends were expected.
     learns_rows_as_text = found.data.prompt_column and found.traits.packs_documents
     if learns_rows_as_text and found.task in data_task_names() and not wanted.task:
         fitted.add("task")  # Rows are learnt as text by a model without a chat template.

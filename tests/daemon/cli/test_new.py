@@ -300,7 +300,7 @@ def test_an_unknown_width_is_told_and_so_is_a_rate_that_then_proves_too_high(
         ([], EndSpec(epochs=3), "the run ends after 3 epochs"),
         (["--epochs", "1"], EndSpec(epochs=1), ""),
         (["--end-tokens", "5"], EndSpec(tokens=5), ""),
-        (["--own-data"], EndSpec(epochs=3), "the data of all who have joined"),
+        (["--own-data"], EndSpec(), "does not decay"),
         (["--own-data", "--end-tokens", "5"], EndSpec(tokens=5), ""),
         (["--code", __file__], EndSpec(), ""),
     ],

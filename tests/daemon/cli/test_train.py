@@ -55,12 +55,16 @@ def test_any_name_of_the_data_names_a_run(data: str, file: str) -> None:
     assert spec_file("--model base --data", data) == file
 
 
-def test_a_run_on_own_data_from_before_its_default_end_resumes() -> None:
-    file = Path(spec_file(f"{JOB} --own-data"))
-    assert read_spec_file(file).end.epochs
-    file.write_text(file.read_text().replace("\nepochs =", "\n# epochs ="))
-    assert not read_spec_file(file).end.epochs
-    assert spec_file(f"{JOB} --own-data") == file.name
+@pytest.mark.parametrize("job", [JOB, "--data chats.jsonl"])
+@pytest.mark.parametrize(
+    ("friends", "epochs"), [("", None), ("--invite a", 3), ("--wait-for 2", 3)]
+)
+def test_own_data_gets_an_end_if_friends_are_expected_and_resumes_either_way(
+    job: str, friends: str, epochs: int | None
+) -> None:
+    file = spec_file(f"{job} --own-data {friends}")
+    assert read_spec_file(Path(file)).end.epochs == epochs
+    assert spec_file(f"{job} --own-data") == spec_file(f"{job} --own-data --invite a") == file
 
 
 def test_private_data_names_the_file_but_not_the_run() -> None:

@@ -153,7 +153,7 @@ def _add_end_options(parser: argparse._ActionsContainer) -> None:
         metavar="N",
         help="end it after N times the tokens of the training data, such as 2 or 0.5 (default "
         f"with --model: {FINE_TUNING_EPOCHS}, or up to {EPOCHS_MAX} of a few shared chats; none "
-        "for RL)",
+        "for RL, nor for --own-data unless `train` has --invite or --wait-for)",
     )
     end.add_argument(
         *("--num-train-epochs", "--num_train_epochs"),

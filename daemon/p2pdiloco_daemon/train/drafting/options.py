@@ -31,6 +31,8 @@ class DraftOptions:
     epochs: float | None = None
     needs_text_model: bool = field(default=False, compare=False)
     """Whether `train` has `--gguf` or `--rollouts`, which take no pictures."""
+    expects_friends: bool = field(default=False, compare=False)
+    """Whether `train` names friends with `--invite`, or waits for some with `--wait-for`."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The keys of the spec that `--set` and the flags of `settings.py` set, as `table.key`."""
 
@@ -51,6 +53,7 @@ class DraftOptions:
             end_tokens=values["end_tokens"],
             epochs=values["epochs"],
             needs_text_model=any(values.get(name) for name in ("gguf", "rollouts")),
+            expects_friends=bool(values.get("invite")) or (values.get("wait_for") or 0) > 1,
             settings=MappingProxyType(settings_in(values)),
         )
 
@@ -73,6 +76,11 @@ class DraftOptions:
         """The settings, and the keys that `--end-tokens` and `--epochs` stand for."""
         ends = zip(END_KEYS, (self.end_tokens, self.epochs), strict=True)
         return {**self.settings, **{key: value for key, value in ends if value}}
+
+    @property
+    def allows_default_end(self) -> bool:
+        """False for own data without expected friends: the run could end before they come."""
+        return self.expects_friends or not self.own_data
 
     @property
     def names_an_end(self) -> bool:

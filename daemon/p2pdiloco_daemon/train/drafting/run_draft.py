@@ -51,6 +51,10 @@ _DEFAULT_END = (
     "the run ends after {}, and its learning rate decays towards that end; --epochs or "
     "--end-tokens chooses another"
 )
+_NO_END = (
+    "the run has no end, so its learning rate does not decay and the model will be worse; set "
+    "--epochs, or name your friends with `train --invite NAME`"
+)
 _OWN_DATA = (
     "an epoch counts the data of all who have joined; with `train --invite NAME`, the run waits "
     "for that friend"
@@ -82,7 +86,10 @@ def draft_run(
         notes += column_notes + fit_notes
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")
-    if options.model and not options.is_rl and not has_end:
+    needs_end = options.model and not options.is_rl and not has_end
+    if needs_end and not options.allows_default_end:
+        notes.append(_NO_END)
+    elif needs_end:
         # The owner's sample says nothing about the size of the members' own data.
         fitted_epochs = None if options.own_data else draft.end.epochs
         epochs = fitted_epochs or FINE_TUNING_EPOCHS
