@@ -21,17 +21,25 @@ from p2pdiloco.data.records import Change, DataReport, Omission
 from p2pdiloco.data.rows import CLASS_NAME, COMPLETIONS, PASSAGES, PROMPTS, Shapes
 from p2pdiloco.data.unused import is_media
 
+INHERITED_ITEMS_MAX = 100
+"""A longer list beside the questions is another table. To give it to each would take quadratic
+time."""
+
 _SPEAKERS = [(user, model) for user in ("user", "human") for model in ("assistant", "gpt", "bot")]
 _TEXT_KEYS = ("text", "input_text", "value", "answer", "raw")
-_ANNOTATION = re.compile(r"(answer|span)_\w+|turn_id|tokens|(normalized_)?aliases")
+_ANNOTATION = re.compile(r"answer_(starts?|confidence)|turn_id|tokens|(normalized_)?aliases")
 """Matches the keys with which datasets annotate a text. Other objects may be meant as JSON."""
+_ANSWERS = ("answers", "answer")
+_PARTS_OF_QUESTION = ("history", "choices", "options")
+_SOLUTION = re.compile(r".*correct.*|gold.*|right.*|answer_?(index|idx|key)")
 
 _UNNESTED = Change("nested questions and answers are taken out of their list or object")
 _ALTERNATIVES = Omission("all but the commonest of the annotated answers to a question")
 _LISTED_ANSWERS = (
-    "of the answers in a list, only the commonest is learnt (--completion-column answers learns "
-    "the list)"
+    "of the answers in a list, only the commonest is learnt (name its column with "
+    "--completion-column to learn the list)"
 )
+_OTHER_TABLE = "nested questions are learnt without the long list or object beside them"
 
 
 def flat_rows(rows: Iterable[Row], shapes: Shapes, report: DataReport) -> Iterator[Row]:
@@ -45,7 +53,7 @@ def flat_rows(rows: Iterable[Row], shapes: Shapes, report: DataReport) -> Iterat
         report.note([_UNNESTED, *flattener.remarks], origin)
         report.note_unused(lost_fields(row, list(flat)), origin)
         for cells in flat:
-            if "answer" in cells and is_blank(cells["answer"]):
+            if _lacks_answer(cells, shapes):
                 yield origin, NothingToLearnError("a question has no answer")
             else:
                 yield origin, cells
@@ -92,10 +100,10 @@ class _Flattener:
         if is_listed and questions and answers and len(questions) == len(answers):
             rest = _without(cells, "questions", "answers")
             return [_as_chat(rest, list(zip(questions, answers, strict=True)))]
-        lists = {name: _objects(value) for name, value in cells.items() if name != "history"}
         parent = {name: value for name, value in cells.items() if not _has_questions(value)}
         rows = []
-        for name, items in lists.items():
+        for name, value in _without(cells, *_PARTS_OF_QUESTION).items():
+            items = _objects(value)
             if items:
                 rows += self._of_items(_without(parent, name), items)
         return rows or _one_per_caption(cells)
@@ -106,9 +114,13 @@ class _Flattener:
             is_dialogue = all(user in item and model in item for item in items)
             if is_dialogue and not self._shapes.matching_named(items[0]):
                 return [_as_chat(parent, [(item[user], item[model]) for item in items])]
+        tables = [name for name in parent.keys() - self._shapes.columns if _is_long(parent[name])]
+        parent = _without(parent, *tables)
         rows = [parent | row for item in items for row in self._flat(item)]
-        if not (_is_exchange(rows[0]) or self._shapes.matching_named(rows[0])):
+        if not any(_is_exchange(row) or self._shapes.matching_named(row) for row in rows):
             return []
+        if tables:
+            self.remarks.append(_OTHER_TABLE)
         passage = _passage(parent)
         if passage and not any(name in parent for name in CONTEXTS):
             return [{"context": passage, **row} for row in rows]
@@ -119,23 +131,32 @@ class _Flattener:
         if cells.keys().isdisjoint(PROMPTS):
             return cells
         plain = dict(cells)
-        for name in ("question", "answer", "answers"):
+        for name in ("question", *_ANSWERS):
             texts = _texts(cells.get(name))
             if texts is not None and _is_annotated(cells[name]):
                 plain[name] = self._commonest(texts, _ALTERNATIVES)
-        answers = _texts(plain.get("answers"))
-        is_named = any("answers" in shape for shape in self._shapes.named)
-        if answers is None or is_named or isinstance(cells["answers"], str):
-            return plain
-        if any(map(_may_hold_the_answer, cells)):
-            return plain
-        return _without(plain, "answers") | {"answer": self._commonest(answers, _LISTED_ANSWERS)}
+        for name in _ANSWERS:
+            answers = _texts(plain.get(name))
+            is_named = any(name in shape for shape in self._shapes.named)
+            if answers is None or is_named or isinstance(cells[name], str):
+                continue
+            rest = _without(plain, name)
+            if not any(map(_may_hold_the_answer, rest)):
+                return rest | {"answer": self._commonest(answers, _LISTED_ANSWERS)}
+        return plain
 
     def _commonest(self, texts: list[str], remark: str) -> str:
         counts = Counter(texts)
         if len(counts) > 1:
             self.remarks.append(remark)
         return max(counts, key=counts.__getitem__, default="")
+
+
+def _lacks_answer(cells: Cells, shapes: Shapes) -> bool:
+    """Returns whether the answer is empty. That is no matter if another column is learnt."""
+    named = shapes.matching_named(cells)
+    learnt = named[0][-1] if named else "answer"
+    return learnt in _ANSWERS and learnt in cells and is_blank(cells[learnt])
 
 
 def _as_chat(parent: Cells, exchanges: Sequence[tuple[JsonValue, JsonValue]]) -> Cells:
@@ -168,8 +189,10 @@ def _texts(value: JsonValue) -> list[str] | None:
     """Returns the texts in a list or an annotated object, or None if it holds something else."""
     if isinstance(value, str):
         return [value]
-    if isinstance(value, dict) and (len(value) == 1 or _is_annotated(value)):
-        return _texts(next((value[key] for key in _TEXT_KEYS if key in value), None))
+    if isinstance(value, dict):
+        is_columnar = all(isinstance(item, list) for item in value.values())
+        if len(value) == 1 or is_columnar or _is_annotated(value):
+            return _texts(next((value[key] for key in _TEXT_KEYS if key in value), None))
     if not isinstance(value, list):
         return None
     inner = [_texts(item) for item in value]
@@ -183,13 +206,17 @@ def _is_annotated(value: JsonValue) -> bool:
 
 def _may_hold_the_answer(name: str) -> bool:
     """Beside such a column, `answers` may list the options of a multiple choice."""
-    return name in COMPLETIONS or "correct" in name or bool(CLASS_NAME.fullmatch(name))
+    return name in COMPLETIONS or bool(_SOLUTION.fullmatch(name) or CLASS_NAME.fullmatch(name))
 
 
 def _is_exchange(cells: Cells) -> bool:
     """`input` with `output` does not count, since those may be the test cases of a program."""
     has_question = any(name in cells for name in PROMPTS if name != "input")
     return has_question and not cells.keys().isdisjoint(COMPLETIONS)
+
+
+def _is_long(value: JsonValue) -> bool:
+    return isinstance(value, list | dict) and len(value) > INHERITED_ITEMS_MAX
 
 
 def _has_questions(value: JsonValue) -> bool:

@@ -30,7 +30,7 @@ def without_filled_nulls(cells: Cells) -> tuple[Cells, list[str]]:
         each.get("role") == "user" and key in each for each in messages for key in _CALLS
     )
     if has_null_calls or any(parent == "properties" for parent, _ in in_tools):
-        return {name: _without_nulls(value) for name, value in cells.items()}, [_REMOVED]
+        return {name: _cleaned(name, value) for name, value in cells.items()}, [_REMOVED]
     declared = str(tools)
     is_doubtful = any(parent == "arguments" and key not in declared for parent, key in in_calls)
     return cells, [_DOUBTFUL] if is_doubtful else []
@@ -46,6 +46,17 @@ def _null_keys(value: JsonValue, parent: str = "") -> Iterator[tuple[str, str]]:
             if item is None:
                 yield parent, key
             yield from _null_keys(item, key)
+
+
+def _cleaned(name: str, value: JsonValue) -> JsonValue:
+    """Removes nulls only from tools and calls. In an answer or a result, they may be meant."""
+    if name in (*TOOLS, *_CALLS):
+        return _without_nulls(value)
+    if isinstance(value, list):
+        return [_cleaned(name, item) for item in value]
+    if isinstance(value, dict):
+        return value | {key: _without_nulls(value[key]) for key in _CALLS if key in value}
+    return value
 
 
 def _without_nulls(value: JsonValue) -> JsonValue:

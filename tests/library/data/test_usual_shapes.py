@@ -66,6 +66,8 @@ def drafted() -> list[list[str]]:
         ),
         ({"story": "S", "qas": [{"question": "Q", "answer": "A"}]}, ["Q\n\nS", "A"]),
         ({"instruction": "Q", "instances": [{"input": "S", "output": "A"}]}, ["Q\n\nS", "A"]),
+        ({"question": "Q", "answer": ["A"]}, ["Q", "A"]),
+        ({"question": "Q", "answers": {"text": ["A"], "start": [3]}}, ["Q", "A"]),
         ({"question": "Q", "answers": ["B", "A", "A"]}, ["Q", "A"]),
         ({"question": "Q", "answer": {"value": "A", "aliases": ["B"]}}, ["Q", "A"]),
         (
@@ -80,11 +82,62 @@ def test_nested_questions_keep_their_passage_and_answer(row: Any, chat: Any, end
     assert drafted() == [chat, chat]
 
 
-@pytest.mark.parametrize("value", [["A", "B"], {"text": "A"}, [{"question": "Q", "answer": "A"}]])
+@pytest.mark.parametrize(
+    "value",
+    [
+        ["A", "B"],
+        {"text": "A"},
+        [{"question": "Q", "answer": "A"}],
+        {"answer": "A", "answer_type": "letter"},
+        [{"text": "A", "span_start": 3, "label": "port"}],
+    ],
+)
 def test_a_named_column_is_still_learnt_as_json(value: Any) -> None:
     write([{"question": "Q", "answers": value}])
     [chat] = read(with_keys(NEW, {"prompt_column": "question", "completion_column": "answers"}))
     assert json.loads(chat.messages[-1]["content"]) == value
+
+
+@pytest.mark.parametrize(
+    ("keys", "num_records"),
+    [
+        ({"prompt_column": "question", "completion_column": "answers"}, 1),
+        ({"prompt_column": "context", "completion_column": "question"}, 3),
+        ({"text_column": "context"}, 3),
+    ],
+)
+def test_a_missing_answer_skips_only_a_row_that_learns_it(keys: Keys, num_records: int) -> None:
+    spans = [{"text": texts, "answer_start": []} for texts in (["A"], [], [])]
+    write([{"context": "S", "question": "Q", "answers": each} for each in spans])
+    assert len(read(with_keys(NEW, keys))) == num_records
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"answers": ["A", "B"], "gold": 1},
+        {"options": [{"answer": "A", "right": False}, {"answer": "B", "right": True}]},
+        {"answers": [{"answer_id": 1, "text": "A", "score": -1}]},
+    ],
+)
+def test_a_wrong_option_is_not_taken_for_the_answer(options: Any) -> None:
+    write([{"question": "Q", **options}], "json")
+    with pytest.raises(UserError):
+        read()
+
+
+def test_a_first_paragraph_without_questions_does_not_hide_the_others() -> None:
+    questions = [{"question": "Q", "answers": [SPAN]}] * 2
+    write([{"paragraphs": [{"context": "R", "qas": []}, {"context": "S", "qas": questions}]}])
+    assert len(read()) == 2
+
+
+def test_questions_do_not_inherit_another_table() -> None:
+    write([{"images": [{"id": 7}] * 200, "annotations": [{"question": "Q", "answer": "A"}]}])
+    report = DataReport()
+    list(read_records(NEW, Path(), report))
+    assert "images" not in report.roles
+    assert "images" in report.unused_fields and report.warnings
 
 
 def test_earlier_rules_read_nested_questions_as_they_did() -> None:
@@ -104,7 +157,9 @@ def test_a_remark_and_its_calls_are_one_turn() -> None:
 def test_only_nulls_that_a_table_has_added_are_removed(is_filled: bool) -> None:
     question = {**CHAT[0], "tool_calls": None} if is_filled else CHAT[0]
     call = {"name": "tide", "arguments": {"port": "North", "recipient": None}}
-    write([{"messages": [question, {"role": "assistant", "tool_calls": [call]}]}])
+    result = {"role": "tool", "content": {"delay": None}}
+    write([{"messages": [question, {"role": "assistant", "tool_calls": [call]}, result, CHAT[1]]}])
+    assert "delay" in str(read()[0].messages)
     assert ("recipient" in str(read()[0].messages)) != is_filled
     assert "recipient" in str(read(OLD)[0].messages)
 
