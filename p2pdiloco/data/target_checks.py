@@ -40,7 +40,11 @@ _CONTAINER = re.compile(
 )
 """Matches what a dataset wraps answers in. Any other JSON is taken to be the intended answer."""
 _TAG = re.compile(r"(?<!\w)<\|?((?:b?box|ref|image|img|video|audio|region)(?:[-_]\w+|\d*))\|?>")
-_UNFILLED = re.compile(r"\{\{ ?\w[\w ]{0,40}\}\}|\A\$?\{[a-z_]+\}\Z|\[object Object\]")
+_UNFILLED = re.compile(
+    r"(?<![a-z^_}=])\{\{ ?[^\W\d][\w ]{2,40}\}\}|\A\$?\{[a-z_]+\}\Z|\[object Object\]"
+)
+"""Matches a template's variable, but not LaTeX such as x^{{2}}."""
+_CODE = re.compile(r"```.*?(```|\Z)|`[^`\n]+`", re.DOTALL)
 _LINE_BREAK = re.compile(r"\n|<[^<>\s]{1,30}>|\[/?INST\]|\b(?i:user|assistant):")
 """Matches the end of a line, or the markup of a chat template."""
 _ENCODED = re.compile(r"[A-Za-z\d+/]{200,}|;base64,[\w+/]{40}|(\\x[\da-f]{2}){8}")
@@ -104,21 +108,23 @@ class TargetChecks:
             return
         if _CONTAINER.match(answer) and not _ASKS_FOR_STRUCTURE.search(context):
             yield _SERIALIZED, answer
-        placeholder = _placeholder_in(answer)
+        placeholder = _placeholder_in(answer, context)
         if placeholder:
             yield _PLACEHOLDER, placeholder
         if _is_copy(context, answer):
             yield _COPY, answer
 
 
-def _placeholder_in(answer: str) -> str | None:
-    """Returns a template's variable, or a tag that encloses nothing. Code may have both."""
-    prose = "".join(answer.split("```")[::2])
+def _placeholder_in(answer: str, context: str) -> str | None:
+    """Returns a template's variable, or a tag that encloses nothing.
+
+    Code may have both, and a translation keeps the variables of its input.
+    """
+    prose = _CODE.sub("", answer)
     for tag in _TAG.finditer(prose):
         if f"/{tag[1]}" not in prose and not tag[1].endswith(("_start", "_end")):
             return tag[0]
-    unfilled = _UNFILLED.search(prose)
-    return unfilled[0] if unfilled else None
+    return next((each for each in _UNFILLED.findall(prose) if each not in context), None)
 
 
 def _is_copy(context: str, answer: str) -> bool:

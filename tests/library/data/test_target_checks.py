@@ -60,6 +60,8 @@ def test_a_doubtful_target_is_warned_of(answer: str, fault: str) -> None:
         "```html\n<img>{{ hour }}\n```",
         "The ferry leaves the north pier at noon.",
         "ACGT" * 60,
+        "Put `{{ hour }}` beside the `<img>`.",
+        r"$\frac{{abc}}{{2}} + {{x}}^{{2}}$",
     ],
 )
 def test_a_usual_target_is_not(answer: str) -> None:
@@ -72,3 +74,7 @@ def test_a_list_may_be_asked_for() -> None:
 
 def test_a_fault_at_the_end_of_the_data_is_found() -> None:
     assert warnings_for(["Noon."] * 600 + ["<bbox>"] * 60)
+
+
+def test_a_translation_may_keep_its_variables() -> None:
+    assert warnings_for(["Hallo {{name}}!"], "Hello {{name}}!") == []
