@@ -69,7 +69,8 @@ EMPTY_TEXT = "the text is empty"
 _MESSAGES = ("messages", "conversations", "conversation", "contents")
 PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
 COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assistant")
-PASSAGES = (*CONTEXTS, "story", "article", "document", "paragraph", "content", "body", "abstract")
+_WORKS = ("story", "article", "document", "transcript")
+PASSAGES = (*CONTEXTS, *_WORKS, "paragraph", "chunk", "content", "body", "abstract")
 _GROUP_ID = re.compile(r"(conv(ersation)?|chat|dialog(ue)?|thread|session|doc(ument)?|group)_?id")
 CLASS_NAME = re.compile(
     r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
@@ -488,11 +489,12 @@ class RowConverter:
 
 def _with_subjects(chat: Conversation, cells: Cells, used: Collection[str]) -> Conversation:
     """Adds the passages that the model reads, and any id of the row's chat or document."""
+    # Alpaca's `input` is as often a filler, such as "N/A".
+    passages = [name for name in used if name in PASSAGES and name != "input"]
     subjects = tuple(
         str(value)
         for name, value in cells.items()
-        if ((name in PASSAGES and name in used) or _GROUP_ID.fullmatch(name))
-        and not is_blank(value)
+        if (name in passages or _GROUP_ID.fullmatch(name)) and not is_blank(value)
     )
     return replace(chat, subjects=subjects) if subjects else chat
 

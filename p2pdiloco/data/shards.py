@@ -331,6 +331,7 @@ def _write_shard_files(
     Copies of held-out rows are not trained on. If the data can spare no row, the held-out shard
     gets training rows, and `ALL_TRAINED_FILE` says so.
     """
+    spared: set[bytes] = set()
     if validation:
         held_out = validation.examples
         num_held_out_rows = validation.num_rows
@@ -340,10 +341,12 @@ def _write_shard_files(
         chosen = hold_out(
             data.spool, form.tokens_of, text_width, data.num_examples_of, num_held_out_wanted
         )
-        chosen = data.groups.completed(chosen, data.spool)
-        held_out = data.examples_of(chosen[:HELD_OUT_MAX])[:HELD_OUT_EXAMPLES_MAX]
-        num_held_out_rows = min(len(chosen), HELD_OUT_MAX)
-        copies = Copies(chosen, form.tokens_of)
+        related = data.groups.completed(chosen, data.spool)
+        held_out = data.examples_of(related[:HELD_OUT_MAX])[:HELD_OUT_EXAMPLES_MAX]
+        num_held_out_rows = min(len(related), HELD_OUT_MAX)
+        spared.update(related)
+        # Only the chosen rows are known to have few copies. Another may begin every chat.
+        copies = Copies(spared.intersection(chosen), form.tokens_of)
     evaluation_rows = held_out
     if not held_out:
         evaluation_rows = data.examples_of(distinct(data.spool, DISTINCT_MIN))[:DISTINCT_MIN]
@@ -354,7 +357,8 @@ def _write_shard_files(
     counts = list[tuple[int, int, int]]()
     tokens_max = max(map(form.num_tokens, evaluation_rows))
     num_rows = 0
-    for rows, num_sample_rows in data.samples(num_samples, copies.repeated_by):
+    samples = data.samples(num_samples, lambda row: row in spared or copies.repeated_by(row))
+    for rows, num_sample_rows in samples:
         num_rows += num_sample_rows
         if rows:
             Shard.write(folder / shard_name(len(counts)), form.header, rows)

@@ -10,7 +10,8 @@ import pytest
 from token_builders import each, small_tokenizer
 
 from p2pdiloco.data import preparation
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.groups import group_keys
+from p2pdiloco.data.records import Conversation, DataReport, Message
 from p2pdiloco.data.shards import Shard, write_shards
 from p2pdiloco.spec import DataSpec
 
@@ -21,15 +22,16 @@ Columns = Callable[[int], dict[str, object]]
 SHARED: dict[str, Columns] = {
     "passage": lambda group: {"context": f"Bay {group}", "system": LONG},
     "passage in a message": lambda group: {"system": f"{LONG}{group}"},
+    "wrapped passage": lambda group: {"system": f"Bay {group} is wide.\n" * 16},
     "id": lambda group: {"conversation_id": group},
     "opening": lambda group: {"history": [["Which bay?", f"Bay {group}"]]},
 }
 
 
-def write(folder: Path, columns: Columns) -> None:
+def write(folder: Path, columns: Columns, num_rows: int = 250) -> None:
     rows = (
         {"question": f"Boat {number}?", "answer": f"group {number // 5}", **columns(number // 5)}
-        for number in range(250)
+        for number in range(num_rows)
     )
     (folder / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
@@ -60,3 +62,30 @@ def test_a_group_is_held_out_whole_also_after_resuming(
 def test_an_instruction_that_all_rows_share_makes_no_group(tmp_path: Path) -> None:
     write(tmp_path, lambda _: {"system": LONG})
     assert split(tmp_path, "0.7") == split(tmp_path, "0.6")
+
+
+def test_no_persona_is_kept_from_training(tmp_path: Path) -> None:
+    write(tmp_path, lambda group: {"system": f"{LONG}{group % 10}"}, num_rows=350)
+    assert split(tmp_path, "0.7") == split(tmp_path, "0.6")
+
+
+def test_a_greeting_that_all_chats_share_takes_none_of_them_along(tmp_path: Path) -> None:
+    greeting = ["Hello, is anybody there?", "Good morning, this is the harbour office."]
+    rows: list[dict[str, object]] = []
+    for chat in range(50):
+        if chat == 3:
+            rows.append({"chat_id": chat, "question": greeting[0], "answer": greeting[1]})
+        shared = {"chat_id": chat, "history": [greeting], "answer": f"group {chat}"}
+        rows += [{"question": f"Boat {boat}?", **shared} for boat in range(6)]
+        rows.append({"chat_id": chat, "question": "Thanks.", "answer": "group 99"})
+    (tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    held_out, trained = split(tmp_path, "0.7")
+    assert "group 3" in held_out and set(held_out).isdisjoint(trained)
+    assert len(held_out) + len(trained) == 350
+
+
+def test_a_first_exchange_belongs_to_its_chat_but_not_to_another_picture() -> None:
+    first: list[Message] = [{"role": "user", "content": "?"}, {"role": "assistant", "content": "!"}]
+    keys = group_keys(Conversation(first, "a"))
+    assert keys == group_keys(Conversation(first * 2, "a"))
+    assert keys not in group_keys(Conversation(first, "a", subjects=("a picture",)))
