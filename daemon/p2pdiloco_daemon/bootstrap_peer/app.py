@@ -144,14 +144,17 @@ async def _attend(
     peer.options.say(Detail(messages.welcome(peer.options, invites, audience, duties)))
     if is_brief():
         peer.options.say(messages.brief_welcome(peer.options, invites, audience, duties))
-    async with keeping_awake("Serving a run"), asyncio.TaskGroup() as tasks:
-        if invites:
-            tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
-        tasks.create_task(addresses.renew_unused(invites), name="unused invites")
-        tasks.create_task(members.run(orders.poll), name="orders and members")
-        if companion:
-            await companion(members)
-            stop.set()
+    try:
+        async with keeping_awake("Serving a run"), asyncio.TaskGroup() as tasks:
+            if invites:
+                tasks.create_task(addresses.tell_of_changes(audience), name="new invites")
+            tasks.create_task(addresses.renew_when_late(invites), name="unused invites")
+            tasks.create_task(members.run(orders.poll), name="orders and members")
+            if companion:
+                await companion(members)
+                stop.set()
+    finally:
+        await addresses.renew_unused(invites)  # The members file has just had its last write.
 
 
 def _warn_of_dependents(peer: BootstrapPeer) -> None:

@@ -5,11 +5,9 @@ import logging
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from math import inf
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco_bootstrap.libp2p.host import Host
-from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.bootstrap_peer import messages
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer
@@ -28,6 +26,8 @@ STEADY_S = 15.0
 """A change is reported once it has lasted this long, so that a relay's restart goes unnoticed."""
 LATE_S = 600.0
 """An invite is printed again if it is still unused this long after the first friend has joined."""
+RENEW_TIMEOUT_S = 3.0
+"""The time limit for renewing invites, which a peer that stops waits for."""
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +39,7 @@ class InviteAddresses:
         self._peer = peer
         self._audience: Audience | None = None
         self._is_known = asyncio.Event()
+        self._has_renewed = False
 
     async def keep(self, host: Host) -> None:
         """Claims the relays, and polls this peer's addresses until cancelled.
@@ -85,37 +86,40 @@ class InviteAddresses:
                     self._peer.options.say(words)
             was_outdated = is_outdated
 
-    async def renew_unused(self, printed: Mapping[str, str]) -> None:
-        """Prints the unused invites once more, if they have no contacts and could now have some.
+    async def renew_when_late(self, printed: Mapping[str, str]) -> None:
+        """Renews the invites that are still unused `LATE_S` after the run has got a contact."""
+        files = self._peer.options.owner_files
+        while self._to_renew(printed):
+            await asyncio.sleep(STEADY_S)
+            with suppress(UserError, StoreError):  # `renew_unused` reports these at the stop.
+                if await asyncio.to_thread(files.contacts):
+                    await asyncio.sleep(LATE_S)
+                    await self.renew_unused(printed)
 
-        That happens after `LATE_S`, or when this peer stops. The new invites are prepared ahead, so
-        that stopping waits for no disk.
-        """
-        if any(read_invite(invite).contacts for invite in printed.values()):
-            return
+    async def renew_unused(self, printed: Mapping[str, str]) -> None:
+        """Prints the unused invites once more, if the members file now has contacts for them."""
         options = self._peer.options
-        now = asyncio.get_running_loop().time
-        print_at = inf
-        named: set[Contact] = set()
-        renewed: dict[str, str] = {}
+        addresses = self._peer.registry.run.addresses
+        names = self._to_renew(printed)
         try:
-            while now() < print_at and (unused := self._unused(printed)):
-                contacts = set(await asyncio.to_thread(options.owner_files.contacts))
-                if not contacts:
-                    print_at = inf
-                elif contacts != named:
-                    addresses = self._peer.registry.run.addresses
-                    renewed = {name: await self._invite(name, addresses) for name in unused}
-                    print_at = min(print_at, now() + LATE_S)
-                named = contacts
-                await asyncio.sleep(POLL_S)
-        except (UserError, StoreError) as error:
-            logger.warning("the unused invites cannot be renewed: %s", error)
-        finally:
-            unused = self._unused(renewed)
-            if named and unused and not self._peer.registry.run.is_finished:
-                with suppress(OSError):  # The terminal is gone.
-                    options.say(messages.renewed_invites(unused))
+            async with asyncio.timeout(RENEW_TIMEOUT_S):
+                if not (names and await asyncio.to_thread(options.owner_files.contacts)):
+                    return
+                renewed = {name: await self._invite(name, addresses) for name in names}
+        except (UserError, StoreError, TimeoutError) as error:
+            reason = str(error) or "the disk is too slow"
+            logger.warning("the unused invites cannot be renewed: %s", reason)
+            return
+        self._has_renewed = True
+        with suppress(OSError):  # The terminal is gone.
+            options.say(messages.renewed_invites(renewed))
+
+    def _to_renew(self, printed: Mapping[str, str]) -> list[str]:
+        """Returns the names of the unused invites that were only ever printed without contacts."""
+        if self._has_renewed or self._peer.registry.run.is_finished:
+            return []
+        unused = self._unused(printed)
+        return [name for name, invite in unused.items() if not read_invite(invite).contacts]
 
     def _unused(self, invites: Mapping[str, str]) -> dict[str, str]:
         """Returns the personal invites that nobody has joined with, and that are not revoked."""
