@@ -224,7 +224,9 @@ def _fitted_to_data(found: RunSpec, wanted: RunSpec, options: DraftOptions) -> s
     if may_be_fitted and (options.model or options.own_data) and not options.names_an_end:
         fitted.add("end.epochs")
     has_no_end = not (found.end.tokens or found.end.epochs)
-    if has_no_end and options.own_data and wanted.end.epochs == FINE_TUNING_EPOCHS:
+    may_be_default = options.expects_friends and not (options.model and options.names_an_end)
+    has_default_end = may_be_default and wanted.end.epochs == FINE_TUNING_EPOCHS
+    if has_no_end and options.own_data and has_default_end:
         fitted.add("end.epochs")  # The file is of 0.6.0, or of before friends were expected.
     learns_rows_as_text = found.data.prompt_column and found.traits.packs_documents
     if learns_rows_as_text and found.task in data_task_names() and not wanted.task:

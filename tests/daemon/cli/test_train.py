@@ -67,6 +67,11 @@ def test_own_data_gets_an_end_if_friends_are_expected_and_resumes_either_way(
     assert spec_file(f"{job} --own-data") == spec_file(f"{job} --own-data --invite a") == file
 
 
+@pytest.mark.parametrize("job", [JOB, "--data chats.jsonl"])
+def test_naming_the_epochs_does_not_resume_a_run_without_an_end(job: str) -> None:
+    assert spec_file(f"{job} --own-data") != spec_file(f"{job} --own-data --epochs 3")
+
+
 def test_private_data_names_the_file_but_not_the_run() -> None:
     job = f"{JOB} --own-data"
     files = [spec_file(line) for line in (job, job, "chats.toml --seed 1")]

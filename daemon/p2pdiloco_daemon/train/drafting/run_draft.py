@@ -53,7 +53,7 @@ _DEFAULT_END = (
 )
 _NO_END = (
     "the run has no end, so its learning rate does not decay and the model will be worse; set "
-    "--epochs, or name your friends with `train --invite NAME`"
+    "--epochs or --end-tokens"
 )
 _OWN_DATA = (
     "an epoch counts the data of all who have joined; with `train --invite NAME`, the run waits "
