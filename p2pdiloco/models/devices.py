@@ -45,6 +45,8 @@ class DeviceTraits:
     cores before Ampere."""
     fuses_norm: bool = False
     """Whether torch's `rms_norm` is one kernel in each direction, from torch 2.9 on."""
+    multiplies_into_views: bool = True
+    """Whether every release of torch can write a matrix product into a part of a tensor."""
 
     @property
     def half(self) -> FloatType:
@@ -98,7 +100,13 @@ XPU = DeviceTraits("xpu", "bf16", fuses_adamw=True, pins_memory=True, compiles=T
 """Intel's GPUs with matrix units, such as Arc. Some of them lack float64."""
 OLDER_XPU = replace(XPU, precision="float32")
 
-MPS = DeviceTraits("mps", fuses_adamw=True, shares_host_memory=True, caches_shapes=True)
+MPS = DeviceTraits(
+    "mps",
+    fuses_adamw=True,
+    shares_host_memory=True,
+    caches_shapes=True,
+    multiplies_into_views=False,
+)
 """Apple silicon, whose fastest type depends on the chip, so a learner measures that."""
 
 TABLE = (CPU, AMPERE, VOLTA, PASCAL, CDNA, RDNA3, OLDER_AMD, XPU, OLDER_XPU, MPS)

@@ -12,6 +12,7 @@ R rank, H hidden.
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -20,6 +21,7 @@ from torch.nn.functional import pad
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from transformers.integrations.moe import _grouped_mm
 
+from p2pdiloco.models.accelerators import row_of
 from p2pdiloco.models.experts import expert_modules
 from p2pdiloco.models.fit import UNPACKED_VALUES
 from p2pdiloco.models.streaming import PackedWeight
@@ -131,7 +133,7 @@ def _forward(experts: Any, *inputs: Tensor, adapters: Sequence[Any] = (), **name
 def _base_product(experts: Any, name: str, rows_ni: Tensor, ends_e: Tensor) -> Any:
     stack = getattr(experts, name)
     if not hasattr(experts, "packed_stacks"):
-        return _grouped_mm(rows_ni, stack if experts.is_transposed else stack.mT, ends_e)
+        return _grouped_product(rows_ni, stack if experts.is_transposed else stack.mT, ends_e)
     device_type = rows_ni.device.type
     if torch.is_autocast_enabled(device_type):
         rows_ni = rows_ni.to(torch.get_autocast_dtype(device_type))
@@ -149,8 +151,18 @@ def _adapter_product(adapter: Any, rows_ni: Tensor, ends_e: Tensor) -> Any:
     rank_padding = (0, 0, 0, -rank % _RANK_MULTIPLE)
     a_eri = pad(a_eri, rank_padding).contiguous()
     b_ero = pad(b_ero, rank_padding).contiguous()
-    rows_nr = _grouped_mm(rows_ni, a_eri.mT, ends_e) * adapter.scaling[name]
-    return _grouped_mm(rows_nr, b_ero, ends_e)
+    rows_nr = _grouped_product(rows_ni, a_eri.mT, ends_e) * adapter.scaling[name]
+    return _grouped_product(rows_nr, b_ero, ends_e)
+
+
+def _grouped_product(rows_ni: Tensor, matrices_eio: Tensor, ends_e: Tensor) -> Any:
+    """Multiplies each expert's rows by its matrix. torch's own loop writes into views."""
+    if row_of(rows_ni.device).multiplies_into_views:
+        return _grouped_mm(rows_ni, matrices_eio, ends_e)
+    counts = [end - start for start, end in pairwise([0, *ends_e.tolist()])]
+    groups = rows_ni.to(matrices_eio.dtype).split_with_sizes(counts)
+    pairs = zip(groups, matrices_eio.unbind(), strict=True)
+    return torch.cat([rows @ matrix for rows, matrix in pairs if len(rows)])
 
 
 def _multiply(
@@ -171,7 +183,7 @@ def _multiply(
             block_eoi = block.dequantized_like(rows)
             ends = ends_e[first:last] - starts[first]
             matrices = block_eoi if is_backward else block_eoi.mT
-            products.append(_grouped_mm(block_rows, matrices, ends))
+            products.append(_grouped_product(block_rows, matrices, ends))
             del block_eoi, matrices  # This frees the block before the next one is dequantized.
     return torch.cat(products)
 
