@@ -154,10 +154,8 @@ class Link:
         return traffic_of(self._connection)
 
     def report(self) -> LinkReport:
-        """Describes the link by its selected path, or by the last such path while none is
-        selected."""
-        paths = self._connection.paths()
-        path = next((each for each in paths if each.is_selected), None)
+        """Describes the link by the path in use, or by the last such path while it has none."""
+        path = path_in_use(self._connection.paths())
         if path:
             self._relay = path.remote_addr if path.is_relay else None
             self._remote_address = path.remote_addr if path.is_ip else None
@@ -270,6 +268,14 @@ class Link:
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, longest_s)
                 reading_since = loop.time()
+
+
+def path_in_use(paths: Sequence[iroh.PathSnapshot]) -> iroh.PathSnapshot | None:
+    """Returns the path that iroh has selected, or else the one that has sent the most.
+
+    After a peer's restart, iroh may use a connection's direct path without ever selecting it.
+    """
+    return max(paths, key=lambda each: (each.is_selected, each.stats.udp_tx_bytes), default=None)
 
 
 async def _send(leg: socket.socket, stream: iroh.SendStream) -> None:
