@@ -1,6 +1,6 @@
 """Turns a model and data into a *draft*, which is a run spec that is not signed yet.
 
 Start with `run_draft.py`, which calls the other parts. `earlier.py` resolves a model from an
-earlier training, and `drafts.py` builds the first draft. `reading/` and `pictures.py` choose the
-columns to learn from, and `fitting.py` fits settings to the data. `spec_file.py` writes the result.
+earlier training, and `drafts.py` builds the first draft. `pictures.py` chooses the columns of
+data with pictures, and `fitting.py` fits settings to the data. `spec_file.py` writes the result.
 """
