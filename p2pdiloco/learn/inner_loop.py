@@ -44,6 +44,7 @@ from p2pdiloco.learn.shortcuts import (
 from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.fit import Fit, TokenBudget, product_type
 from p2pdiloco.models.frozen_ends import keep_embedding_on_host
+from p2pdiloco.models.frozen_experts import avoid_products_into_views
 from p2pdiloco.models.loader import repeat_grouped_heads
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
@@ -112,6 +113,8 @@ class FittedLoop(LocalModel):
         product = product_type(fit.precision, traits)
         if product in traits.fuses_attention and product not in traits.fuses_grouped_attention:
             repeat_grouped_heads()
+        if not self._traits.multiplies_into_views:
+            avoid_products_into_views()
         self._adopt(fit)
         self._larger_fits: list[Fit] = []
         """The fits that have run out of memory, the latest last. `_regrow` returns to them in turn.

@@ -19,12 +19,14 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 from torch.nn.modules.module import register_module_parameter_registration_hook
+from transformers.integrations import moe
 from transformers.integrations.moe import _grouped_mm
 
 from p2pdiloco.models.accelerators import row_of
 from p2pdiloco.models.experts import expert_modules
 from p2pdiloco.models.fit import UNPACKED_VALUES
 from p2pdiloco.models.streaming import PackedWeight
+from p2pdiloco.patching import patch
 
 _RANK_MULTIPLE = 8
 """The multiple to which a rank is padded, as rows of a grouped product must be multiples of 16
@@ -55,6 +57,11 @@ def adapt_by_tokens(model: torch.nn.Module) -> None:
         if wrapper is not experts and _is_standard(experts):
             experts.forward = partial(_forward, experts)
             wrapper.forward = partial(_forward_adapted, wrapper)
+
+
+def avoid_products_into_views() -> None:
+    """Gives transformers' own experts our grouped product too, for the rest of the process."""
+    patch(moe, "_grouped_mm", lambda rows, matrices, offs: _grouped_product(rows, matrices, offs))
 
 
 def _is_standard(module: torch.nn.Module) -> bool:
