@@ -496,9 +496,24 @@ def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTrait
     head = _head_bytes(spec, num_tokens)
     if not fit.gradient_checkpointing:
         return layers + int(traits.heap_waste * layers) + head
+    layers -= _counted_twice_bytes(spec, fit, is_half, traits)
     # Under checkpointing, only each layer's input is still held when the loss is computed.
     inputs = min(layers, 4 * num_tokens * sizes.num_layers * sizes.width)
     return max(layers, inputs + head)  # the logits are gone when a layer is repeated
+
+
+def _counted_twice_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTraits) -> int:
+    """Returns how much of unfused attention's gradients a checkpointed footprint already covers.
+
+    It has a second layer's worth of room for gradients, and those of the MLP are gone by then.
+    """
+    all_layers = _activation_bytes(spec, replace(fit, gradient_checkpointing=False), is_half)
+    has_room = _activation_bytes(spec, fit, is_half) < all_layers
+    if not has_room or product_type(fit.precision, traits) in traits.fuses_attention:
+        return 0
+    one_matrix = _attention_bytes(spec, fit, traits) // (1 + ATTENTION_GRADIENTS)
+    one_layer = all_layers // max(1, config_sizes(spec).num_layers)
+    return min(one_layer, ATTENTION_GRADIENTS * one_matrix)
 
 
 def _activation_bytes(spec: RunSpec, fit: Fit, is_half: bool) -> int:
