@@ -101,9 +101,11 @@ class InviteAddresses:
         options = self._peer.options
         addresses = self._peer.registry.run.addresses
         names = self._to_renew(printed)
+        if not names:
+            return
         try:
             async with asyncio.timeout(RENEW_TIMEOUT_S):
-                if not (names and await asyncio.to_thread(options.owner_files.contacts)):
+                if not await asyncio.to_thread(options.owner_files.contacts):
                     return
                 renewed = {name: await self._invite(name, addresses) for name in names}
         except (UserError, StoreError, TimeoutError) as error:
