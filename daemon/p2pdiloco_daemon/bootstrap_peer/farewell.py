@@ -10,8 +10,8 @@ from rich.text import Text
 from p2pdiloco.display import escaped, printable
 from p2pdiloco_daemon.bootstrap_peer.best_model import Scale, on_sample
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
-from p2pdiloco_daemon.status.results import ResultRow, result_lines
-from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, Sample
+from p2pdiloco_daemon.status.results import result_lines
+from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, ResultRow, Sample
 
 SIDE_BY_SIDE_COLUMNS = 80
 """A terminal narrower than this shows one answer below the other."""

@@ -12,8 +12,9 @@ from p2pdiloco.planning.evaluation import OWN_RESULT_S_MAX
 from p2pdiloco_daemon.bootstrap_peer.member_label import label_of
 from p2pdiloco_daemon.bootstrap_peer.member_registry import MemberRegistry
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry
-from p2pdiloco_daemon.status.results import ResultRow, result_rows
+from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.status.stages import MemberStage
+from p2pdiloco_daemon.status.whole_run import ResultRow
 
 WAIT_S = 3 * OWN_RESULT_S_MAX
 """The longest wait for results. It covers two models, and an estimate that was too low."""

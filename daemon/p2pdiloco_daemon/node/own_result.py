@@ -21,8 +21,9 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.node.assembly import OpenNode
-from p2pdiloco_daemon.status.results import ResultRow, result_rows
+from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
+from p2pdiloco_daemon.status.whole_run import ResultRow
 from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
 from p2pdiloco_daemon.storage.seeded_genesis import seeded_state
 from p2pdiloco_daemon.system.terminal import ESSENTIAL

@@ -34,8 +34,8 @@ from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
-from p2pdiloco_daemon.status.results import ResultRow
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
+from p2pdiloco_daemon.status.whole_run import ResultRow
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 

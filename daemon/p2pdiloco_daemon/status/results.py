@@ -1,29 +1,10 @@
 """The table of members' results on their own data, for the terminal and the page."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from p2pdiloco.learn.member_result import MemberResult, why_hardly_learnt
 from p2pdiloco_daemon.status.figures import plural
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResultRow:
-    """One member's scores before training and with the final model, by its own report."""
-
-    member: str
-    """It may hold a name that the member has chosen, which is untrusted text."""
-    words: str
-    """The row as a line of text, without the member."""
-    loss_before: float | None = None
-    loss: float | None = None
-    accuracy_before: float | None = None
-    accuracy: float | None = None
-    num_examples: int | None = None
-    note: str = ""
-    """What limits the meaning of the scores, or why there are none."""
-    warning: str | None = None
-    """Says that the member's data was hardly learnt."""
+from p2pdiloco_daemon.status.whole_run import ResultRow
 
 
 def result_rows(results: Mapping[str, MemberResult | str], accuracy_name: str) -> list[ResultRow]:

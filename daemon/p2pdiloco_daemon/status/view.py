@@ -25,7 +25,6 @@ from p2pdiloco_daemon.status.figures import Figure, Metric
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
 from p2pdiloco_daemon.status.findings import Finding
 from p2pdiloco_daemon.status.plan import Plan as Plan
-from p2pdiloco_daemon.status.results import ResultRow
 from p2pdiloco_daemon.status.states import LearnerState as LearnerState
 from p2pdiloco_daemon.status.states import NodeState as NodeState
 from p2pdiloco_daemon.status.states import RolloutState as RolloutState
@@ -38,6 +37,7 @@ from p2pdiloco_daemon.status.tables import NextSync as NextSync
 from p2pdiloco_daemon.status.tables import Pacing as Pacing
 from p2pdiloco_daemon.status.tables import Role as Role
 from p2pdiloco_daemon.status.tables import Round as Round
+from p2pdiloco_daemon.status.whole_run import ResultRow
 from p2pdiloco_daemon.status.workers import Dispatching as Dispatching
 from p2pdiloco_daemon.status.workers import Episode as Episode
 from p2pdiloco_daemon.status.workers import Experts as Experts

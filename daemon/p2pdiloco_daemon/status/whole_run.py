@@ -323,3 +323,22 @@ class Overview:
     """The number of accounts, including those that are not listed."""
     refused_newcomers: Sequence[str] = ()
     """A sentence for each expired or revoked invite with which somebody has tried to join."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResultRow:
+    """One member's scores before training and with the final model, by its own report."""
+
+    member: str
+    """It may hold a name that the member has chosen, which is untrusted text."""
+    words: str
+    """The row as a line of text, without the member."""
+    loss_before: float | None = None
+    loss: float | None = None
+    accuracy_before: float | None = None
+    accuracy: float | None = None
+    num_examples: int | None = None
+    note: str = ""
+    """What limits the meaning of the scores, or why there are none."""
+    warning: str | None = None
+    """Says that the member's data was hardly learnt."""
