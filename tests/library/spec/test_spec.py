@@ -136,7 +136,10 @@ def test_lists_become_tuples() -> None:
         ),
         (
             'name = "a"\n[outer]\nxyzzy = 5',
-            "run.toml: outer.xyzzy: unknown key; known here: learning_rate, momentum, trend_decay",
+            (
+                "run.toml: outer.xyzzy: unknown key; known here: learning_rate, momentum, "
+                "trend_decay, trend_gain"
+            ),
         ),
         (
             'name = "a"\n[sync]\ngrace_factor = 1.0',
