@@ -27,7 +27,7 @@ from benchmarks.finetuning.banking import Question
 from benchmarks.finetuning.real_clock_job import TIMEOUT_S, Workload
 from benchmarks.finetuning.real_clock_score import score
 from benchmarks.harness import reporting
-from benchmarks.harness.daemons import Daemon
+from benchmarks.harness.daemons import Daemon, free_port
 from benchmarks.harness.launchers import Executed
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
@@ -78,6 +78,7 @@ def _train(flags: Sequence[str], files: Sequence[Sequence[Question]], work: Path
     model = work / "model"
     with ExitStack() as stack:
         words = ["train", str(work / "job.toml"), "--out", str(model), *flags]
+        words += ["--port", str(free_port())]
         owner = _start(work / "owner", words, files[0], stack)
         friend = None
         if len(files) > 1:
