@@ -103,6 +103,10 @@ class Features:
     """While all learners rest, each round opens as soon as the one before has ended."""
     spreader_streams: bool
     """A spreader passes a merge on while it arrives, and not only once it has applied it."""
+    skips_lost_vectors: bool
+    """A round of gossip ends without a vector that was lost, and the partner may still mix."""
+    counts_partners_exactly: bool
+    """Gossip's plan and memory estimate count the partners that its topology really has."""
     uses_blake3: bool
     """The digests of states are made with BLAKE3."""
     sends_grids: bool
@@ -162,6 +166,8 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         counts_group_members=plans_rounds and since("0.7"),
         hurries_at_rest=plans_rounds and since("0.7"),
         spreader_streams=plans_rounds and since("0.7"),
+        skips_lost_vectors=since("0.7"),
+        counts_partners_exactly=since("0.7"),
         uses_blake3=since("0.7"),
         sends_grids=since("0.7"),
         keeps_roster=since("0.7"),

@@ -195,7 +195,14 @@ class VirtualExchange(Exchange):
         return await self._pulled(peer, found, max_bytes)
 
     async def pull_vector(
-        self, peer: str, part: str, fragment: int, round_: int, held: int | None, max_bytes: int
+        self,
+        peer: str,
+        part: str,
+        fragment: int,
+        round_: int,
+        held: int | None,
+        max_bytes: int,
+        idle_timeout_s: float | None = None,
     ) -> MixVector:
         await self._network.request(self.me, peer)
         mix = MixId(fragment, round_, cast(MixPart, part))

@@ -90,23 +90,34 @@ class MixSizes:
     """The number of values that Mix2 covers, in a run where it is with the partners of Mix1. The
     plan then chooses its density, and ignores `outer_bytes` and `outer_group`. It is 0 in any other
     run."""
+    counts_partners_exactly: bool = True
+    """The run's feature of that name. Without it, some sizes of swarm count too many partners."""
+
+    def largest_group(self, num_members: int, size_max: int) -> int:
+        """Returns the largest size among the fewest even groups of at most `size_max`."""
+        if not self.counts_partners_exactly:
+            return min(num_members, size_max)
+        num_groups = math.ceil(num_members / size_max)
+        return math.ceil(num_members / num_groups)
 
     def num_partners(self, num_members: int) -> int:
         """Returns the number of partners in one Mix1. A node that is alone plans for one."""
         by_topology = {"pairwise": 1, "hypercube": 1, "exponential": 2, "ring": 2}
         # The other topologies are the global ones, which mix with a whole group.
-        most = by_topology.get(self.mix, self.group_max - 1)
+        most = by_topology.get(self.mix, self.largest_group(num_members, self.group_max) - 1)
         return max(1, min(num_members - 1, most))
 
     def sends_differences(self, num_members: int) -> bool:
         """Whether a node can remember all of its partners, and so send them differences."""
         # This is log2 of the number of members, rounded up.
         num_hops = (num_members - 1).bit_length()
-        num_distinct_partners = {
-            "hypercube": num_hops,
-            "exponential": min(2 * num_hops, num_members - 1),
-            "ring": 2,
-        }
+        if self.counts_partners_exactly:
+            # A hop forwards and another one backwards may reach the same member.
+            hops = [sign * 2**power for power in range(num_hops) for sign in (-1, 1)]
+            num_reached = len({hop % num_members for hop in hops})
+        else:
+            num_reached = min(2 * num_hops, num_members - 1)
+        num_distinct_partners = {"hypercube": num_hops, "exponential": num_reached, "ring": 2}
         # The other topologies are never sent differences.
         return num_distinct_partners.get(self.mix, math.inf) <= RETURNING_MAX
 
@@ -230,7 +241,7 @@ def _plan_mix2(
 ) -> _Mix2:
     """Spends the run's share of waiting: first on as many Mix2 as possible, and then, in a Mix2
     with partners, on the highest density that still fits."""
-    group_size = min(num_members, sizes.outer_group)
+    group_size = sizes.largest_group(num_members, sizes.outer_group)
     if group_size == 1 and not sizes.partner_mix2_values:
         # The run has no Mix2, or this node is alone.
         return _Mix2(wait_s=0.0, rounds=1)

@@ -310,6 +310,8 @@ class FetchMix:
 
     mix: MixId
     peer: PeerId
+    idle_timeout_s: float | None = None
+    """The vector is lost after this long without a byte, unless the transport gives up sooner."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -388,6 +388,8 @@ class MixFailed:
     peer: PeerId
     reason: str
     hostile: bool = False
+    is_lost: bool = False
+    """Whether the transfer broke off or fell silent. A partner's refusal is not a loss."""
 
 
 @dataclass(frozen=True, slots=True)

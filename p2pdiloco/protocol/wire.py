@@ -324,13 +324,14 @@ class Left:
     kind: Literal["left"] = "left"
 
 
-LinkStage = Literal["open", "half", "whole", "void"]
+LinkStage = Literal["open", "half", "whole", "void", "missed"]
 """How far the sender has come in an exchange of vectors with the receiver.
 
 - "open": the sender's vector is ready.
 - "half": the sender also has the receiver's vector.
-- "whole": the sender knows that both sides have both vectors, and counts the exchange.
+- "whole": the sender has also heard "half", "whole" or "missed", and counts the exchange.
 - "void": the sender does not count the exchange.
+- "missed": the sender has lost the receiver's vector, and the receiver may mix alone (protocol 11).
 """
 
 

@@ -234,16 +234,26 @@ class Exchange:
         return Contribution(steps, tokens, data)
 
     async def pull_vector(
-        self, peer: str, part: str, fragment: int, round_: int, held: int | None, max_bytes: int
+        self,
+        peer: str,
+        part: str,
+        fragment: int,
+        round_: int,
+        held: int | None,
+        max_bytes: int,
+        idle_timeout_s: float | None = None,
     ) -> MixVector:
         """Returns the peer's gossip vector, or its difference to that of round `held`.
 
         `held` is the round of the peer's vector that we already have, if any. The peer says in a
-        header whether it has sent a difference.
+        header whether it has sent a difference. `idle_timeout_s` can shorten the limits for
+        connecting and for silence, but not the time that a steady transfer may take.
         """
         query = {} if held is None else {"held": str(held)}
         path = mix_path(part, fragment, round_)
-        data, headers = await self._get(peer, path, max_bytes, IDLE_TIMEOUT_S, query)
+        idle_s = min(IDLE_TIMEOUT_S, idle_timeout_s or IDLE_TIMEOUT_S)
+        connect_s = min(CONNECT_TIMEOUT_S, idle_s)
+        data, headers = await self._get(peer, path, max_bytes, idle_s, query, connect_s)
         named = headers.get(HELD_HEADER, "")
         if named not in ("", str(held)):
             raise PeerError(f"{peer} sends a difference to {named[:20]!r}, we hold {held}")
@@ -394,12 +404,13 @@ class Exchange:
         max_bytes: int,
         idle_timeout_s: float,
         query: Mapping[str, str] | None = None,
+        connect_timeout_s: float | None = None,
     ) -> tuple[bytearray, Mapping[str, str]]:
         """Returns a response's body and headers.
 
         Raises PeerError if the body exceeds `max_bytes`.
         """
-        timeout = self._timeout(peer, max_bytes, idle_timeout_s)
+        timeout = self._timeout(peer, max_bytes, idle_timeout_s, connect_timeout_s)
         async with self._request("GET", peer, path, timeout, params=query) as response:
             size = response.content_length
             if size is None or size > max_bytes:
@@ -428,11 +439,17 @@ class Exchange:
             await require_success(peer, response)
             yield response
 
-    def _timeout(self, peer: str, num_bytes: int, idle_timeout_s: float) -> aiohttp.ClientTimeout:
+    def _timeout(
+        self,
+        peer: str,
+        num_bytes: int,
+        idle_timeout_s: float,
+        connect_timeout_s: float | None = None,
+    ) -> aiohttp.ClientTimeout:
         timeout_s = partial(self._traffic.round_trips.timeout_s, peer)
         return aiohttp.ClientTimeout(
             total=timeout_s(60.0 + num_bytes / BYTES_PER_S_MIN),
-            sock_connect=timeout_s(CONNECT_TIMEOUT_S),
+            sock_connect=timeout_s(connect_timeout_s or CONNECT_TIMEOUT_S),
             sock_read=timeout_s(idle_timeout_s),
         )
 

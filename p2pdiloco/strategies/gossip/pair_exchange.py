@@ -3,20 +3,25 @@
 In a *mix*, a node averages a vector with those of its partners. The weights of that average are its
 *row* of the mixing matrix.
 
-An exchange counts only if each end has the other's vector. Otherwise both ends leave it out, so
-that the mixing matrix stays symmetric and doubly stochastic (`topology.py`). Each end keeps
-reporting its stage to the other until the exchange is settled:
+An exchange normally counts at both ends or at neither, so that the mixing matrix stays symmetric
+and doubly stochastic (`topology.py`). Each end keeps reporting its stage to the other until the
+exchange is settled:
 
     open --> half (we have their vector) --> whole (they also have ours)
       |        |
       +--------+--> void (the exchange does not count)
+      |
+      +--> missed (their vector is lost, but they may mix ours in)
+
+A partner that hears "missed" goes from half to whole, and the exchange is *one-sided*. Only Mix1
+has such exchanges, and `link_history.py` limits them. If both ends miss, the exchange is void.
 
 A partner's report of void also voids an end that is already whole.
 
 If the last report is lost, the end that still waits repeats its own, and is told the outcome.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import MixId, PeerId
@@ -36,6 +41,10 @@ class _End:
     has_arrived: bool = False
     has_ours: bool = False
     """Whether the partner has told us that it has our vector."""
+    is_missed: bool = False
+    """Whether we go on without the partner's vector."""
+    has_missed_ours: bool = False
+    """Whether the partner has told us that it goes on without our vector."""
     failure: str | None = None
     """The reason why the exchange is void, if it is. In its text, "it" is the partner."""
 
@@ -43,9 +52,32 @@ class _End:
     def stage(self) -> LinkStage:
         if self.failure:
             return "void"
+        if self.is_missed:
+            return "missed"
         if not self.has_arrived:
             return "open"
-        return "whole" if self.has_ours else "half"
+        return "whole" if self.has_ours or self.has_missed_ours else "half"
+
+    @property
+    def is_mixed_by_us(self) -> bool:
+        return self.stage == "whole"
+
+    @property
+    def is_mixed_by_partner(self) -> bool:
+        return self.has_ours and self.stage in ("whole", "missed")
+
+    @property
+    def is_settled(self) -> bool:
+        return self.stage == "void" or self.is_mixed_by_us or self.is_mixed_by_partner
+
+    @property
+    def problem(self) -> str | None:
+        """The reason why the exchange is void or one-sided, if it is."""
+        if self.failure:
+            return self.failure
+        if self.is_missed:
+            return "its vector was lost, but it has ours"
+        return "our vector was lost, but we have its own" if self.has_missed_ours else None
 
 
 class PairExchanges:
@@ -76,14 +108,16 @@ class PairExchanges:
         if link.stage == "void":
             end.failure = end.failure or "it does not count the exchange"
             return False
-        end.has_ours |= link.stage != "open"
-        lacks_outcome = link.stage != "whole" and end.stage in ("whole", "void")
+        end.has_ours |= link.stage in ("half", "whole")
+        end.has_missed_ours |= link.stage == "missed"
+        self._void_if_both_missed(peer)
+        lacks_outcome = link.stage != "whole" and end.is_settled
         return is_first or lacks_outcome
 
     def wants(self, peer: PeerId) -> bool:
         """Whether to fetch the partner's vector now."""
         end = self._ends[peer]
-        return end.has_offered and not (end.is_fetching or end.has_arrived or end.failure)
+        return end.has_offered and end.stage == "open" and not end.is_fetching
 
     def ask(self, peer: PeerId) -> None:
         """Records that we have begun to fetch the partner's vector."""
@@ -101,6 +135,11 @@ class PairExchanges:
         end.is_fetching = False
         if for_good:
             end.failure = reason
+
+    def miss(self, peer: PeerId) -> None:
+        """Goes on without the partner's vector, and lets the partner mix alone."""
+        self._ends[peer].is_missed = True
+        self._void_if_both_missed(peer)
 
     def give_up(self, peer: PeerId, reason: str) -> None:
         """Makes the exchange void. If it already is, it keeps its first reason."""
@@ -120,14 +159,31 @@ class PairExchanges:
         return self._ends[peer].is_fetching
 
     def waiting_for(self) -> Sequence[PeerId]:
-        """Returns the partners whose exchanges are neither whole nor void yet."""
-        return [peer for peer, end in self._ends.items() if end.stage in ("open", "half")]
+        """Returns the partners whose exchanges are not settled yet."""
+        return [peer for peer, end in self._ends.items() if not end.is_settled]
 
     def whole(self) -> Row:
-        """Returns the row of the whole exchanges. The weight of all others goes to this node."""
-        counted = {peer: end.weight for peer, end in self._ends.items() if end.stage == "whole"}
-        return Row(1.0 - sum(counted.values()), counted)
+        """Returns the row of the exchanges that count at both ends."""
+        return self._row(lambda end: end.is_mixed_by_us and end.is_mixed_by_partner)
+
+    def received(self) -> Row:
+        """Returns the row of the exchanges that count at our end, including one-sided ones."""
+        return self._row(lambda end: end.is_mixed_by_us)
+
+    def delivered(self) -> Sequence[PeerId]:
+        """Returns the partners that mix our vector in."""
+        return [peer for peer, end in self._ends.items() if end.is_mixed_by_partner]
 
     def failures(self) -> dict[PeerId, str]:
-        """Returns the reason for each void exchange."""
-        return {peer: end.failure for peer, end in self._ends.items() if end.failure}
+        """Returns the reason for each void or one-sided exchange."""
+        return {peer: end.problem for peer, end in self._ends.items() if end.problem}
+
+    def _row(self, counts: Callable[[_End], bool]) -> Row:
+        """Returns the row of some exchanges. The weight of all others goes to this node."""
+        counted = {peer: end.weight for peer, end in self._ends.items() if counts(end)}
+        return Row(1.0 - sum(counted.values()), counted)
+
+    def _void_if_both_missed(self, peer: PeerId) -> None:
+        end = self._ends[peer]
+        if end.is_missed and end.has_missed_ours:
+            self.give_up(peer, "both vectors were lost")

@@ -12,8 +12,12 @@ A round without a Mix2 goes from TRAINING straight to FINISHING.
 
 A fragment's version is the number of its round. A round ends when the median learner has taken H
 steps in it, and a node that is behind the median skips ahead. The partners follow from the list of
-members (`topology.py`), and an exchange counts only if both ends complete it (`pair_exchange.py`).
+members (`topology.py`), and both ends agree on whether an exchange counts (`pair_exchange.py`).
 In the paper, a learner waits for a late Mix1. Ours keeps training, which lengthens the round.
+
+A lost vector of Mix1 is fetched again only if the round has time for that. Otherwise the round ends
+without it, and the partner may still mix ours in (`link_history.py`). Nothing is lost for good,
+because the partner's next vector contains the same work.
 
 Mix2 waits for all of its partners, but for at most half a period, or a whole period for a vector in
 transit. With `factored`, it waits for K outer gradients, including our own, and then only for the
@@ -24,10 +28,11 @@ The last round of such a run waits for nobody, because `last_mix.py` follows it.
 
 A *register* is what this node knows of one fragment. A `Row` holds our partners and their weights
 in one mix. `links` are the exchanges with those partners, and `told` is a partner's report on one
-of them. An exchange ends as "whole", which counts, or as "void", which does not.
+of them. An exchange ends as "whole", which counts, or as "void" or "missed", which do not.
 """
 
 import statistics
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -45,7 +50,8 @@ from p2pdiloco.protocol.mixing_plan import ALONE, GossipPlan, Row, Topology
 from p2pdiloco.protocol.orders import amendment_of
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState, RoundOutcome
-from p2pdiloco.protocol.wire import Heartbeat, Link, Mixing
+from p2pdiloco.protocol.wire import Heartbeat, Link, LinkStage, Mixing
+from p2pdiloco.strategies.gossip.link_history import LinkHistory
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 from p2pdiloco.strategies.gossip.transfer import LEAP_MAX, GossipFetcher
 
@@ -117,6 +123,9 @@ class Gossiper:
         self.rounds: list[GossipRound | None] = [None for _ in node.registers]
         self._before: list[GossipRound | None] = [None for _ in node.registers]
         """The previous rounds, kept for partners that missed the final confirmation."""
+        self._histories: list[defaultdict[PeerId, LinkHistory]] = [
+            defaultdict(LinkHistory) for _ in node.registers
+        ]
 
     @property
     def is_busy(self) -> bool:
@@ -190,22 +199,36 @@ class Gossiper:
         # the sender lacks, we tell it that outcome.
         if told.round == round_.round or told.stage in ("whole", "void"):
             return []
-        return [told._replace(stage="whole" if self._was_counted(sender, told) else "void")]
+        return [told._replace(stage=self._final_stage(sender, told))]
 
-    def _was_counted(self, sender: PeerId, told: Link) -> bool:
-        """Whether we counted this exchange of an earlier round. Only the last one is remembered."""
+    def _final_stage(self, sender: PeerId, told: Link) -> LinkStage:
+        """Returns how this exchange of an earlier round ended. Only the last one is remembered."""
         before = self._before[told.fragment]
         links = before.links(told.part) if before and before.round == told.round else None
-        return links is not None and sender in links.whole().partners
+        return links.link(sender).stage if links and sender in links.partners else "void"
 
     def _fetch(self, links: PairExchanges, peer: PeerId) -> None:
         """Fetches a partner's vector if it is ready. In Mix2, ours must be ready too, because the
         partner's is stored beside it."""
         round_ = self.rounds[links.mix.fragment]
         is_early = links.mix.part == "outer" and round_ and round_.stage is GossipStage.CUTTING
-        if links.wants(peer) and self.node.may_ask(peer) and not is_early:
-            links.ask(peer)
-            self.node.do(FetchMix(links.mix, peer))
+        if not links.wants(peer) or not self.node.may_ask(peer) or is_early:
+            return
+        links.ask(peer)
+        idle_timeout_s = None
+        if history := self._history(links.mix, peer):
+            history.asked(self.node.now)
+            idle_timeout_s = history.idle_timeout_s(self._period_s())
+        self.node.do(FetchMix(links.mix, peer, idle_timeout_s))
+
+    def _history(self, mix: MixId, peer: PeerId) -> LinkHistory | None:
+        """Returns the history of the link, if this mix may be one-sided."""
+        if self.plan.skips_lost_vectors and mix.part == "start":
+            return self._histories[mix.fragment][peer]
+        return None
+
+    def _period_s(self) -> float:
+        return self.node.times.inner_steps * self.node.swarm_step_s()
 
     def _tell(self, peer: PeerId, links: Sequence[Link]) -> None:
         if links:
@@ -230,6 +253,8 @@ class Gossiper:
         links = self._links_of(event.mix)
         if links:
             links.fetched(event.peer, self.node.now)
+            if history := self._history(event.mix, event.peer):
+                history.arrived(self.node.now)
             self._tell(event.peer, [links.link(event.peer)])
 
     def _failed(self, event: events.MixFailed) -> None:
@@ -238,6 +263,32 @@ class Gossiper:
         links = self._links_of(event.mix)
         if links:
             links.failed(event.peer, sentence(event.reason), event.hostile)
+            if event.is_lost and self.plan.skips_lost_vectors:
+                self._lost(links, event.peer)
+
+    def _lost(self, links: PairExchanges, peer: PeerId) -> None:
+        """Goes on without a lost vector, unless there is time to fetch it again."""
+        history = self._history(links.mix, peer)
+        if history:
+            history.lost()
+        if links.has(peer) or self._has_time_to_retry(links):
+            return
+        if history is None:
+            links.give_up(peer, "its outer gradient was lost")
+        elif history.allows_one_sided:
+            links.miss(peer)
+        else:
+            links.give_up(peer, "its vectors are lost more often than ours")
+        self._tell(peer, [links.link(peer)])
+
+    def _has_time_to_retry(self, links: PairExchanges) -> bool:
+        """Whether another transfer fits into the round. The partner's next report starts it."""
+        node = self.node
+        if links.mix.part == "outer":
+            # A plan lets the learner wait for one transfer. Fixed rounds rely on every Mix2.
+            return node.plan is None
+        retry_s = node.membership.heartbeat_s + (node.plan.sync_s if node.plan else 0.0)
+        return node.now + retry_s < links.begun + self._period_s()
 
     def _links_of(self, mix: MixId) -> PairExchanges | None:
         round_ = self.rounds[mix.fragment]
@@ -381,8 +432,7 @@ class Gossiper:
         node = self.node
         links = round_.outers
         assert links
-        half_period_s = node.times.inner_steps * node.swarm_step_s() / 2
-        timeout_s = max(BLOCKED_MIN_S, half_period_s, self._planned_grace_s())
+        timeout_s = max(BLOCKED_MIN_S, self._period_s() / 2, self._planned_grace_s())
         timeout_s += node.membership.lag_s
         for peer in links.waiting_for():
             if not node.is_alive(peer):
@@ -489,7 +539,7 @@ class Gossiper:
             fragment=register.index,
             round=round_.round,
             version=round_.next_version,
-            starts=round_.starts.whole(),
+            starts=round_.starts.received(),
             outers=round_.outers.whole() if round_.outers else None,
             outer_learning_rate=rate or self._amended_rate(round_.next_version),
         )
@@ -538,8 +588,19 @@ class Gossiper:
         fragment = round_.starts.mix.fragment
         if round_.outers and round_.outers.whole().partners:
             self.node.ledger.share(fragment, round_.next_version)
-        elif round_.starts.whole().partners:
+        elif round_.starts.delivered():
             self.node.ledger.share(fragment, round_.round)
+
+    def _update_histories(self, links: PairExchanges) -> None:
+        """Records who has mixed in a finished Mix1, and forgets former members."""
+        received = links.received().partners
+        delivered = links.delivered()
+        for peer in links.partners:
+            if history := self._history(links.mix, peer):
+                history.mixed(by_us=peer in received, by_partner=peer in delivered)
+        histories = self._histories[links.mix.fragment]
+        for peer in histories.keys() - self.node.membership.members.keys():
+            del histories[peer]
 
     def _finished(self, event: events.RoundFinished) -> None:
         """Records the state that the outer step has produced, and the outcome of its round."""
@@ -561,6 +622,7 @@ class Gossiper:
         self._before[register.index] = round_
         self.rounds[register.index] = None
         self._share(round_)
+        self._update_histories(round_.starts)
         outcome = self._outcome(round_)
         if outcome.outcome == "mixed":
             node.merges += 1
@@ -590,7 +652,7 @@ class Gossiper:
     def _outcome(self, round_: GossipRound) -> RoundOutcome:
         """Describes a finished round for the log and the status page."""
         node = self.node
-        others = set(round_.starts.whole().partners)
+        others = set(round_.starts.received().partners)
         if round_.outers:
             others.update(round_.outers.whole().partners)
         assert round_.due_since is not None
@@ -654,7 +716,7 @@ def _describe_mixes(round_: GossipRound) -> str:
 
 
 def _describe_count(links: PairExchanges) -> str:
-    return f"{len(links.whole().partners)} of {len(links.partners)}"
+    return f"{len(links.received().partners)} of {len(links.partners)}"
 
 
 def _describe_failures(links: PairExchanges) -> str:

@@ -81,6 +81,7 @@ def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
         by_quorum=spec.sync.strategy == "factored",
         mix2_fragments=mix2_fragments,
         sizes=mix_sizes(spec) if follows_links(spec) else None,
+        skips_lost_vectors=spec.features.skips_lost_vectors,
     )
 
 
@@ -101,6 +102,7 @@ def mix_sizes(spec: RunSpec) -> MixSizes:
         outer_group=mix2.size if mix2 else 1,
         outer_wait_share=sync.mix2_wait_share,
         partner_mix2_values=outer_size if mix2 and has_partner_mix2(spec) else 0,
+        counts_partners_exactly=spec.features.counts_partners_exactly,
     )
 
 
@@ -179,11 +181,21 @@ def mixing_bytes_per_parameter(spec: RunSpec) -> int:
         num_exchanges += num_partners if has_partner_mix2(spec) else GLOBAL_MEMBERS_MAX - 1
     exchange_bytes = num_exchanges * SWAP_BYTES_PER_PARAMETER
     error_bytes = ERROR_BYTES_PER_PARAMETER if spec.sync.is_sparse and has_mix2 else 0
-    num_remembered = min(RETURNING_MAX, num_partners + 2) if partners_return(spec) else 0
-    remembered_bytes = num_remembered * REMEMBERED_BYTES_PER_PARAMETER
+    remembered_bytes = num_remembered(spec) * REMEMBERED_BYTES_PER_PARAMETER
     last_mix_bytes = GLOBAL_MEMBERS_MAX * _width_of(last_wire(spec)) if follows_links(spec) else 0
     # The last mix forgets the remembered partners first, so the two never take memory together.
     return exchange_bytes + error_bytes + max(remembered_bytes, last_mix_bytes)
+
+
+def num_remembered(spec: RunSpec) -> int:
+    """Returns the most partners whose copies a node keeps. Even a ring reaches the limit, as
+    members come and go."""
+    if not partners_return(spec):
+        return 0
+    if spec.features.counts_partners_exactly:
+        return RETURNING_MAX
+    # This is one too few for a large hypercube, but an upgrade must not lock a member out.
+    return min(RETURNING_MAX, PARTNERS[spec.sync.mix] + 2)
 
 
 def _width_of(wire: WireFormat) -> int:

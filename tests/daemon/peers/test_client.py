@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.libp2p.control import Stream
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.libp2p.streams import new_session
@@ -59,3 +60,47 @@ def test_a_stream_may_break_at_any_turn_of_the_loop(kind: str, size: int) -> Non
     for far_end in far_ends:
         far_end.close()
     assert not complaints
+
+
+ADAPTER_BYTES = 20_000_000
+SECOND_BYTES = 625_000
+"""What an uplink of 5 Mbit/s sends in a second."""
+
+
+@pytest.mark.parametrize(
+    ("dial_s", "sending_s", "outcome"),
+    [(0, 32, ("arrived", 32)), (0, 5, ("lost", 7)), (0, 0, ("lost", 2)), (60, 32, ("lost", 2))],
+)
+def test_a_vector_is_lost_by_silence_and_not_by_a_slow_link(
+    dial_s: int, sending_s: int, outcome: tuple[str, int]
+) -> None:
+    """A socket pair delivers at once, so unlike a network it works with the virtual clock."""
+    ours, theirs = socket.socketpair()
+    theirs.setblocking(False)
+
+    async def serve() -> None:
+        loop = asyncio.get_running_loop()
+        await loop.sock_recv(theirs, 4096)
+        head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % ADAPTER_BYTES
+        for second in range(sending_s):
+            await asyncio.sleep(1)
+            await loop.sock_sendall(theirs, (b"" if second else head) + bytes(SECOND_BYTES))
+
+    async def open_stream(peer: str) -> Stream:
+        await asyncio.sleep(dial_s)
+        return await asyncio.open_connection(sock=ours)
+
+    async def pull() -> tuple[str, int]:
+        server = asyncio.create_task(serve())
+        result = "arrived"
+        async with new_session(open_stream) as session:
+            exchange = Exchange(session, Traffic())
+            try:
+                await exchange.pull_vector(PEER, "start", 0, 1, None, ADAPTER_BYTES, 2.0)
+            except Unreachable:
+                result = "lost"
+        server.cancel()
+        return result, round(asyncio.get_running_loop().time())
+
+    with ours, theirs:
+        assert run_virtual(pull()) == outcome

@@ -90,3 +90,31 @@ def test_both_ends_agree_however_many_words_are_lost(seed: int, loss: float) -> 
             me, peer = peer, me
             spoken = ends[me].link(peer) if answers else None  # type: ignore[assignment]
     assert ends[A].whole().partners and ends[C].whole().partners
+
+
+@given(st.integers(0, 2**32), st.floats(0, 0.7), st.sets(st.sampled_from([A, C])))
+def test_both_ends_agree_on_who_mixes_after_a_loss(
+    seed: int, loss: float, missing: set[PeerId]
+) -> None:
+    rng = random.Random(seed)
+    ends = {A: links_with(C), C: links_with(A)}
+
+    def report(me: PeerId, peer: PeerId, num_before: int = 0) -> None:
+        assert num_before < 5, "the ends answer each other without end"
+        if rng.random() >= loss and ends[peer].heard(me, ends[me].link(peer)):
+            report(peer, me, num_before + 1)
+
+    for _ in range(1000):
+        me, peer = rng.choice([(A, C), (C, A)])
+        if not ends[me].waiting_for():
+            continue
+        if ends[me].wants(peer) and me in missing:
+            ends[me].miss(peer)
+        elif ends[me].wants(peer):
+            ends[me].fetched(peer, 11.0)
+        report(me, peer)
+    for me, peer in ((A, C), (C, A)):
+        assert not ends[me].waiting_for()
+        assert (peer in ends[me].received().partners) == (me not in missing)
+        assert (me in ends[peer].delivered()) == (me not in missing)
+        assert bool(ends[me].whole().partners) == (not missing)

@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import replace
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -577,3 +578,40 @@ def test_whatever_partners_say_the_node_goes_on(
         script.do(steps(rng.randrange(1, 9)))
     finish_rounds(script, *script.do(steps(3 * H)))
     assert script.node.state.ledger.totals().adds_up
+
+
+# -------------------------------------------------------------------- lost vectors
+
+
+LOST = events.MixFailed(MixId(0, 3, "start"), B, "reset", is_lost=True)
+
+
+def fetching(after_s: int) -> Script:
+    """A node of a new run that has been fetching the start of B for this long."""
+    script = gossiping(B, plan=replace(PLAN, skips_lost_vectors=True))
+    script.hear(B, says("open"))
+    for _ in range(after_s):
+        script.beat(B, heads=heads(3))
+        script.wait(1.0)
+    return script
+
+
+def test_a_vector_that_is_lost_early_in_a_long_round_is_fetched_again() -> None:
+    script = fetching(after_s=0)
+    assert told(script.do(LOST)) == []
+    assert any(isinstance(action, FetchMix) for action in script.hear(B, says("half")))
+
+
+def test_a_refusal_is_not_a_loss() -> None:
+    assert told(fetching(after_s=H).do(replace(LOST, is_lost=False))) == []
+
+
+def test_a_partner_that_asks_after_our_round_still_hears_that_it_mixes_alone() -> None:
+    script = fetching(after_s=H)
+    assert told(script.do(LOST)) == [(B, "missed")]
+    script.hear(B, says("half"))
+    script.beat(B, heads=heads(4))
+    finish_rounds(script, *script.do(events.StepsDone(H, 100 * H, 1.0)))
+    outcome = next(each for each in script.node.state.rounds if each.fragment == 0)
+    assert outcome.outcome == "alone" and "its vector was lost, but it has ours" in outcome.reason
+    assert told(script.hear(B, says("half"))) == [(B, "missed")]

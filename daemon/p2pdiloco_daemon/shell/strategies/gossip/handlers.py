@@ -41,8 +41,9 @@ class GossipHandlers(StrategyHandlers):
                 self._vectors.open_last(mix, partners)
             case actions.OpenMix(mix, partners, density):
                 self._vectors.open(mix, partners, density)
-            case actions.FetchMix(mix, peer):
-                shell.start(self._vectors.fetch(shell, mix, peer), f"fetch {mix} of {peer}")
+            case actions.FetchMix(mix, peer, idle_timeout_s):
+                fetch = self._vectors.fetch(shell, mix, peer, idle_timeout_s)
+                shell.start(fetch, f"fetch {mix} of {peer}")
             case actions.CutRound(fragment, round_) if shell.learner:
                 self._cuts[shell.learner.snapshot(fragment, round_, hold=True)] = action
             case actions.CutRound():

@@ -50,6 +50,7 @@ from p2pdiloco.strategies.gossip.settings import (
     whole_wire,
 )
 from p2pdiloco_bootstrap.http.peer_api import MixVector
+from p2pdiloco_daemon.peers.client import Unreachable
 from p2pdiloco_daemon.shell.interface import Expected, Shell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
@@ -182,18 +183,23 @@ class Vectors:
     def offer(self, swap: Swap) -> None:
         self._swaps[swap.mix.fragment, swap.mix.part] = swap
 
-    async def fetch(self, shell: Shell, mix: MixId, peer: PeerId) -> None:
+    async def fetch(
+        self, shell: Shell, mix: MixId, peer: PeerId, idle_timeout_s: float | None = None
+    ) -> None:
         """Fetches a partner's vector, and posts `MixFetched` or `MixFailed`."""
         held = self.held(mix, peer)
         held_round = held[0] if held else None
+        max_bytes = self.bytes_max(mix)
         answer: events.Event = events.MixFetched(mix, peer)
         try:
             vector = await shell.exchange.pull_vector(
-                peer, mix.part, mix.fragment, mix.round, held_round, self.bytes_max(mix)
+                peer, mix.part, mix.fragment, mix.round, held_round, max_bytes, idle_timeout_s
             )
             await self.take(mix, peer, vector, held)
         except PeerError as error:
             answer = events.MixFailed(mix, peer, str(error), hostile=True)
+        except Unreachable as error:
+            answer = events.MixFailed(mix, peer, str(error), is_lost=True)
         except Expected as error:
             shell.report_damage(error)
             answer = events.MixFailed(mix, peer, str(error) or type(error).__name__)

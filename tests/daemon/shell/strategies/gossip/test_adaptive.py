@@ -1,5 +1,8 @@
 """Real shells gossip with the settings of a new run, over limited uplinks, until its end."""
 
+import asyncio
+import random
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +16,7 @@ from benchmarks.harness.drifting_trainer import (
     drifting_swarm,
 )
 from benchmarks.harness.round_starts import RoundStarts
+from benchmarks.harness.virtual_network import VirtualExchange
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import norm
@@ -20,6 +24,7 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.orders import Amendment
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, EndSpec, InnerSpec, RunSpec, SecuritySpec, SyncSpec
+from p2pdiloco_daemon.peers.client import IDLE_TIMEOUT_S, Unreachable
 from p2pdiloco_daemon.status.plan import Plan
 
 NAMES = ("anna", "bert", "cleo", "dora")
@@ -234,5 +239,77 @@ def test_a_learner_that_stands_still_has_no_part_in_the_final_model(tmp_path: Pa
         stale = np.concatenate(swarm.anchors("cleo"))
         await until_finished(swarm)
         assert norm(np.concatenate(swarm.anchors("anna")) - mean) < 0.1 * norm(stale - mean)
+
+    swarm.play(scenario)
+
+
+def delay_vectors(patch: pytest.MonkeyPatch, silence_s: Callable[[str], float]) -> None:
+    """Makes each transfer begin with its sender's silence, and time out as the client's does."""
+    pull = VirtualExchange.pull_vector
+
+    async def delayed(self: VirtualExchange, peer: str, *arguments: Any) -> object:
+        timeout_s = min(IDLE_TIMEOUT_S, arguments[-1] or IDLE_TIMEOUT_S)
+        silent_s = silence_s(peer)
+        await asyncio.sleep(min(silent_s, timeout_s))
+        if silent_s > timeout_s:
+            raise Unreachable(f"{peer} is silent")
+        return await pull(self, peer, *arguments)
+
+    patch.setattr(VirtualExchange, "pull_vector", delayed)
+
+
+@pytest.mark.parametrize(("defaults", "is_held"), [(DEFAULTS, False), ("0.6", True)])
+def test_a_silent_loss_holds_a_round_for_long_only_in_an_old_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, defaults: str, is_held: bool
+) -> None:
+    swarm = new_swarm(tmp_path, steps=300, defaults=defaults, strategy="factored")
+    rng = random.Random(0)
+    share = 0.3
+    delay_vectors(monkeypatch, lambda _: np.inf if rng.random() < share else 0.0)
+
+    async def scenario() -> None:
+        nonlocal share
+        start(swarm, 10, 2 * (STEP_S,))
+        await swarm.train(30)
+        rounds = swarm.shells["anna"].node.state.rounds
+        assert (max(round_.duration_s for round_ in rounds) > 3) == is_held
+        assert any("was lost, but" in round_.reason for round_ in rounds) != is_held
+        share = 0.0
+        await until_finished(swarm)
+
+    swarm.play(scenario)
+
+
+def test_a_partner_that_is_always_slow_to_answer_is_soon_awaited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = new_swarm(tmp_path)
+    delay_vectors(monkeypatch, lambda peer: 6.0 if peer == swarm.peer("bert") else 0.0)
+
+    async def scenario() -> None:
+        start(swarm, 10, 2 * (STEP_S,))
+        await swarm.train(60)
+        rounds = list(swarm.shells["anna"].node.state.rounds)[-5:]
+        assert {round_.reason for round_ in rounds} == {"mixed with 1 of 1 partners"}
+
+    swarm.play(scenario)
+
+
+def test_the_tokens_of_a_member_whose_vectors_never_arrive_stay_pending_until_one_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = new_swarm(tmp_path)
+    silences_s = {swarm.peer("anna"): 0.0, swarm.peer("bert"): np.inf}
+    delay_vectors(monkeypatch, silences_s.__getitem__)
+
+    async def scenario() -> None:
+        start(swarm, 10, 2 * (STEP_S,))
+        await swarm.train(15)
+        anna, bert = (swarm.shells[name].node.state.ledger for name in NAMES[:2])
+        before = bert.totals()
+        assert anna.totals().merged > 0 and before.pending == before.processed
+        silences_s[swarm.peer("bert")] = 0.0
+        await swarm.train(5)
+        assert bert.totals().merged >= before.pending and bert.totals().adds_up
 
     swarm.play(scenario)
