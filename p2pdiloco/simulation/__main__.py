@@ -6,6 +6,7 @@ Usage: `python -m p2pdiloco.simulation SEED [KIND] [N]`, where KIND is a key of 
 import sys
 
 from p2pdiloco.simulation.checkers import PromiseBroken
+from p2pdiloco.simulation.lossy_gossip import simulate_lossy_gossip
 from p2pdiloco.simulation.night import simulate_night
 from p2pdiloco.simulation.order_runs import simulate_defaults, simulate_robust_run
 from p2pdiloco.simulation.split_end import simulate_split_end
@@ -18,6 +19,7 @@ SIMULATIONS = {
     "robust": simulate_robust_run,
     "adaptive": simulate_adaptive_rounds,
     "gossip": run_gossip_trial,
+    "lossy-gossip": simulate_lossy_gossip,
     "quorum": run_trial,
 }
 

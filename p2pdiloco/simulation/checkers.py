@@ -447,6 +447,25 @@ class Checkers:
             spread = mixings.spread(p)
             self.hold("swarm", promises.at_most(f"drifts, fragment {p}", spread, spread_max))
 
+    def mixed_evenly(self, imbalance_max: int) -> None:
+        """Checks that lost vectors do not keep moving the mean towards one end of a link."""
+        imbalance = self.world.mixings.largest_imbalance()
+        what = "more one-sided mixes at one end of a link"
+        self.hold("swarm", promises.at_most(what, imbalance, imbalance_max))
+
+    def merged_only_what_arrived(self) -> None:
+        """Checks that no round of gossip has counted tokens as merged without passing them on."""
+        if self.world.mixings.false_merges:
+            name, mix = self.world.mixings.false_merges[0]
+            raise self.broken(name, f"it counts {mix} as merged, which nobody has received")
+
+    def reached_round(self, least: int) -> None:
+        """Checks that every fragment of every learner is at least in this round of gossip."""
+        for machine in self.world.learners:
+            rounds = [state.version if state else -1 for state in machine.replica]
+            if min(rounds) < least:
+                raise self.broken(machine.name, f"it is in rounds {rounds}, short of {least}")
+
     def all_settled(self) -> None:
         """Checks that every running node has settled."""
         unsettled = [sight.name for sight in self.sights() if not sight.settled]

@@ -11,6 +11,7 @@ from typing import Protocol
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.simulation.disk import Disk
+from p2pdiloco.simulation.mixing import VectorLoss
 from p2pdiloco.simulation.network import Quality
 from p2pdiloco.simulation.world import World
 
@@ -305,6 +306,20 @@ class OneWay:
 def cut_link(one: PeerId, other: PeerId, duration_s: float) -> tuple[OneWay, OneWay]:
     """Returns faults that disconnect two machines from each other, but not from the rest."""
     return OneWay((one,), (other,), duration_s), OneWay((other,), (one,), duration_s)
+
+
+@dataclass(frozen=True, slots=True)
+class LostVectors:
+    """Gossip's vectors are lost in transit, while messages still arrive."""
+
+    loss: VectorLoss
+    duration_s: float
+
+    def begin(self, world: World) -> None:
+        world.mixings.losses.append(self.loss)
+
+    def end(self, world: World) -> None:
+        world.mixings.losses.remove(self.loss)
 
 
 @dataclass(frozen=True, slots=True)

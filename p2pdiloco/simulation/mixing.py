@@ -4,6 +4,10 @@ A vector is represented by one number, and an outer gradient by a draw of unit n
 to see whether mixing preserves the members' sum, and how far they drift apart.
 """
 
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.protocol.mixing_plan import Row
@@ -12,6 +16,19 @@ from p2pdiloco.simulation.machine import ENCODE_S, Machine, Offer
 from p2pdiloco.simulation.runtime import Runtime
 
 MIX_S = 0.02
+IDLE_TIMEOUT_S = 10.0
+"""The silence after which the daemon's client gives up on any transfer."""
+
+
+@dataclass(frozen=True, slots=True)
+class VectorLoss:
+    """The loss of a share of the vectors that go from `senders` to `receivers`."""
+
+    senders: tuple[PeerId, ...]
+    receivers: tuple[PeerId, ...]
+    share: float
+    is_silent: bool = False
+    """Whether the receiver must time out. Otherwise the connection is reset."""
 
 
 class Mixings:
@@ -26,6 +43,13 @@ class Mixings:
         self.values: dict[str, float] = {}
         self.counted: dict[tuple[MixId, frozenset[PeerId]], dict[PeerId, float]] = {}
         self.last_mixed: dict[tuple[PeerId, int], float] = {}
+        self.losses: list[VectorLoss] = []
+        self.false_merges: list[tuple[PeerId, MixId]] = []
+        """The rounds in which a ledger counted tokens as merged, although no vector had left."""
+        self._lost: set[tuple[MixId, frozenset[PeerId]]] = set()
+        """The exchanges of Mix1 in which `losses` took a vector."""
+        self._delivered: set[tuple[PeerId, int, int]] = set()
+        """The sender, fragment and round of each vector that has arrived."""
 
     def value(self, state: State) -> float:
         return self.values.get(state.digest, 0.0)
@@ -44,19 +68,42 @@ class Mixings:
 
     # ---------------------------------------------------------------- fetching
 
-    def fetch(self, machine: Machine, mix: MixId, peer: PeerId) -> None:
-        self.world.download(machine, peer, lambda: self._arrives(machine, mix, peer))
+    def fetch(
+        self, machine: Machine, mix: MixId, peer: PeerId, idle_timeout_s: float | None = None
+    ) -> None:
+        world = self.world
+        loss = self._draw_loss(peer, machine.name)
+        if loss is None:
+            world.download(machine, peer, lambda: self._arrives(machine, mix, peer))
+            return
+        if mix.part == "start":
+            self._lost.add((mix, frozenset((machine.name, peer))))
+        fail = partial(world.handle, machine, events.MixFailed(mix, peer, "lost", is_lost=True))
+        if loss.is_silent:
+            world.soon(machine, min(IDLE_TIMEOUT_S, idle_timeout_s or IDLE_TIMEOUT_S), fail)
+        else:
+            world.download(machine, peer, fail)
+
+    def _draw_loss(self, sender: PeerId, receiver: PeerId) -> VectorLoss | None:
+        for loss in self.losses:
+            applies = sender in loss.senders and receiver in loss.receivers
+            if applies and self.world.rng.random() < loss.share:
+                return loss
+        return None
 
     def _arrives(self, machine: Machine, mix: MixId, peer: PeerId) -> None:
         other = self.world.reaches(machine, peer)
         offer = other.offers.get((mix.fragment, mix.part)) if other else None
         answer: events.Event = events.MixFetched(mix, peer)
-        if not offer or offer.mix != mix or machine.name not in offer.partners:
-            answer = events.MixFailed(mix, peer, "no such vector" if other else "unreachable")
-        elif other and other.lying:
+        if not other:
+            answer = events.MixFailed(mix, peer, "unreachable", is_lost=True)
+        elif not offer or offer.mix != mix or machine.name not in offer.partners:
+            answer = events.MixFailed(mix, peer, "no such vector")
+        elif other.lying:
             answer = events.MixFailed(mix, peer, "values that are not finite", hostile=True)
         else:
             machine.received[mix, peer] = offer.value
+            self._delivered.add((peer, mix.fragment, mix.round))
         self.world.handle(machine, answer)
 
     # ---------------------------------------------------------------- ending a round
@@ -144,7 +191,12 @@ class Mixings:
         world.write(machine, keep)
         if action.starts.partners:
             self.last_mixed[machine.name, p] = world.now
+        ledger = world.node(machine.name).state.ledger
+        merged = ledger.totals().merged
         world.handle(machine, events.RoundFinished(p, state.version, state.digest))
+        is_delivered = action.is_last or (machine.name, p, action.round) in self._delivered
+        if ledger.totals().merged > merged and not is_delivered:
+            self.false_merges.append((machine.name, MixId(p, action.round, "start")))
 
     # ---------------------------------------------------------------- below the quorum
 
@@ -174,9 +226,18 @@ class Mixings:
     # ---------------------------------------------------------------- statistics
 
     def one_sided(self, since: float, until: float) -> int:
-        """Returns how many exchanges of this period were counted by one end only."""
-        ends = self.counted.values()
+        """Returns how many exchanges of this period only one end counted, with no vector lost."""
+        ends = [each for exchange, each in self.counted.items() if exchange not in self._lost]
         return sum(len(each) == 1 and since <= min(each.values()) < until for each in ends)
+
+    def largest_imbalance(self) -> int:
+        """Returns how much more often one end of a link has mixed than the other, at most, in the
+        exchanges that lost a vector."""
+        imbalances: Counter[tuple[int, frozenset[PeerId]]] = Counter()
+        for mix, pair in self._lost:
+            for name in self.counted.get((mix, pair), ()):
+                imbalances[mix.fragment, pair] += 1 if name == min(pair) else -1
+        return max(map(abs, imbalances.values()), default=0)
 
     def spread(self, fragment: int) -> float:
         """Returns the mean squared distance of the running members' states from their mean."""

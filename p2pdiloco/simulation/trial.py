@@ -185,6 +185,7 @@ def finish_gossip(world: World) -> None:
     world.settle()
     run_until(world, world.now + SETTLE_S, checkers.all_settled)
     checkers.mixed_alike(resumed, resumed + WATCHED_S / 2, ONE_SIDED_MAX, SPREAD_MAX)
+    checkers.merged_only_what_arrived()
 
 
 def run_until(world: World, limit: float, holds: Callable[[], None]) -> None:

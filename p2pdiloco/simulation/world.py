@@ -350,8 +350,8 @@ class World(DataPlane):
                 machine.learner.held[fragment] = machine.replica[fragment]
             case actions.OpenMix():
                 self.mixings.open(machine, action)
-            case actions.FetchMix(mix, peer):
-                self.mixings.fetch(machine, mix, peer)
+            case actions.FetchMix(mix, peer, idle_timeout_s):
+                self.mixings.fetch(machine, mix, peer, idle_timeout_s)
             case actions.CutRound() | actions.FinishRound():
                 self.mixings.end(machine, action)
                 self.training.cut_short(machine)
