@@ -7,8 +7,9 @@
 Four members train the text model of `benchmarks.worth` for 60 s on a virtual clock, with the
 daemon's own code, and uplinks of 250 bits per trained token. Their rates decay with the clock. The
 arms are `factored` with the settings of a new run and four values of `sync.mix2_wait_share`, and
-`diloco`. All run again with 30 % of their payloads lost in transit, which the nodes may ask for
-again. Seeds 1 to 3 are reported. A run that is stored is not repeated.
+`diloco`, which merges whatever arrives. `DiLoCo-all` has the same settings, but needs all four
+contributions, as an all-reduce does. All run again with 30 % of their payloads lost in transit,
+which the nodes may ask for again. Seeds 1 to 6 are reported. A run that is stored is not repeated.
 
     utilization     the share of the time in which the learners train
     disagreement    the Euclidean distance between the members' starts of a round, as a mean over
@@ -35,15 +36,16 @@ from typing import Any
 
 import torch
 
-from benchmarks.convergence.trade_off_report import DILOCO, name_of, write_report
+from benchmarks.convergence.trade_off_report import DILOCO, DILOCO_ALL, name_of, write_report
 from benchmarks.convergence.trade_off_runs import Conditions, spec_of, train
+from benchmarks.convergence.workloads import LEARNERS
 from benchmarks.convergence.worth_cells import CELLS, TUNING_SEED
 from benchmarks.harness.reporting import RESULTS, commit, read_json, write_json
 
 Keys = dict[str, Any]
 """Keys of the spec, such as "sync.wire", with their values."""
 
-SEEDS = (1, 2, 3)
+SEEDS = (1, 2, 3, 4, 5, 6)
 GC_THRESHOLD = 50_000
 """Nodes allocate much, and each full collection would go through all objects of torch."""
 CONDITIONS = Conditions(seconds=60, uplink_mbit_s=CELLS["factored"].uplink_mbit_s)
@@ -52,7 +54,7 @@ FACTORED: dict[str, Keys] = {
     f"{share:.0%}": {"sync.strategy": "factored", "sync.mix2_wait_share": share}
     for share in (0.0, 0.02, 0.1, 0.3)
 }
-ARMS = (*FACTORED, DILOCO)
+ARMS = (*FACTORED, DILOCO, DILOCO_ALL)
 
 DILOCO_START: Keys = {
     "sync.strategy": "diloco",
@@ -124,6 +126,13 @@ def measured(output: Path, name: str, keys: Keys, conditions: Conditions, seed: 
     return float(result["loss"])
 
 
+def _keys_of(arm: str, output: Path) -> Keys:
+    if arm in FACTORED:
+        return FACTORED[arm]
+    keys = _tuned_diloco(output)
+    return keys | {"sync.quorum": len(LEARNERS)} if arm == DILOCO_ALL else keys
+
+
 def _tuned_diloco(output: Path) -> Keys:
     def loss_of(keys: Keys) -> float:
         return measured(output, _tuning_name(keys), keys, CONDITIONS, TUNING_SEED)
@@ -142,7 +151,9 @@ def _arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("arms", nargs="*", metavar="ARM", help="0%%, 2%%, 10%%, 30%% or DiLoCo")
+    parser.add_argument(
+        "arms", nargs="*", metavar="ARM", help="0%%, 2%%, 10%%, 30%%, DiLoCo or DiLoCo-all"
+    )
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument(
         "--failing",
@@ -172,7 +183,7 @@ def main() -> None:
         for percent in arguments.failing:
             conditions = replace(CONDITIONS, failing_share=percent / 100)
             for arm in arguments.arms or ARMS:
-                keys = _tuned_diloco(output) if arm == DILOCO else FACTORED[arm]
+                keys = _keys_of(arm, output)
                 measured(output, name_of(arm, percent), keys, conditions, seed)
 
 

@@ -13,11 +13,20 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 DILOCO = "DiLoCo"
+DILOCO_ALL = "DiLoCo-all"
 
 Runs: TypeAlias = Mapping[str, Mapping[str, Any]]
 """The figures of one arm's runs, by seed."""
 
-_COLUMNS = ("arm", "seeds", "utilization", "disagreement", "loss", "above DiLoCo, by seed")
+_COLUMNS = (
+    "arm",
+    "seeds",
+    "rounds",
+    "utilization",
+    "disagreement",
+    "loss",
+    "above DiLoCo, by seed",
+)
 _PANELS = {
     "utilization": "Utilization",
     "disagreement": "Distance between members",
@@ -61,10 +70,11 @@ def report(stored: Mapping[str, Runs], arms: Sequence[str], failing_percent: Seq
 def _row(stored: Mapping[str, Runs], arm: str, percent: int) -> list[str]:
     runs = stored.get(name_of(arm, percent))
     if not runs:
-        return [arm, "not measured", *5 * [""]]
+        return [arm, "not measured", *6 * [""]]
     return [
         arm,
         ", ".join(sorted(runs)),
+        f"{_mean(runs, 'rounds'):.0f}",
         f"{_mean(runs, 'utilization'):.1%}",
         f"{_mean(runs, 'disagreement'):.2f}",
         f"{_mean(runs, 'loss'):.3f}",
@@ -101,7 +111,7 @@ def _draw(
                 runs = {arm: stored.get(name_of(arm, percent), {}) for arm in arms}
                 _draw_arms(panel, runs, key, colour)
             panel.set_title(title, size=11)
-            panel.set_xticks(range(len(arms)), arms)
+            panel.set_xticks(range(len(arms)), [arm.replace("-", "\n") for arm in arms], size=9)
             panel.set_xlabel("share of waiting in factored", loc="left")
             panel.grid(alpha=0.2)
         panels[0].yaxis.set_major_formatter(PercentFormatter(1, decimals=0))
@@ -122,7 +132,8 @@ def _draw_arms(panel: "Axes", runs_by_arm: Mapping[str, Runs], key: str, colour:
             continue
         values = [run[key] for run in runs.values()]
         panel.vlines(place, min(values), max(values), color=colour)
-        panel.plot(place, fmean(values), "s" if arm == DILOCO else "o", color=colour, markersize=5)
-        if arm != DILOCO:
+        is_diloco = arm in (DILOCO, DILOCO_ALL)
+        panel.plot(place, fmean(values), "s" if is_diloco else "o", color=colour, markersize=5)
+        if not is_diloco:
             factored[place] = fmean(values)
     panel.plot(list(factored), list(factored.values()), color=colour)

@@ -22,7 +22,7 @@ from benchmarks.convergence.trade_off_runs import spec_of, train
 
 
 def figures(loss: float) -> dict[str, Any]:
-    return {"utilization": 0.5, "disagreement": 1.0, "loss": loss}
+    return {"utilization": 0.5, "disagreement": 1.0, "loss": loss, "rounds": 7}
 
 
 @pytest.mark.parametrize("best", [0, 2, 4])
@@ -40,13 +40,17 @@ def test_every_setting_that_the_tuning_may_choose_is_a_valid_run() -> None:
 
 
 @pytest.mark.parametrize("keys", [DILOCO_START | {"sync.inner_steps": 4}, FACTORED["0%"]])
-def test_lost_payloads_cost_rounds(keys: dict[str, Any]) -> None:
+def test_lost_payloads_cost_rounds_or_agreement(keys: dict[str, Any]) -> None:
     short = replace(CONDITIONS, seconds=4, uplink_mbit_s=10.0)
     spec = spec_of(keys, short, 0)
     whole = train(spec, short)
     failing = train(spec, replace(short, failing_share=0.3))
-    assert 0 < failing["rounds"] < whole["rounds"]
-    assert (whole["disagreement"] == 0) == (spec.sync.strategy == "diloco")
+    if spec.sync.strategy == "diloco":
+        assert 0 < failing["rounds"] < whole["rounds"]
+        assert whole["disagreement"] == 0
+    else:
+        assert failing["rounds"] == whole["rounds"]
+        assert failing["disagreement"] > whole["disagreement"] > 0
 
 
 def test_a_stored_run_is_not_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,5 +70,5 @@ def test_the_report_pairs_losses_by_seed_and_names_what_is_missing() -> None:
         name_of(DILOCO, 30): {"1": figures(9.0), "2": figures(3.75)},
     }
     text = report(stored, ARMS, FAILING_PERCENT)
-    assert "| 2% | 2 | 50.0% | 1.00 | 3.500 | -0.250 | +0.500 |" in text
+    assert "| 2% | 2 | 7 | 50.0% | 1.00 | 3.500 | -0.250 | +0.500 |" in text
     assert "| 10% | not measured |" in text
