@@ -352,7 +352,7 @@ class Node:
                 case _ if state.is_revoked(sender):
                     state.refuse("a message of a revoked member")
                 case Left():
-                    state.membership.left(sender)
+                    state.membership.left(sender, message.incarnation)
                 case Ordered(orders):
                     order_gossip.take(state, orders)
                 case Heartbeat():
@@ -433,7 +433,7 @@ class Node:
             chosen = dict.fromkeys([*waiting, *sample])
             peers = [peer for peer in chosen if peer != state.me][:FAREWELLS_MAX]
         for peer in peers:
-            state.send(peer, Left())
+            state.send(peer, Left(incarnation=state.config.incarnation))
         state.gone = True
 
 

@@ -322,6 +322,8 @@ class Left:
     """The sender is leaving the run, so nobody needs to wait for it."""
 
     kind: Literal["left"] = "left"
+    incarnation: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """The incarnation that leaves. Releases up to 0.6.0 neither send nor read it."""
 
 
 LinkStage = Literal["open", "half", "whole", "void", "missed"]

@@ -225,7 +225,8 @@ def test_settling_is_told_at_once() -> None:
 
 def test_leaving_tells_everybody() -> None:
     script = training(B, C)
-    assert script.do(events.LeaveAsked()) == [Send(B, Left()), Send(C, Left())]
+    left = Left(incarnation=1)
+    assert script.do(events.LeaveAsked()) == [Send(B, left), Send(C, left)]
     assert script.node.deadline is None
     assert script.do(events.StepsDone(1, 100, 1.0), events.Woke()) == []
 
@@ -238,7 +239,15 @@ def test_leaving_gives_up_what_is_under_way() -> None:
     script.beat(B, local_steps=(12, 12))
     script.do(events.StepsDone(12, 1200, 1.0))
     (round_id,) = [r.round.id for r in script.node.state.registers if r.round]
-    assert script.do(events.LeaveAsked()) == [DropRound(round_id), Send(B, Left())]
+    assert script.do(events.LeaveAsked()) == [DropRound(round_id), Send(B, Left(incarnation=1))]
+
+
+@pytest.mark.parametrize(("incarnation", "is_gone"), [(0, True), (1, False), (2, True), (3, True)])
+def test_a_goodbye_from_before_a_restart_is_ignored(incarnation: int, is_gone: bool) -> None:
+    script = training(B)
+    script.hear(B, make_heartbeat(1, incarnation=2))
+    script.hear(B, Left(incarnation=incarnation))
+    assert script.node.state.membership.members[B].left == is_gone
 
 
 def test_who_left_and_comes_back_takes_part_again() -> None:

@@ -117,7 +117,6 @@ def test_neither_a_restart_nor_a_newcomer_moves_the_deadline() -> None:
     friends.run(30)
     for machine in (anna, friends.observer):
         friends.world.leave(machine)
-    friends.run(2)
     friends.world.start(friends.observer)
     friends.start(anna)
     friends.start(bert)
