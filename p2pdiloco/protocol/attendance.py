@@ -19,6 +19,8 @@ from p2pdiloco.protocol.wire import Heartbeat, tag_of_peer
 
 WAIT_MAX_S = 3600.0
 """The longest wait for a member: enough to ask a friend back, but a small part of a night."""
+DOWNLOAD_STRETCH = 4
+"""A wait lasts this many times as long while a newcomer downloads: 16 GB then need 9 Mbit/s."""
 REGAINED_SHARE = 0.1
 """A member regains this share of the time for which it is present, up to `WAIT_MAX_S`.
 
@@ -97,10 +99,14 @@ class Attendance:
 
     def _count_time(self, expected: Collection[RosterEntry], elapsed_s: float) -> None:
         left_s = {each.invite: self._left_s.get(each.invite, WAIT_MAX_S) for each in expected}
-        for invite in left_s.keys() & {each.invite for each in self.awaited}:
-            left_s[invite] = max(0.0, left_s[invite] - elapsed_s)
+        for entry in self.awaited:
+            if entry.invite in left_s:
+                left_s[entry.invite] = max(0.0, left_s[entry.invite] - elapsed_s / _stretch(entry))
         for invite in left_s.keys() & self._merged:
             left_s[invite] = min(WAIT_MAX_S, left_s[invite] + REGAINED_SHARE * elapsed_s)
+        if left_s and not self._node.config.by_invite:
+            # Anybody can make new keys, so all keys share one wait.
+            left_s = dict.fromkeys(left_s, min(left_s.values()))
         self._left_s = left_s
 
     def _find_absent(self, expected: Collection[RosterEntry]) -> None:
@@ -122,15 +128,22 @@ class Attendance:
         could_train = bool(present_invites(node)) and not node.pauses_learner
         may_wait = could_train and node.end_tokens is not None
         missed = [each for each in self.absent if may_wait and not self._is_excused(each)]
-        node.wait.left_s = tuple(
-            (tag_of_peer(each.invite), math.ceil(self._left_s[each.invite])) for each in missed
-        )
+        node.wait.left_s = self._announced_waits(missed)
         before = self.awaited
         self.awaited = [each for each in missed if self._left_s[each.invite] > 0]
         node.wait.reason = self._reason() if self.awaited else ""
         if self.awaited != before and could_train:
             outcome = f"without {self.names(self.absent)}" if self.absent else "with all members"
             node.note(node.wait.reason or f"the run continues {outcome}")
+
+    def _announced_waits(self, missed: Collection[RosterEntry]) -> tuple[tuple[int, int], ...]:
+        """Returns our heartbeat's `waits`. A node with too slow an uplink ends the wait for it."""
+        node = self._node
+        left_s = {each.invite: math.ceil(self._left_s[each.invite]) for each in missed}
+        own_invite = node.invite_of(node.me)
+        if node.cannot_help and own_invite in self._left_s:
+            left_s[own_invite] = 0
+        return tuple((tag_of_peer(invite), seconds) for invite, seconds in left_s.items())
 
     def _is_excused(self, entry: RosterEntry) -> bool:
         """Returns whether the owner has ended this wait. Until the next roster, all are ended."""
@@ -139,7 +152,8 @@ class Attendance:
         return entry.is_excused or log.last_start > log.roster.last_start
 
     def _reason(self) -> str:
-        minutes = math.ceil(max(self._left_s[each.invite] for each in self.awaited) / 60)
+        longest_s = max(self._left_s[each.invite] * _stretch(each) for each in self.awaited)
+        minutes = math.ceil(longest_s / 60)
         whose = "" if self._node.config.is_observer else "The owner's "
         return (
             f"Waiting up to {minutes} min for {self.names(self.awaited)}, whose data the model "
@@ -157,3 +171,7 @@ def present_invites(node: CoreState) -> set[str]:
     loaded = [member.peer for member in alive if member.heartbeat and member.heartbeat.is_loaded]
     own = [] if node.config.is_observer else [node.me]
     return {node.invite_of(peer) for peer in (*own, *loaded)}
+
+
+def _stretch(entry: RosterEntry) -> int:
+    return DOWNLOAD_STRETCH if entry.is_downloading else 1

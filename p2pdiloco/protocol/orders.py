@@ -136,6 +136,8 @@ class RosterEntry(NamedTuple):
     size: DataSize | None = None
     is_excused: bool = False
     """Whether the owner has chosen to continue without this member, until it returns."""
+    is_downloading: bool = False
+    """Whether this newcomer is fetching the base model, which only the bootstrap peer hears."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,15 +29,22 @@ COOL_DOWN_FACTOR = 1.2
 """An end moves no closer than this multiple of the merged tokens, so that the rates still decay."""
 ORDERS_USED_MAX = ORDERS_MAX // 4
 """Beyond this many orders only the owner causes a roster, so that members cannot fill the log."""
+DOWNLOAD_ORDERS_MAX = ORDERS_USED_MAX // 4
+"""Beyond this many no download is listed, so that one that keeps failing leaves room for sizes."""
 
 
 def next_roster(
-    node: CoreState, invited: Collection[str], epochs: float | None, sample_tokens: int
+    node: CoreState,
+    invited: Collection[str],
+    epochs: float | None,
+    sample_tokens: int,
+    downloading: Collection[str] = (),
 ) -> Roster | None:
     """Returns the roster to sign now, or None if the one in force still holds.
 
     `invited` are the invites that are expected even before their first use. `sample_tokens` is the
-    size of the data with which the owner has signed the run, or 0.
+    size of the data with which the owner has signed the run, or 0. `downloading` are the invites of
+    those who are fetching the base model.
     """
     log = node.orders
     assert log
@@ -46,8 +53,12 @@ def next_roster(
         return None
     present = present_invites(node)
     excuses_all = log.last_start > log.roster.last_start
+    lists_downloads = len(log.orders) < DOWNLOAD_ORDERS_MAX
     entries = tuple(
-        each._replace(is_excused=(each.is_excused or excuses_all) and each.invite not in present)
+        each._replace(
+            is_excused=(each.is_excused or excuses_all) and each.invite not in present,
+            is_downloading=lists_downloads and not each.size and each.invite in downloading,
+        )
         for each in _entries(node, invited)
     )
     epoch_tokens = max(sample_tokens, sum(counted_tokens(entries, sample_tokens).values()))
@@ -64,10 +75,12 @@ def counted_tokens(entries: Sequence[RosterEntry], sample_tokens: int) -> dict[s
     """Returns the tokens that each invite adds to an epoch.
 
     The typical size is the lower median, which half of the members cannot raise. It is at least
-    the owner's sample, so that they cannot lower it to nothing either.
+    the owner's sample, so that they cannot lower it to nothing either. Without a sample it is the
+    upper median, because a run that is too long does less harm than one that ends at once.
     """
     claims = {each.invite: each.size.tokens for each in entries if each.size}
-    typical = max(sample_tokens, statistics.median_low(claims.values() or [0]))
+    median = statistics.median_low if sample_tokens else statistics.median_high
+    typical = max(sample_tokens, median(claims.values() or [0]))
     return {invite: min(tokens, SIZE_RATIO_MAX * typical) for invite, tokens in claims.items()}
 
 

@@ -40,10 +40,10 @@ class AbsenceWatcher:
 
     async def tell_of_waits(self) -> None:
         """Logs each new wait, since the progress line is cut short, and rare without a terminal."""
-        told: set[str] = set()
+        told: set[tuple[str, bool]] = set()
         while True:
             await asyncio.sleep(POLL_S)
-            awaited = {each.invite for each in self._attendance.awaited}
+            awaited = {(each.invite, each.is_downloading) for each in self._attendance.awaited}
             if awaited - told:
                 logger.info("%s", self._wait.reason, extra=ESSENTIAL)
             told = awaited

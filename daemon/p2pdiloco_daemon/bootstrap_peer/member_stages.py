@@ -1,6 +1,7 @@
 """Receives the members' reports of their stages, and tells the owner who is held up.
 
-A report is the member's own claim. It is shown to the owner, and decides nothing in the run.
+A report is the member's own claim. It is shown to the owner. All that it decides in the run is how
+long a newcomer with its own data is waited for, within a bound.
 """
 
 import asyncio

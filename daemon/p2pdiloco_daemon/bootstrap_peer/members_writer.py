@@ -21,6 +21,7 @@ from p2pdiloco_daemon.bootstrap_peer.owner_files import (
     is_closed,
 )
 from p2pdiloco_daemon.bootstrap_peer.roster_signer import RosterSigner
+from p2pdiloco_daemon.status.stages import MemberStage
 
 
 class MembersWriter:
@@ -59,7 +60,7 @@ class MembersWriter:
                 self._observer.shell.post(self._listed(owner_file.invites))
             invited = self._expected(owner_file.invites)
         if self._roster and is_running:
-            await self._roster.update(invited)
+            await self._roster.update(invited, self._downloading())
         if self._observer:
             await self._observer.update_registry()
             peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_final)
@@ -110,6 +111,12 @@ class MembersWriter:
         ]
         keys = {each.name: each.key for each in named if each.name not in impersonal}
         return [key for key in keys.values() if key not in of_relays]
+
+    def _downloading(self) -> set[str]:
+        """Returns the invites of the members that are fetching the base model without a problem."""
+        members = self._peer.registry.entries.values()
+        fetching = [each for each in members if each.stage == MemberStage.FETCHING_BASE.words]
+        return {each.invite for each in fetching if each.invite and not each.obstacle}
 
     def _is_usable(self, invite: InviteEntry) -> bool:
         orders = self._peer.orders

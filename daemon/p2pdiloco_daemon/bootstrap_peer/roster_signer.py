@@ -26,10 +26,10 @@ class RosterSigner:
         self._signed = node.state.orders.roster
         self._outage = Outage("cannot save the roster of members")
 
-    async def update(self, invited: Collection[str]) -> None:
-        """Signs a new roster if one is due. `invited` are the invites that are yet to be used."""
+    async def update(self, invited: Collection[str], downloading: Collection[str]) -> None:
+        """Signs a new roster if one is due. The arguments are those of `next_roster`."""
         epochs = self._options.signed.spec.end.epochs
-        roster = next_roster(self._node.state, invited, epochs, self._sample_tokens)
+        roster = next_roster(self._node.state, invited, epochs, self._sample_tokens, downloading)
         if roster is None or roster == self._signed:  # The last one may be on its way to the core.
             return
         with self._outage:

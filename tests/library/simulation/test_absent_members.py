@@ -36,12 +36,13 @@ def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 class Friends:
     """Three invited members, and a bootstrap peer that signs their roster."""
 
-    def __init__(self, seed: int = 0, num_present: int = 3) -> None:
+    def __init__(self, seed: int = 0, num_present: int = 3, by_invite: bool = True) -> None:
         swarm = Swarm(num_machines=3, has_observer=True, end_tokens=EPOCHS * TOKENS)
         swarm = replace(swarm.with_defaults(100_000), deals_data=False, num_fragments=2)
-        self.world = World(seed, swarm)
+        self.world = World(seed, replace(swarm, by_invite=by_invite))
         *self.members, self.observer = self.world.machines.values()
-        self.invited = [each.invite for each in self.members]
+        self.invited = [each.invite for each in self.members if by_invite]
+        self.downloading: list[str] = []
         self.world.start(self.observer)
         for member in self.members[:num_present]:
             self.start(member)
@@ -56,7 +57,9 @@ class Friends:
         before = sum(each.learner.steps_total for each in self.members)
         for _ in range(int(seconds)):
             node = self.observer.node
-            new = node and roster.next_roster(node.state, self.invited, EPOCHS, TOKENS)
+            new = node and roster.next_roster(
+                node.state, self.invited, EPOCHS, TOKENS, self.downloading
+            )
             if new:
                 self.world.owner.issue(new)
             self.world.run(self.world.now + 1)
@@ -163,6 +166,47 @@ def test_a_member_that_keeps_leaving_gets_no_new_wait() -> None:
     assert not friends.rests()
 
 
+def test_a_newcomer_that_downloads_is_waited_for_longer_but_not_for_ever() -> None:
+    friends = Friends(num_present=2)
+    friends.downloading = friends.invited
+    assert friends.rests() and "up to 6 min" in friends.members[0].node.state.wait.reason
+    assert not friends.run(2.5 * WAIT_S)
+    assert friends.run(WAIT_S)
+
+
+def test_a_download_lengthens_no_wait_once_it_has_stopped_or_its_member_has_trained() -> None:
+    friends = Friends(num_present=2)
+    anna, bert, _ = friends.members
+    friends.downloading = friends.invited
+    friends.world.leave(bert)
+    friends.run(5)
+    friends.downloading = [bert.invite]
+    assert friends.rests() and "up to 2 min" in anna.node.state.wait.reason
+
+
+def test_nobody_waits_for_a_member_whose_uplink_is_too_slow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    friends = Friends()
+    carl = friends.members[2]
+    monkeypatch.setattr(type(carl.node.state), "_review_help", lambda *_: None)
+    carl.node.state.cannot_help = True
+    assert not friends.rests()
+    assert [each.invite for each in friends.observer.node.attendance.left_behind] == [carl.invite]
+
+
+def test_a_new_key_brings_no_new_wait_where_invites_are_not_counted() -> None:
+    friends = Friends(num_present=2, by_invite=False)
+    _, bert, carl = friends.members
+    friends.world.leave(bert)
+    assert friends.rests()
+    friends.run(WAIT_S - 15)
+    friends.start(carl)
+    friends.run(10)
+    friends.world.leave(carl)
+    assert not friends.rests() and len(friends.observer.node.attendance.left_behind) == 2
+
+
 def test_a_false_size_is_bounded_and_goes_with_its_revoked_member() -> None:
     friends = Friends(num_present=2)
     liar = friends.members[2]
@@ -214,6 +258,7 @@ def test_tiny_claims_take_nothing_from_an_honest_member() -> None:
     claims = {"anna": TOKENS, "liar": 1, "accomplice": 1}
     entries = [RosterEntry(name, size=DataSize(1, tokens)) for name, tokens in claims.items()]
     assert roster.counted_tokens(entries, TOKENS) == claims
+    assert roster.counted_tokens(entries[:2], sample_tokens=0)["anna"] == TOKENS
 
 
 def test_an_amended_end_outranks_later_rosters() -> None:
