@@ -83,6 +83,7 @@ def write_gguf(
     lineage: Mapping[str, Any] | None = None,
     system: str | None = None,
     texts: Sequence[str] = (),
+    file_stem: str | None = None,
 ) -> list[str]:
     """Writes `name`-`kind`.gguf and the Modelfiles from the export in `source`. Returns warnings.
 
@@ -94,11 +95,12 @@ def write_gguf(
         lineage: The licence and the base model, under the keys of a model card.
         system: The system message for the Modelfiles.
         texts: Samples on which our tokens are compared with llama.cpp's.
+        file_stem: Replaces `name` in the file's name, but not in its content.
     """
     model, blocks_of = merged or (load_export(source), in_memory)
     tokenizer = load_tokenizer(str(source))
     config = model.config.get_text_config()
-    path = folder / f"{name}-{kind}.gguf"
+    path = folder / f"{file_stem or name}-{kind}.gguf"
     architectures.require_architecture(config.model_type)
     settings = GenerationConfig.from_pretrained(source) if merged else model.generation_config
     ends = end_tokens_of(tokenizer, settings)

@@ -36,6 +36,7 @@ from p2pdiloco_daemon.bootstrap_peer.directory import FOLDER, read_model, write_
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, read_members
 from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_store_errors
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
+from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 
 RELAY_INVITE = "relay"
 """The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
@@ -96,7 +97,7 @@ class OwnerFiles:
     signed: SignedSpec
 
     def read(self) -> OwnerFile:
-        return read_model(self._path("owner.json"), OwnerFile) or OwnerFile()
+        return read_model(self.directory / OWNER_FILE, OwnerFile) or OwnerFile()
 
     def issued(self) -> list[Order]:
         """Returns the orders that the commands have written, without verifying them."""
@@ -254,7 +255,7 @@ class OwnerFiles:
         return entry
 
     def _write(self, **fields: object) -> None:
-        write_model(self._path("owner.json"), self.read().model_copy(update=fields))
+        write_model(self.directory / OWNER_FILE, self.read().model_copy(update=fields))
 
     def _path(self, name: str) -> Path:
         return self.directory / FOLDER / name

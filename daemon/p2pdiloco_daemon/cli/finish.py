@@ -104,8 +104,12 @@ def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
         log = owned.files.orders()
         if log.has_finish:
             raise UserError(f"the run {owned.spec.name} was ended by `finish`, which is final")
-        merged = _tokens_merged(known)
         current_end = log.end_instead_of(owned.spec.end_tokens)
+        is_up_to_date = known.num_orders == len(log.orders)
+        if known.is_finished and is_up_to_date:
+            print("the run has reached its end, so nothing is changed")
+            return
+        merged = _tokens_merged(known)
         more_tokens = math.ceil(length * merged) if isinstance(length, Fraction) else length
         end = merged + more_tokens
         if current_end and current_end <= end:

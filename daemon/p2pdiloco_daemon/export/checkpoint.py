@@ -58,8 +58,10 @@ from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
 from p2pdiloco_daemon.storage.kept_states import KeptStates
+from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.ownership import refuse_relay
+from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
@@ -151,7 +153,8 @@ def export_checkpoint(
             num_values = sum(map(len, anchors))
             _require_space(folder, directory, num_values * _bytes_per_value(precision, gguf))
         if gguf:
-            warnings = export_gguf(task, anchors, folder, gguf, system)
+            file_stem = run_of(node_directory).local_name if spec.name == OWN_DATA_NAME else None
+            warnings = export_gguf(task, anchors, folder, gguf, system, file_stem)
         else:
             warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
         if system:

@@ -34,20 +34,26 @@ gguf library's reader is slow with a large vocabulary."""
 
 
 def export_gguf(
-    task: Task, anchors: Sequence[Vector], folder: Path, kind: str, system: str | None = None
+    task: Task,
+    anchors: Sequence[Vector],
+    folder: Path,
+    kind: str,
+    system: str | None = None,
+    file_stem: str | None = None,
 ) -> list[str]:
     """Writes the GGUF file, its Modelfiles and the base's licence. Returns the warnings."""
+    file_stem = file_stem or task.spec.name
     why = why_converter(task)
     require_tools(why)
     if why is None:
         try:
             with _source_beside(folder) as source:
-                return _write(task, anchors, source, folder, kind, system)
+                return _write(task, anchors, source, folder, kind, system, file_stem)
         # The spec of a script's run does not describe its model, so this shows only now.
         except NotConvertibleError as error:
             require_tools(str(error))
     with _source_beside(folder) as source:
-        return _convert(task, anchors, source, folder, kind, system)
+        return _convert(task, anchors, source, folder, kind, system, file_stem)
 
 
 @contextmanager
@@ -66,7 +72,13 @@ def _export(task: Task, anchors: Sequence[Vector], source: Path) -> list[str]:
 
 
 def _write(
-    task: Task, anchors: Sequence[Vector], source: Path, folder: Path, kind: str, system: str | None
+    task: Task,
+    anchors: Sequence[Vector],
+    source: Path,
+    folder: Path,
+    kind: str,
+    system: str | None,
+    file_stem: str,
 ) -> list[str]:
     """Writes the GGUF file with our own writer, and returns the warnings."""
     from p2pdiloco.export.gguf_file import write_gguf  # needs the extra
@@ -92,11 +104,18 @@ def _write(
         lineage=lineage_of(origin),
         system=system,
         texts=texts_of(examples, task.tokenizer) if examples else (),
+        file_stem=file_stem,
     )
 
 
 def _convert(
-    task: Task, anchors: Sequence[Vector], source: Path, folder: Path, kind: str, system: str | None
+    task: Task,
+    anchors: Sequence[Vector],
+    source: Path,
+    folder: Path,
+    kind: str,
+    system: str | None,
+    file_stem: str,
 ) -> list[str]:
     """Exports a checkpoint, runs llama.cpp's converter on it, and returns the warnings."""
     from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export  # needs the extra
@@ -120,7 +139,7 @@ def _convert(
     value_bytes = 2 if kind == "f16" else 34 / 32  # q8_0 stores 32 values in 34 bytes
     size = round(model.num_parameters() * value_bytes)
     task.on_export(0, size)
-    file = folder / f"{task.spec.name}-{kind}.gguf"
+    file = folder / f"{file_stem}-{kind}.gguf"
     convert(source, file, f"--outtype={kind}", f"--model-name={task.spec.name}")
     task.on_export(size, size)
     if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:

@@ -26,6 +26,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.run_id import run_id as id_of_run
 from p2pdiloco_daemon.storage.directories import is_owners, known_directories, last_node
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
+from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_of_spec_file
 
 ID_DIGITS = 8
 """How many digits of a run's id are shown."""
@@ -123,7 +124,8 @@ class LocalRun:
     """The text for the user on why this run was chosen, and which others there are."""
 
     def __str__(self) -> str:
-        return printable(f"{self.name} ({self.id[:ID_DIGITS] or self.peers[0].directory})").strip()
+        which = self.id[:ID_DIGITS] or self.peers[0].directory
+        return printable(f"{self.local_name} ({which})").strip()
 
     @property
     def id(self) -> str:
@@ -133,6 +135,15 @@ class LocalRun:
     def name(self) -> str:
         # The peers have the same name or an empty one, so this finds any that is known.
         return max(peer.name for peer in self.peers)
+
+    @property
+    def local_name(self) -> str:
+        """The run's name, or at its owner's, the name that was kept from the members."""
+        owners = self.peer(Need.BOOTSTRAP_PEER) if self.name == OWN_DATA_NAME else None
+        if owners:
+            with suppress(*DAMAGE):
+                return name_of_spec_file(owners.directory)
+        return self.name
 
     def peer(self, need: Need) -> LocalPeer | None:
         """Returns the run's peer of the needed kind, or None if it has none here.
@@ -231,7 +242,7 @@ def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
             raise NoRunError(_why_none(need))
         return runs
     by_id = [run for run in runs if wanted and run.id.startswith(wanted.lower())]
-    by_name = [run for run in runs if wanted and run.name == wanted]
+    by_name = [run for run in runs if wanted and wanted in (run.name, run.local_name)]
     if by_name or by_id:
         return by_name or by_id
     there = f"; these have one:{_listing(runs, need)}" if runs else ""
@@ -271,7 +282,7 @@ def _ask(runs: Sequence[LocalRun], need: Need) -> LocalRun:
     print(question, end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline().strip()
     by_number = [run for number, run in enumerate(runs, 1) if answer == str(number)]
-    named = [run for run in runs if answer and answer in (run.name, run.id[:ID_DIGITS])]
+    named = [run for run in runs if answer and answer in (run.local_name, run.id[:ID_DIGITS])]
     chosen = by_number or named
     if len(chosen) != 1:
         raise UserError(f"expected a number from 1 to {len(runs)}, got {answer!r}")

@@ -29,20 +29,18 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE
 from p2pdiloco_daemon.bootstrap_peer.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
+from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_from
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.train.drafting.options import END_KEYS, DraftOptions
 from p2pdiloco_daemon.train.drafting.run_draft import draft_run
 from p2pdiloco_daemon.train.drafting.settings import excluded_columns, shapes_with, with_settings
-from p2pdiloco_daemon.train.drafting.spec_file import keys_set_by_options, name_from, write_draft
+from p2pdiloco_daemon.train.drafting.spec_file import keys_set_by_options, write_draft
 from p2pdiloco_daemon.train.options import TrainOptions
 from p2pdiloco_daemon.train.tries import directory_for
 
 STEM_CHARS_MAX = 40
 """The longest file name, without number and suffix, that is derived from the name of the data."""
-
-OWN_DATA_NAME = "own-data"
-"""The name of a run whose file is named after private data. Members and the model card get it."""
 
 _SUBJECT = re.compile(
     r"task$|model\.|adapter\.start|end\.|rl\.(code|prompts)"

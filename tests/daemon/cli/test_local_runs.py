@@ -14,6 +14,7 @@ import pytest
 from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.cli import status
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.limits.files import BOOTSTRAP_TRAFFIC_FILE, load_record, note_page, save_usage
@@ -61,6 +62,15 @@ def test_the_only_running_one_goes_before_the_one_started_last(capsys: Output) -
         assert take_directory(None, Need.NODE) == monday
         assert take_directory(None, Need.NODE, Purpose.START) == tuesday
     assert "the only one that is running" in capsys.readouterr().err
+
+
+def test_the_owner_finds_a_run_on_own_data_by_the_name_of_its_file() -> None:
+    run = SavedRun.named("own-data")
+    node = run.node()
+    files = OwnerFiles(run.bootstrap_peer(), run.signed)
+    assert take_directory("own-data", Need.NODE) == node
+    files.remember_key(Path("tickets-2.key"))
+    assert take_directory("tickets-2", Need.NODE) == take_directory("own-data", Need.NODE) == node
 
 
 def test_only_the_needed_peer_counts() -> None:

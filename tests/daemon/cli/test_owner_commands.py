@@ -321,6 +321,15 @@ def test_an_unclear_length_of_a_cool_down_is_refused(run: Run, text: str) -> Non
     assert "expected a share" in run.say("finish", "--cool-down", text, code=2)
 
 
+def test_a_cool_down_after_the_end_is_no_error(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = training(tmp_path, capsys, end=EndSpec(tokens=500))
+    write_members(run.files.directory, MembersFile(is_finished=True, is_running=False))
+    assert "nothing is changed" in run.say("finish", "--cool-down")
+    assert not run.files.orders().orders
+
+
 def test_a_cool_down_needs_the_present_progress(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

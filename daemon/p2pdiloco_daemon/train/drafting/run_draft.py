@@ -26,6 +26,7 @@ from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.task import checked_data_task
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.reading.columns import settled_columns
+from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail
 from p2pdiloco_daemon.train.drafting.drafts import (
@@ -45,7 +46,6 @@ from p2pdiloco_daemon.train.drafting.pictures import (
     with_picture_task,
 )
 from p2pdiloco_daemon.train.drafting.settings import COLUMN_KEYS, with_settings
-from p2pdiloco_daemon.train.drafting.spec_file import name_from
 
 _DEFAULT_END = (
     "the run ends after {}, and its learning rate decays towards that end; --epochs or "

@@ -3,7 +3,6 @@
 A comment in the file records which keys were set by command-line options.
 """
 
-import re
 from collections.abc import Collection
 from contextlib import ExitStack
 from errno import EDQUOT, ENOSPC
@@ -78,9 +77,3 @@ def keys_set_by_options(path: Path) -> list[str]:
     _, _, after_marker = text.partition(_SET_BY_OPTIONS)
     keys, _, _ = after_marker.partition("\n")
     return keys.split()
-
-
-def name_from(path: Path) -> str:
-    """Derives a run's name from its file name, using only lower-case letters, digits and dashes."""
-    name = re.sub(r"[^a-z0-9]+", "-", path.stem.lower()).strip("-")
-    return name[:63] or "run"
