@@ -159,7 +159,22 @@ RENAMED = {
 }
 """The new name for each old one. Modules are named without the leading `p2pdiloco.`."""
 
+MOVED_IN_DAEMON = {
+    "cli.drafting": "train.drafting",
+    "cli.drafting.column_questions": "reading.column_questions",
+    "cli.drafting.columns": "reading.columns",
+    "cli.drafting.drafts": "train.drafting.drafts",
+    "cli.drafting.earlier": "train.drafting.earlier",
+    "cli.drafting.fitting": "train.drafting.fitting",
+    "cli.drafting.pictures": "train.drafting.pictures",
+    "cli.drafting.run_draft": "train.drafting.run_draft",
+    "cli.drafting.spec_file": "train.drafting.spec_file",
+    "cli.options.draft_options": "train.drafting.options",
+}
+"""The daemon is internal, but programs have drafted runs with these modules of 0.6.0."""
+
 _ROOT = "p2pdiloco."
+_DAEMON = "p2pdiloco_daemon."
 
 
 class OldNameFinder(MetaPathFinder):
@@ -168,6 +183,9 @@ class OldNameFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        moved = fullname.startswith(_DAEMON) and MOVED_IN_DAEMON.get(fullname.removeprefix(_DAEMON))
+        if moved:
+            return ModuleSpec(fullname, _SuccessorLoader(), origin=_DAEMON + moved)
         if not fullname.startswith(_ROOT):
             return None
         name = fullname.removeprefix(_ROOT)

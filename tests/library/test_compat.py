@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from protocol_builders import A, make_node
 
+from p2pdiloco._compat import MOVED_IN_DAEMON
 from p2pdiloco.tasks.rl import losses
 from p2pdiloco.tasks.rl.checks import Reason
 
@@ -32,6 +33,11 @@ def test_a_released_module_has_all_its_names(names: list[str]) -> None:
 def test_an_old_module_is_its_successor() -> None:
     assert import_module("p2pdiloco.rl.losses") is losses
     assert losses.__spec__.name == "p2pdiloco.tasks.rl.losses"
+
+
+def test_a_moved_module_of_the_daemon_is_its_successor() -> None:
+    for old, new in MOVED_IN_DAEMON.items():
+        assert import_module(f"p2pdiloco_daemon.{old}") is import_module(f"p2pdiloco_daemon.{new}")
 
 
 def test_a_name_that_never_existed_is_not_found() -> None:
