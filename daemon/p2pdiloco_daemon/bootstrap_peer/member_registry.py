@@ -15,6 +15,7 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_daemon.bootstrap_peer.member_label import label_of
 from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.status.whole_run import Account
+from p2pdiloco_daemon.system.waiting import Changes
 
 MEMBERS_KEPT = 16
 """The members file lists the addresses of this many members, for use in invites and orders."""
@@ -31,6 +32,7 @@ class MemberRegistry:
     def __init__(self, saved: MembersFile | None) -> None:
         self.entries = {entry.peer: entry for entry in saved.members} if saved else {}
         self.run = MembersFile(member_addresses=saved.member_addresses if saved else ())
+        self.changes = Changes()
         self._refused_before = {peer: e.requests_refused for peer, e in self.entries.items()}
         self._present: set[str] = set()
         for peer in self.entries:
@@ -41,10 +43,12 @@ class MemberRegistry:
         entry = self.entries.get(peer) or MemberEntry(peer=peer)
         if any(getattr(entry, name) != value for name, value in facts.items()):
             self.entries[peer] = entry.model_copy(update=facts)
+            self.changes.notify()
 
     def update_run(self, **facts: object) -> None:
         """Sets fields of the `MembersFile`."""
         self.run = self.run.model_copy(update=facts)
+        self.changes.notify()
 
     def take_gate(self, gate: Gate, invite_names: Mapping[str, str]) -> None:
         """Records the certificates and refusals that this process has seen."""

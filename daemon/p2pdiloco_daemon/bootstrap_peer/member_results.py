@@ -18,7 +18,6 @@ from p2pdiloco_daemon.status.whole_run import ResultRow
 
 WAIT_S = 3 * OWN_RESULT_S_MAX
 """The longest wait for results. It covers two models, and an estimate that was too low."""
-POLL_S = 0.2
 
 _AWAITED = [
     stage.words
@@ -43,7 +42,7 @@ class MemberResults:
         self._final_model = final_model
         self._accuracy_name = accuracy_name
         self.is_waiting = False
-        """Whether `wait` is under way. Clearing it ends the wait."""
+        """Whether `wait` is under way."""
 
     def rows(self) -> list[ResultRow]:
         """Returns a row for each member that has taken part, once the run is finished."""
@@ -62,9 +61,15 @@ class MemberResults:
         self.is_waiting = True
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
-                while self.is_waiting and self._awaited():  # noqa: ASYNC110 (there is no event)
-                    await asyncio.sleep(POLL_S)
+                await self._registry.changes.until(self._is_wait_over)
         self.is_waiting = False
+
+    def end_wait(self) -> None:
+        self.is_waiting = False
+        self._registry.changes.notify()
+
+    def _is_wait_over(self) -> bool:
+        return not (self.is_waiting and self._awaited())
 
     def _members(self) -> list[MemberEntry]:
         if self._final_model() is None:

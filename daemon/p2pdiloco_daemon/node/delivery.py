@@ -15,6 +15,8 @@ from p2pdiloco_daemon.node.assembly import GOODBYE_S, OpenNode, open_node, open_
 from p2pdiloco_daemon.node.context import NodeContext, find_spec, node_context
 from p2pdiloco_daemon.node.delivery_lease import deadline_words, lease_ended
 from p2pdiloco_daemon.node.handover import InheritedFds
+from p2pdiloco_daemon.node.own_result import stored_result
+from p2pdiloco_daemon.node.stage_reports import reporting_result
 from p2pdiloco_daemon.shell.finish import deliver
 from p2pdiloco_daemon.shell.periodic import discover
 from p2pdiloco_daemon.storage.content_source import NodeContent
@@ -63,6 +65,9 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
         node = await stack.enter_async_context(opening)
         work = partial(_on_the_network, context, signed, node)
         await stack.enter_async_context(context.network.working(work))
+        result = await stored_result(directory)
+        if result and not context.options.hides_result:
+            await stack.enter_async_context(reporting_result(context, result))
         node.start()
         for name, background in node.background_tasks().items():
             node.shell.start(background, name)

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
@@ -28,7 +29,6 @@ from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
 from p2pdiloco_daemon.storage.seeded_genesis import seeded_state
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
-POLL_S = 0.2
 RESULT_FILE = "result.json"
 BASELINE_FILE = "baseline.json"
 _EVALUATING = "evaluating the final model on this machine's data"
@@ -71,28 +71,28 @@ class OwnResult:
                 "the owner will see the final scores on your data, unless you add --hide-result",
                 extra=ESSENTIAL,
             )
-        stored = await self._stored(RESULT_FILE, MemberResult)
+        stored = await _stored(self._folder / RESULT_FILE, MemberResult)
         if stored:
             self._outcome = stored
             self._evaluated_model = stored.model
         is_seeded = await self._storage.compute(self._seeded_base) is not None
         first = None if is_seeded else await self._first_baseline()
-        while await self._shell.finished.wait():
-            if self._is_due:
-                logger.info("%s ...", _EVALUATING, extra=ESSENTIAL)
-                model = model_tag(self._shell.node.state.heads)
-                try:
-                    self._outcome = await self._result(model, first)
-                    await self._store(RESULT_FILE, self._outcome)
-                except P2PDilocoError as error:
-                    self._outcome = f"no result: {error}"
-                self._evaluated_model = model
-            await asyncio.sleep(POLL_S)
+        while True:
+            await self._shell.changes.until(lambda: self._is_due)
+            logger.info("%s ...", _EVALUATING, extra=ESSENTIAL)
+            model = model_tag(self._shell.node.state.heads)
+            try:
+                self._outcome = await self._result(model, first)
+                await self._store(RESULT_FILE, self._outcome)
+            except P2PDilocoError as error:
+                self._outcome = f"no result: {error}"
+            self._evaluated_model = model
+            self._shell.changes.notify()
+            self._learner.evaluate()  # After a short run, the page still has the base's scores.
 
     async def until_evaluated(self) -> None:
         """Waits for the outcome, or for the run to go on. The learner's watchdog bounds that."""
-        while self._is_due:  # noqa: ASYNC110 (the core has no event for it)
-            await asyncio.sleep(POLL_S)
+        await self._shell.changes.until(lambda: not self._is_due)
 
     def rows(self) -> list[ResultRow]:
         if not self._shell.finished.is_set():
@@ -116,6 +116,11 @@ class OwnResult:
     @property
     def _is_due(self) -> bool:
         return self._shell.finished.is_set() and not self._is_current
+
+    @property
+    def _can_evaluate(self) -> bool:
+        is_ready = self._learner.is_up and self._learner.evaluations.is_counted
+        return is_ready and bool(self._storage.replica.anchors())
 
     async def _result(self, model: int, baseline: _Baseline | None) -> MemberResult:
         await self._until_ready()
@@ -145,7 +150,7 @@ class OwnResult:
 
     async def _first_baseline(self) -> _Baseline | None:
         """Returns the stored baseline, or else evaluates the first model, and stores its scores."""
-        stored = await self._stored(BASELINE_FILE, _Baseline)
+        stored = await _stored(self._folder / BASELINE_FILE, _Baseline)
         if stored:
             return stored
         try:
@@ -161,12 +166,6 @@ class OwnResult:
         await self._store(BASELINE_FILE, baseline)
         return baseline
 
-    async def _stored(self, name: str, kind: type[_M]) -> _M | None:
-        path = self._folder / name
-        with suppress(OSError, ValidationError):
-            return kind.model_validate_json(await asyncio.to_thread(path.read_bytes))
-        return None
-
     async def _store(self, name: str, scores: BaseModel) -> None:
         body = scores.model_dump_json().encode()
         with logging_store_errors():
@@ -174,12 +173,11 @@ class OwnResult:
 
     async def _until_ready(self) -> list[Vector]:
         """Waits for the learner and a whole model, and returns that model."""
-        while not self._learner.is_failing:
-            anchors = self._storage.replica.anchors()
-            if anchors and self._learner.is_up and self._learner.evaluations.is_counted:
-                return anchors
-            await asyncio.sleep(POLL_S)
-        raise P2PDilocoError("the learner keeps failing")
+        await self._shell.changes.until(lambda: self._learner.is_failing or self._can_evaluate)
+        anchors = self._storage.replica.anchors()
+        if self._learner.is_failing or not anchors:
+            raise P2PDilocoError("the learner keeps failing")
+        return anchors
 
     async def _final_model(self) -> list[Vector]:
         """Returns what `export` writes, which is an average if the run had no planned end."""
@@ -207,3 +205,14 @@ class OwnResult:
             return Scores(loss=reply.loss, accuracy=reply.score.accuracy), reply.num_examples
         except ValidationError as error:
             raise P2PDilocoError(f"the loss is {reply.loss}") from error
+
+
+async def stored_result(directory: Path) -> MemberResult | None:
+    """Returns the last result of the node in this directory, if it has one."""
+    return await _stored(RunFiles.in_directory(directory).data / RESULT_FILE, MemberResult)
+
+
+async def _stored(path: Path, kind: type[_M]) -> _M | None:
+    with suppress(OSError, ValidationError):
+        return kind.model_validate_json(await asyncio.to_thread(path.read_bytes))
+    return None

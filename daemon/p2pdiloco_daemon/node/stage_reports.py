@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from math import inf
 
 from p2pdiloco.errors import StoreError, TooLittleMemoryError, UnsupportedRunError
+from p2pdiloco.learn.member_result import MemberResult
 from p2pdiloco_bootstrap.libp2p.reach import PathKind
 from p2pdiloco_daemon.limits.obstacles import ShortageError
 from p2pdiloco_daemon.node.context import NodeContext, bootstrap_peers
@@ -30,6 +31,7 @@ from p2pdiloco_daemon.status.stages import (
 )
 from p2pdiloco_daemon.system.disk_space import is_disk_full
 from p2pdiloco_daemon.system.progress import Meter
+from p2pdiloco_daemon.system.waiting import in_background
 
 POLL_S = 2.0
 OBSTACLE_POLLS = 4
@@ -133,11 +135,6 @@ class StageSender:
 async def reporting_stages(context: NodeContext) -> AsyncIterator[None]:
     """Reports the node's stage during the block, and then why the block has ended."""
     status = context.status
-    peer = bootstrap_peers(context.node_dir)[0]
-
-    def is_connected() -> bool:
-        path = context.network.paths().get(peer)
-        return path is not None and path.kind is not PathKind.NONE
 
     def read() -> StageReport:
         report = report_of(status.causes(), status.provision)
@@ -145,7 +142,7 @@ async def reporting_stages(context: NodeContext) -> AsyncIterator[None]:
             return status.final_report().model_copy(update={"obstacle": report.obstacle})
         return report
 
-    sender = StageSender(context.exchange, peer, is_connected)
+    sender = _sender_of(context)
     try:
         async with asyncio.TaskGroup() as tasks:
             work = sender.run(read)
@@ -157,6 +154,16 @@ async def reporting_stages(context: NodeContext) -> AsyncIterator[None]:
         await sender.send(report, LAST_TIMEOUT_S)
         raise
     await sender.send(_last_report(context), LAST_TIMEOUT_S)
+
+
+@asynccontextmanager
+async def reporting_result(context: NodeContext, result: MemberResult) -> AsyncIterator[None]:
+    """Reports a finished node's result, during the block and at its end."""
+    report = StageReport(stage=MemberStage.FINISHED, result=result)
+    sender = _sender_of(context)
+    async with in_background(sender.run(lambda: report), "stage reports"):
+        yield
+    await sender.send(report, LAST_TIMEOUT_S)
 
 
 def report_of(causes: Sequence[Cause], provision: ProvisionReport) -> StageReport:
@@ -192,6 +199,16 @@ def obstacle_of(error: Exception) -> MemberObstacle:
             return MemberObstacle.UNSUPPORTED
         case _:
             return MemberObstacle.ERROR
+
+
+def _sender_of(context: NodeContext) -> StageSender:
+    peer = bootstrap_peers(context.node_dir)[0]
+
+    def is_connected() -> bool:
+        path = context.network.paths().get(peer)
+        return path is not None and path.kind is not PathKind.NONE
+
+    return StageSender(context.exchange, peer, is_connected)
 
 
 def _last_report(context: NodeContext) -> StageReport:

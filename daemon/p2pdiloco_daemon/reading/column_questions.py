@@ -53,7 +53,7 @@ def doubt(choice: ColumnChoice) -> str:
         advice = (
             "name the input with --prompt-column and the answer with --completion-column, or plain "
             "text with --text-column; --system adds an instruction, and a file that is no table "
-            "needs --task text"
+            "can be read only if the run was made with --task text"
         )
     subject = "these columns"
     if "header" in choice.keys:

@@ -34,6 +34,7 @@ from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.waiting import Changes
 
 INBOX_MAX = 512
 """The inbox length from which peers' messages are refused with status 503. The node's own events
@@ -81,6 +82,8 @@ class NodeShell:
         self.check_interval_s: Callable[[], float] = lambda: 0.0
         """Returns `events.ModelEvaluated.interval_s`. Only the bootstrap peer sets its own."""
         self.wall_clock: Callable[[], float] = time.time
+        self.changes = Changes()
+        """Notified after each event of the core, and so at least once per heartbeat."""
         self.finished = asyncio.Event()
         """Set while the run is finished."""
         self.is_twin_rumoured = False
@@ -119,6 +122,7 @@ class NodeShell:
                 self.finished.set()
             else:
                 self.finished.clear()
+            self.changes.notify()
             await asyncio.sleep(0)  # A full inbox must not starve the transfers.
         self._gone.set()
 

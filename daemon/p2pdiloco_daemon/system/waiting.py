@@ -1,8 +1,23 @@
-"""Helpers for asyncio: two kinds of wait, and a task that lasts as long as a block."""
+"""Helpers for asyncio: several kinds of wait, and a task that lasts as long as a block."""
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
+
+
+class Changes:
+    """Wakes those who wait for a state. Unlike `asyncio.Condition`, plain functions can notify."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+
+    def notify(self) -> None:
+        self._event.set()
+        self._event.clear()
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        while not condition():
+            await self._event.wait()
 
 
 async def is_set_within(event: asyncio.Event, timeout_s: float) -> bool:

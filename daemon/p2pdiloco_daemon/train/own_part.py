@@ -199,7 +199,7 @@ async def _order_at_enter(
 
 async def _export_at_enter(options: BootstrapPeerOptions, results: MemberResults) -> None:
     if await _is_entered(options, "export without those results", lambda: results.is_waiting):
-        results.is_waiting = False
+        results.end_wait()
     await _until(lambda: not results.is_waiting)
 
 

@@ -99,8 +99,22 @@ def test_the_owner_can_end_the_wait() -> None:
     results = told(MemberStage.EVALUATING, anna=None)
 
     async def ended() -> None:
-        asyncio.get_running_loop().call_later(1, setattr, results, "is_waiting", False)
+        asyncio.get_running_loop().call_later(1, results.end_wait)
         async with asyncio.timeout(2):
             await results.wait(lambda _: None)
 
     run_virtual(ended())
+
+
+def test_the_last_result_ends_the_wait_at_once() -> None:
+    registry = MemberRegistry(None)
+    registry.update("anna", tokens_merged=1, stage=MemberStage.EVALUATING.words)
+
+    async def waited_s() -> float:
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        loop.call_later(0.01, lambda: registry.update("anna", result=result(0.2)))
+        await MemberResults(registry, lambda: MODEL, "exact match").wait(lambda _: None)
+        return loop.time() - started
+
+    assert run_virtual(waited_s()) == pytest.approx(0.01)

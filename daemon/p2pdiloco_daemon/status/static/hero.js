@@ -10,7 +10,7 @@ const OBSTACLE_SHOWN_S = 3600;
 export function announce({ cause, label, tone, headline, detail = "", advice = "" }) {
   Object.assign(byId("hero").dataset, { cause, tone });
   setText("state", label);
-  setText("sentence", headline);
+  fill(byId("sentence"), withCode(headline));
   for (const [id, text] of Object.entries({ detail, advice })) {
     byId(id).hidden = !text;
     fill(byId(id), withCode(text));
@@ -29,7 +29,7 @@ export function drawHero(status) {
   fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",
     el("b", "", member.words), el("div", "", remedy(status, member)))));
   fill(byId("problems"), [...others, ...faults(status), ...obstacles(status)].map(({ tone, headline, detail, advice }) => el("li", tone,
-    el("b", "", headline), detail ? ` ${detail}` : null, advice ? el("div", "", ...withCode(advice)) : null)));
+    el("b", "", ...withCode(headline)), detail ? ` ${detail}` : null, advice ? el("div", "", ...withCode(advice)) : null)));
   drawProgress(status);
 }
 
