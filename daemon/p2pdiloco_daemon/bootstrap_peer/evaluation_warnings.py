@@ -35,7 +35,8 @@ def _without_evaluation(options: BootstrapPeerOptions, reason: str) -> str | Non
     if options.patience:
         return f"--patience has no effect, since this peer evaluates nothing: {reason}"
     is_turned_off = not (options.evaluates and options.follows)
-    return None if is_turned_off else f"no best model is kept: {reason}"
+    is_own_data = options.signed.spec.data.source == "own"  # The owner can do nothing about it.
+    return None if is_turned_off or is_own_data else f"no best model is kept: {reason}"
 
 
 def _without_room(options: BootstrapPeerOptions, reason: str) -> str:

@@ -164,7 +164,7 @@ def _how_to_join(options: BootstrapPeerOptions) -> str:
         return "call p2pdiloco.attach(model, optimizer, invite=INVITE) in each member's script"
     command = "p2pdiloco join INVITE"
     if spec.data.source == "own":
-        command += " --data FOLDER"
+        command += " --data FILE_OR_FOLDER"
     if options.exports:
         return f"send each friend one invite, for `{command}`"
     return f"{command}, here in another terminal and on other machines"

@@ -55,10 +55,6 @@ _NO_END = (
     "the run has no end, so its learning rate does not decay and the model will be worse; set "
     "--epochs or --end-tokens"
 )
-_OWN_DATA = (
-    "an epoch counts the data of all who have joined; with `train --invite NAME`, the run waits "
-    "for that friend"
-)
 
 
 def draft_run(
@@ -96,7 +92,7 @@ def draft_run(
         end = end.model_copy(update={"epochs": float(epochs)})
         notes.append(_default_end_note(epochs))
     if options.own_data and end.epochs:
-        notes.append(_OWN_DATA)
+        notes.append(_own_data_note(end.epochs, options.expects_friends))
     if draft.data.dataset:
         notes.append(
             f"{draft.data.dataset} is no file here, so it is taken for a dataset on the hub"
@@ -151,6 +147,12 @@ def _described(options: DraftOptions, file: Path, cache: SampleCache) -> tuple[R
 def _default_end_note(epochs: float) -> str:
     why = ", so that its few chats are learnt by heart" if epochs > FINE_TUNING_EPOCHS else ""
     return Detail(_DEFAULT_END.format(f"{epochs:g} epochs{why}"))
+
+
+def _own_data_note(epochs: float, expects_friends: bool) -> str:
+    unit = "epoch" if epochs == 1 else "epochs"
+    advice = "" if expects_friends else "; with `train --invite NAME`, it waits for that friend"
+    return f"the run lasts {epochs:g} {unit} of the data of all who have joined{advice}"
 
 
 def _with_columns(
