@@ -28,14 +28,16 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.presets import has_adapter
+from p2pdiloco.models.presets import has_adapter, trained_parameters
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
+from p2pdiloco.rollout.fused_llama import FusedLlama
 from p2pdiloco.rollout.likelihoods import score, with_alternatives
 from p2pdiloco.rollout.model_check import prepare_and_check
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.packed import Segment, in_pass_order, num_positions
 from p2pdiloco.rollout.policy import overwrite, require_answerable
+from p2pdiloco.rollout.prepacked import Prepacking, prepack, wrap_frozen_layers
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide
 from p2pdiloco.rollout.scheduler import Scheduler
@@ -82,6 +84,8 @@ class Limits:
     num_waiting_max: int = 256
     chunk_tokens: int = 256
     """The most prompt tokens in one step. Sequences that are decoding may have to wait for them."""
+    prepacked_bytes: int = 1 << 29
+    """The memory that `Engine.prepack` may take: enough for SmolLM2-135M."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +126,7 @@ class Engine:
         `drafter`, nothing is drafted. Without `reuse`, each prompt is computed whole. Without
         `recomputes`, running requests keep their keys and values when the weights change.
         """
+        self._trained = frozenset(trained_parameters(model))  # Preparing freezes them all.
         self._passing, self.referee = prepare_and_check(model, is_exact=is_exact)
         self.model = model
         self.dtype: torch.dtype = model.dtype
@@ -139,6 +144,7 @@ class Engine:
         self._clock = clock
         self._drafter = drafter
         self._cancelled: list[Progress] = []
+        self._is_prepacked = False
         self._num_swaps = 0
         self._num_halvings = 0
         """How often the limits are halved for lack of memory. New weights undo one halving."""
@@ -201,6 +207,8 @@ class Engine:
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
         """Overwrites the weights in place. Running requests recompute their keys and values, unless
         the engine was made without `recomputes`."""
+        if self._is_prepacked and not weights.keys() <= self._trained:
+            raise ValueError("the base is prepacked, so only the adapter's weights can be replaced")
         overwrite(self.model, weights)
         self.version = version
         self.cache.forget()
@@ -310,6 +318,27 @@ class Engine:
             if ended.finish is not None:
                 self._end(ended.id)
         return progress
+
+    @torch.inference_mode()
+    def prepack(self, clock: Callable[[], float]) -> Prepacking:
+        """Prepacks an adapter's base within the limits, if that makes decoding faster here.
+
+        Call it once, before `calibrate`. The best `clock` is the calling thread's CPU time, which
+        counts neither other programs nor the threads that work in parallel.
+        """
+        if self.model.device.type != "cpu" or self.dtype != torch.float32:
+            return Prepacking(0.0, "that needs float32 on a CPU")
+        if not has_adapter(self.model):
+            return Prepacking(0.0, "all of them are trained")
+        if isinstance(self._passing, FusedLlama):
+            matrices = self._passing.matrices
+        else:
+            matrices = wrap_frozen_layers(self.model, self._trained)
+        outcome = prepack(matrices, self._limits.prepacked_bytes, clock)
+        self._is_prepacked = outcome.share > 0
+        if self._is_prepacked:
+            self.referee.probe()  # The new kernel rounds differently.
+        return outcome
 
     @torch.inference_mode()
     def calibrate(self) -> None:

@@ -27,6 +27,7 @@ from transformers import LlamaForCausalLM, PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.rollout.packed import Packed, Segment
+from p2pdiloco.rollout.prepacked import Matrix
 from p2pdiloco.rollout.rows import Rows
 
 LARGE = 1 << 18
@@ -49,10 +50,10 @@ def lean_pass(model: PreTrainedModel) -> Pass | None:
         and not config.attention_bias
         and not config.mlp_bias
     )
-    return _LeanLlama(model) if plain else None
+    return FusedLlama(model) if plain else None
 
 
-class _LeanLlama:
+class FusedLlama:
     """The fused `Pass` over a whole Llama model."""
 
     def __init__(self, model: PreTrainedModel) -> None:
@@ -65,7 +66,9 @@ class _LeanLlama:
         self._embedding = _weight(decoder.embed_tokens)
         self._layers = [_Layer(layer, model.config, is_mapped) for layer in decoder.layers]
         self._norm = _Norm(decoder.norm, model.config)
-        self._head = head
+        self._head = Matrix(head)
+        self.matrices = [matrix for layer in self._layers for matrix in layer.matrices]
+        self.matrices.append(self._head)
 
     def __call__(self, segments: Sequence[Segment], rows: Rows, wanted: Sequence[int]) -> Tensor:
         packed = Packed(segments, rows)
@@ -76,7 +79,7 @@ class _LeanLlama:
             hidden_TE = layer(hidden_TE, packed, index, turns)
         if len(wanted) < len(hidden_TE):
             hidden_TE = hidden_TE[torch.tensor(wanted, dtype=torch.int64, device=rows.device)]
-        return linear(self._norm(hidden_TE), self._head)
+        return self._head(self._norm(hidden_TE))
 
 
 class _Layer:
@@ -96,6 +99,8 @@ class _Layer:
         self._output = _Projection(is_mapped, attention, "o_proj")
         self._gate_up = _Projection(is_mapped, mlp, "gate_proj", "up_proj")
         self._down = _Projection(is_mapped, mlp, "down_proj")
+        projections = self._qkv, self._output, self._gate_up, self._down
+        self.matrices = [matrix for projection in projections for matrix in projection.matrices]
 
     def __call__(
         self, hidden_TE: Tensor, packed: Packed, index: int, turns: tuple[Tensor, Tensor]
@@ -122,7 +127,8 @@ class _Projection:
     def __init__(self, is_mapped: bool, parent: nn.Module, *names: str) -> None:
         layers = [parent.get_submodule(name) for name in names]
         bases = [_weight(getattr(layer, "base_layer", layer)) for layer in layers]
-        self._weights: Sequence[Tensor] = bases if is_mapped else [_joined(bases)]
+        weights: Sequence[Tensor] = bases if is_mapped else [_joined(bases)]
+        self.matrices = [Matrix(weight) for weight in weights]
         starts = accumulate(map(len, bases), initial=0)
         adapted = []
         for start, layer in zip(starts, layers, strict=False):
@@ -141,7 +147,7 @@ class _Projection:
             self._low_rank = a, b.t(), adapted[0][1].scale
 
     def __call__(self, inputs: Tensor) -> Tensor:
-        parts = [linear(inputs, weight) for weight in self._weights]
+        parts = [matrix(inputs) for matrix in self.matrices]
         outputs = parts[0] if len(parts) == 1 else torch.cat(parts, dim=-1)
         if self._low_rank is None:
             return outputs

@@ -51,6 +51,8 @@ class WorkerPlan:
     cache_bytes: int
     total_bytes: int
     """The most memory that the worker may take on its device, including the cache."""
+    prepacked_bytes: int = 0
+    """The part of it in which the built-in engine may prepack the base."""
 
 
 def rollout_device(spec: RunSpec, device: str) -> str:
@@ -73,7 +75,7 @@ def plan_worker(
 
     The cache gets a share of the spare memory, but no more than it can use: `num_rows` rows and the
     prefixes of a whole step. Outside RL, it may instead hold one request that fills the model's
-    context, if that is larger.
+    context, if that is larger. Prepacked weights get the same share of what the cache leaves.
     """
     fit = plan_learner(spec, device, wanted, backend)
     precision = fit.precision
@@ -87,7 +89,15 @@ def plan_worker(
     affordable_bytes = included_bytes + int(SPARE_SHARE * max(0, spare_bytes))
     useful_bytes = _useful_cache_bytes(spec, precision, traits, backend, num_rows)
     cache_bytes = max(CACHE_BYTES_MIN, included_bytes, min(affordable_bytes, useful_bytes))
-    return WorkerPlan(precision, cache_bytes, worker_bytes_min - included_bytes + cache_bytes)
+    added_bytes = cache_bytes - included_bytes
+
+    prepacked_bytes = 0
+    if backend == TORCH and traits.kind == "cpu" and precision == "float32":
+        left_bytes = int(SPARE_SHARE * max(0, spare_bytes - added_bytes))
+        # The copies take half of the base's size, and making one takes a matrix's size again.
+        prepacked_bytes = min(left_bytes, frozen_bytes(spec, precision, traits) * 3 // 2)
+    total_bytes = worker_bytes_min + added_bytes + prepacked_bytes
+    return WorkerPlan(precision, cache_bytes, total_bytes, prepacked_bytes)
 
 
 def _useful_cache_bytes(

@@ -355,6 +355,8 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
     dtype = str(engine.dtype).removeprefix("torch.")
     by = "by vLLM " if isinstance(engine, VllmEngine) else ""
     plan = f"{by}in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
+    if isinstance(engine, Engine) and start.device == "cpu":
+        plan += f"; {engine.prepack(time.thread_time)}"
     length_max = spec.data.sequence_length
     context = context_length(engine, length_max, has_turns=turns is not None)
     control.post(Ready(start.device, detokenizer.chats, plan, context))
@@ -450,7 +452,10 @@ def _plan(
     # The limit lies above the plan, to allow for the allocator's waste and the device's buffers.
     limit_memory(start.device, int(plan.total_bytes / USABLE_SHARE) + KERNEL_BYTES)
     return plan.precision, Limits(
-        cache_bytes=plan.cache_bytes, num_rows_max=start.rows_max, num_waiting_max=start.waiting_max
+        cache_bytes=plan.cache_bytes,
+        num_rows_max=start.rows_max,
+        num_waiting_max=start.waiting_max,
+        prepacked_bytes=plan.prepacked_bytes,
     )
 
 

@@ -127,6 +127,19 @@ def test_a_cpu_takes_the_stored_base_where_two_in_float32_do_not_fit() -> None:
     assert [plan.precision for plan in plans] == ["bf16", "float32"]
 
 
+def test_only_a_cpu_in_float32_prepacks_and_only_in_spare_memory() -> None:
+    spec = run("tolerant")
+    allowed = []
+    for gb in (12, 32, 64):
+        device = Device(gb * GB, "float32", 1, CPU)
+        plan = plan_worker(spec, device, AUTO, TORCH, ROWS)
+        learner = learner_bytes(spec, plan_learner(spec, device, AUTO, TORCH), CPU)
+        assert learner + plan.total_bytes <= USABLE_SHARE * device.free_bytes
+        allowed.append(plan.prepacked_bytes)
+    assert 0 == allowed[0] < allowed[1] < 2 * BASE < allowed[2]
+    assert plan_worker(run("exact"), card(80), AUTO, TORCH, ROWS).prepacked_bytes == 0
+
+
 def test_estimates_count_the_worker_where_it_runs() -> None:
     def needs(verification: str | None, device: str, worker: str = TORCH) -> tuple[int, int]:
         wanted = Preferences(may_quantize=False)
