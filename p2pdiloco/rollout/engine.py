@@ -84,7 +84,7 @@ class Limits:
     num_waiting_max: int = 256
     chunk_tokens: int = 256
     """The most prompt tokens in one step. Sequences that are decoding may have to wait for them."""
-    prepacked_bytes: int = 1 << 29
+    prepacked_bytes: int = 1 << 30
     """The memory that `Engine.prepack` may take: enough for SmolLM2-135M."""
 
 

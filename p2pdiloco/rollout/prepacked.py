@@ -29,12 +29,11 @@ from memory as in a real pass, and not from the CPU's cache."""
 SPEED_UP_MIN = 1.15
 """A smaller gain in the products may be noise, and is not worth the memory."""
 PACKING_S_MAX = 60.0
-"""Prepacking delays the worker's start. A slow core prepacks 1.5 B weights in this time."""
+"""Prepacking delays the worker's start. A slow core prepacks about 1 B weights in this time."""
 _TIMED_TOKENS = (1, 2, 4, 8)
 _TIMINGS = 3
-_COPY_BYTES = 2
-_SCRATCH_BYTES = 4
-"""While a matrix is being prepacked, it also has a scaled copy in float32."""
+_BLOCK_INPUTS = 512
+"""FBGEMM pads a matrix to a multiple of this many inputs."""
 _EXPONENT_MAX = 15
 """A matrix is scaled to just below 2^15, so that its small weights keep their bits in float16."""
 _ROUNDING_MAX = 2.0**-24
@@ -77,6 +76,12 @@ class Matrix:
         outputs_TN: Tensor = torch.ops.quantized.linear_dynamic_fp16(inputs_TK, self._copy)
         outputs_TN.div_(self._scale)
         return outputs_TN if self._bias_N is None else outputs_TN.add_(self._bias_N)
+
+    @property
+    def copy_bytes(self) -> int:
+        num_outputs, num_inputs = self.weight_NK.shape
+        num_padded = math.ceil(num_inputs / _BLOCK_INPUTS) * _BLOCK_INPUTS
+        return num_outputs * num_padded * torch.float16.itemsize
 
     def plain_product(self, inputs_TK: Tensor) -> Tensor:
         return linear(inputs_TK, self.weight_NK, self._bias_N)
@@ -127,16 +132,18 @@ def prepack(frozen: Sequence[Matrix], bytes_max: int, clock: Clock) -> Prepackin
         return Prepacking(0.0, "the linear layers are too small to gain")
     deadline = clock() + PACKING_S_MAX
     num_prepacked = 0
+    num_bytes = 0
     speed_up = None
     try:
         for index, matrix in enumerate(frozen):
-            num_values = matrix.weight_NK.numel()
-            if _COPY_BYTES * (num_prepacked + num_values) + _SCRATCH_BYTES * num_values > bytes_max:
+            num_bytes += matrix.copy_bytes
+            # While a matrix is being prepacked, it also has a scaled copy in float32.
+            if num_bytes + matrix.weight_NK.nbytes > bytes_max:
                 raise _Declined("too little memory is spare")
             if clock() > deadline:
                 raise _Declined(f"prepacking may take only {PACKING_S_MAX:.0f} s")
             matrix.make_copy()
-            num_prepacked += num_values
+            num_prepacked += matrix.weight_NK.numel()
             if speed_up is None and num_prepacked >= SAMPLE_VALUES:
                 speed_up = _require_faster(frozen[: index + 1], clock)
     except _Declined as declined:

@@ -94,7 +94,7 @@ def plan_worker(
     prepacked_bytes = 0
     if backend == TORCH and traits.kind == "cpu" and precision == "float32":
         left_bytes = int(SPARE_SHARE * max(0, spare_bytes - added_bytes))
-        # The copies take half of the base's size, and making one takes a matrix's size again.
+        # This bound covers the copies with their padding, and the making of the largest one.
         prepacked_bytes = min(left_bytes, frozen_bytes(spec, precision, traits) * 3 // 2)
     total_bytes = worker_bytes_min + added_bytes + prepacked_bytes
     return WorkerPlan(precision, cache_bytes, total_bytes, prepacked_bytes)

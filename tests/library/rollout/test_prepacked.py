@@ -31,6 +31,8 @@ pytestmark = pytest.mark.skipif(
 
 WIDTH = 32
 VALUES = WIDTH * WIDTH
+COPY = 2 * 512 * WIDTH
+"""The bytes of a prepacked matrix, with its padding."""
 PLENTY = 1 << 30
 KERNEL = "linear_dynamic_fp16"
 PACKING = "linear_prepack_fp16"
@@ -171,7 +173,7 @@ def test_the_timing_decides_whichever_call_is_interrupted(
         assert kernels_of(matrices, machine) == 4 * [chosen]
 
 
-@pytest.mark.parametrize(("bytes_max", "number"), [(0, 0), (6 * VALUES, 0), (10 * VALUES, 3)])
+@pytest.mark.parametrize(("bytes_max", "number"), [(0, 0), (2 * COPY, 0), (4 * COPY, 3)])
 def test_prepacking_stays_within_its_memory(machine: Machine, bytes_max: int, number: int) -> None:
     matrices = four_matrices()
     outcome = prepack(matrices, bytes_max, machine.clock)
