@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from p2pdiloco.core_reader import CoreReader
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pacer import Pacer, policy_called
 from p2pdiloco.protocol import (
@@ -50,7 +51,7 @@ from p2pdiloco.strategies.hybrid import HybridStrategy
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 
 EVENTS_KEPT = 200
-"""The number of recent events kept, so that a test can replay them. Each may hold 64 KiB."""
+"""The number of recent events kept for debugging. Each may hold 64 KiB."""
 JOIN_PATIENCE_S = 5.0
 """How long a joining node waits for other members' heartbeats before it fetches version 0."""
 FAREWELLS_MAX = 64
@@ -106,6 +107,7 @@ class Node:
         self.ending = Ending(self.state, self.strategy)
         self.allowance = Allowance(self.state, self.strategy)
         self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
+        self.read = CoreReader(self.strategy, self.ending, self.attendance)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
         """From when version 0 may be fetched; None until discovery has first reported."""
@@ -142,6 +144,15 @@ class Node:
         heartbeat_at = self.strategy.heartbeats.deadline
         round_at = self.strategy.deadline
         return heartbeat_at if round_at is None else min(heartbeat_at, round_at)
+
+    @property
+    def config(self) -> NodeConfig:
+        return self.state.config
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run is finished. Unlike `condition`, this outlasts the node's leaving."""
+        return self.ending.is_finished
 
     @property
     def condition(self) -> Condition:

@@ -1,4 +1,4 @@
-"""The settings of a node's core, which do not change while it runs."""
+"""The settings of a node's core. Only the incarnation changes while it runs."""
 
 from dataclasses import dataclass, field
 
@@ -96,6 +96,10 @@ class NodeConfig:
     """Whether this node only follows and serves the merges."""
     machine: int = 0
     """A tag that all nodes on one machine share. With 0, the node shares its machine with none."""
+
+    @property
+    def num_fragments(self) -> int:
+        return len(self.genesis_digests)
 
     @property
     def bootstrap_peer(self) -> PeerId | None:

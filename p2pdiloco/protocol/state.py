@@ -15,6 +15,7 @@ import random
 import statistics
 from collections import Counter, deque
 from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -503,7 +504,15 @@ class CoreState:
             steps.append(self.step_s)
         return statistics.median_low(steps) if steps else 0.0
 
-    # The next four methods are defaults, which a strategy's own state may override.
+    # The next five methods are defaults, which a strategy's own state may override.
+
+    def restoring_caches(self) -> AbstractContextManager[None]:
+        """Returns a context for readers, which forgets what is cached within it.
+
+        A cached answer may outlive the facts behind it. A reader that filled a cache between two
+        events could thus change what the core does next.
+        """
+        return nullcontext()
 
     @property
     def last_merge_s(self) -> float:

@@ -112,6 +112,10 @@ class Strategy(ABC):
         """Returns who makes the fragment's next version. That is nobody, without elections."""
         return None, 0, 0
 
+    def may_synchronize(self, peer: PeerId, register: FragmentProgress) -> bool:
+        """Returns whether this node would work for the peer on the fragment's next version."""
+        return False
+
     def leave(self) -> Sequence[PeerId]:
         """Abandons open rounds, and returns the peers that would wait for this node."""
         return ()

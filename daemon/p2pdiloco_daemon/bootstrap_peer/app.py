@@ -114,7 +114,7 @@ async def _lingering(
 ) -> AsyncIterator[None]:
     """Runs `linger` in the background, which stops the peer after the last member has left."""
     assert options.supervisor_fd is not None
-    node = observer.shell.node.state if observer else None
+    node = observer.shell.node if observer else None
     work = linger(options.supervisor_fd, node, options.say, stop.set)
     async with asyncio.TaskGroup() as tasks:
         staying = tasks.create_task(work, name="lingering")

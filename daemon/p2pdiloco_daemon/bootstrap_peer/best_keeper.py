@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_daemon.bootstrap_peer.best_model import (
     ScoredModel,
     describe_best,
@@ -53,24 +53,24 @@ class BestKeeper:
                 return await self._disk.run(read_best, self._directory, self._sizes)
         return None, ()
 
-    def drop_if_void(self, state: CoreState) -> None:
+    def drop_if_void(self, node: Node) -> None:
         """Forgets and removes the best model if it may contain a false merge."""
-        if self.scored and is_void(self.scored, state):
+        if self.scored and is_void(self.scored, node):
             logger.warning("the best model is dropped, because it may contain a false merge")
             self.scored = None
             self._disk.cancel(BEST)
             self._disk.save(BEST, remove_best, self._directory)
 
 
-def is_void(scored: ScoredModel, state: CoreState) -> bool:
+def is_void(scored: ScoredModel, node: Node) -> bool:
     """Whether a merge was proved false, and the run has left this model's lineage."""
-    if not any(accusation.proof for accusation in state.faulty.values()):
+    if not any(accusation.proof for accusation in node.read.defences().flagged.values()):
         return False
-    for register in state.registers:
-        chain = register.chain
-        version = scored.versions[register.index]
-        if chain and version > chain.base and not register.pursuit:
+    for fragment in node.read.fragments():
+        chain = fragment.chain
+        version = scored.versions[fragment.index]
+        if chain and version > chain.base and not fragment.is_catching_up:
             record = chain.record(version)
-            if record is None or record.state_digest != scored.digests[register.index]:
+            if record is None or record.state_digest != scored.digests[fragment.index]:
                 return True
     return False

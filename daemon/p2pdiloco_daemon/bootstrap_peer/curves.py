@@ -12,7 +12,7 @@ from tensorboardX.event_file_writer import EventsWriter
 from tensorboardX.proto.event_pb2 import Event
 from tensorboardX.proto.summary_pb2 import Summary
 
-from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.node import Node
 from p2pdiloco_daemon.bootstrap_peer.directory import FOLDER
 from p2pdiloco_daemon.storage.files import disk_access
 
@@ -56,18 +56,19 @@ class CurveWriter:
                 self._writer.close()
 
 
-def scalars_of(state: CoreState) -> dict[str, float]:
+def scalars_of(node: Node) -> dict[str, float]:
     """Returns the swarm's figures as the observer sees them, by TensorBoard tag."""
-    learners = [member for member in state.membership.alive(state.now) if member.ready]
+    learners = [member for member in node.read.members() if member.is_alive and member.is_ready]
+    fragments = node.read.fragments()
     scalars: dict[str, float] = {
         "swarm/members": len(learners),
-        "swarm/named": len(state.faulty),  # the flagged members
+        "swarm/named": len(node.read.defences().flagged),
         "swarm/tokens_per_s": sum(m.heartbeat.tokens_per_s for m in learners if m.heartbeat),
-        "merges/total": sum(max(0, register.version) for register in state.registers),
+        "merges/total": sum(max(0, fragment.version) for fragment in fragments),
     }
-    heads = [r.chain.head for r in state.registers if r.chain and r.chain.head]
+    heads = [fragment.head for fragment in fragments if fragment.head]
     if heads:
         scalars["merges/contributors"] = fmean(head.num_members for head in heads)
-        if state.config.is_robust:
+        if node.config.is_robust:
             scalars["merges/norm"] = math.hypot(*(head.norm for head in heads))
     return scalars

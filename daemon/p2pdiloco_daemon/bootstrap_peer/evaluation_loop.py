@@ -131,8 +131,8 @@ class EvaluationLoop:
     async def run(self) -> None:
         """Consults the schedule and carries out its decisions, until cancelled."""
         self._last_point_at = _now()
-        self._last_point_tokens = self._node.strategy.tokens_merged
-        self._last_point_epoch = self._node.state.epoch
+        self._last_point_tokens = self._node.read.progress().tokens_merged
+        self._last_point_epoch = self._node.read.progress().epoch
         polled_at = _now()
         while True:
             await self._pause()
@@ -163,9 +163,9 @@ class EvaluationLoop:
 
     def _count_time(self, seconds: float) -> None:
         """Adds to the run's length, and to the time that earns the child its budget."""
-        if self._is_training() and not self._node.state.awaits_start:
+        if self._is_training() and not self._node.read.progress().awaits_start:
             self._evaluator.trained_s += seconds
-        has_begun = self._is_training() or self._node.strategy.tokens_merged > 0
+        has_begun = self._is_training() or self._node.read.progress().tokens_merged > 0
         if self._executors.uses_child and has_begun:
             self._child_elapsed_s += seconds
 
@@ -179,7 +179,8 @@ class EvaluationLoop:
     def _facts(self, costs: Costs | None) -> Facts:
         node = self._node
         evaluator = self._evaluator
-        new_tokens = node.strategy.tokens_merged - self._last_point_tokens
+        progress = node.read.progress()
+        new_tokens = progress.tokens_merged - self._last_point_tokens
         return Facts(
             costs=costs,
             held_out=self._executors.held_out,
@@ -190,7 +191,7 @@ class EvaluationLoop:
             may_prepare=bool(self._preparations()),
             is_training=self._is_training(),
             has_new_model=evaluator.has_new_model,
-            is_rolled_back=node.state.epoch != self._last_point_epoch,
+            is_rolled_back=progress.epoch != self._last_point_epoch,
             left_s=self._left_s(),
             sample_share=evaluator.scores.sample_share,
             has_base=evaluator.scores.base is not None,
@@ -198,7 +199,7 @@ class EvaluationLoop:
             has_base_failed=self._has_base_failed,
             has_curve=bool(evaluator.scores.curve),
             last_point_at=self._last_point_at,
-            progress=new_tokens / (node.state.end_tokens or math.inf),
+            progress=new_tokens / (progress.end_tokens or math.inf),
         )
 
     def _child_sample_s(self) -> float:
@@ -212,7 +213,7 @@ class EvaluationLoop:
         """
         node = self._node
         held_out = self._executors.held_out
-        is_ending = node.state.end.is_drained or node.condition is Condition.FINISHED
+        is_ending = node.read.progress().is_drained or node.condition is Condition.FINISHED
         uses_child = self._executors.uses_child
         sample_s = self._child_sample_s() if uses_child else self._last_costs.standard_sample_s
         known = (held_out, uses_child, sample_s > 0)
@@ -230,15 +231,15 @@ class EvaluationLoop:
         `OwnLearner` caches what is found. The answers are never written before the start, since
         their length follows from that of the run.
         """
-        state = self._node.state
+        progress = self._node.read.progress()
         scores = self._evaluator.scores
         if self._executors.uses_child or scores.samples is not None:
             return []
         wanted = []
         share = self._result_share()
-        share_max = EARLY_SAMPLE_MAX if state.awaits_start else 0.0
+        share_max = EARLY_SAMPLE_MAX if progress.awaits_start else 0.0
         # A drained run has merged its last work, so its learner has nothing left to train.
-        if state.end.is_drained:
+        if progress.is_drained:
             wanted.append(EvaluationOptions(samples=True, answers_s=self._evaluator.answers_s))
             share_max = longest_pause_share(self._last_costs.standard_sample_s)
         if share <= share_max and scores.on_sample(share).base is None:
@@ -250,15 +251,14 @@ class EvaluationLoop:
 
         A learner on this machine has measured its memory by then.
         """
-        state = self._node.state
-        beats = [beat for _, beat in state.membership.ready(state.now)]
+        beats = self._node.read.ready_heartbeats().values()
         has_loaded = any(beat.step_s or beat.is_loaded for beat in beats)
         # The bootstrap peer is FOLLOWING while it holds the model and the run is not ending.
         return has_loaded and self._node.condition is Condition.FOLLOWING
 
     def _note_speed(self) -> None:
-        state = self._node.state
-        tokens_per_s = sum(beat.tokens_per_s for _, beat in state.membership.ready(state.now))
+        beats = self._node.read.ready_heartbeats().values()
+        tokens_per_s = sum(beat.tokens_per_s for beat in beats)
         if tokens_per_s:
             self._speeds.append(tokens_per_s)
 
@@ -268,12 +268,12 @@ class EvaluationLoop:
         It uses the speeds that members report, because those are known before the first merge. A
         run without an end has infinite time left.
         """
-        end_tokens = self._node.state.end_tokens
-        if not end_tokens:
+        progress = self._node.read.progress()
+        if not progress.end_tokens:
             return math.inf
         if not self._speeds:
             return None
-        return max(0, end_tokens - self._node.strategy.tokens_merged) / fmean(self._speeds)
+        return max(0, progress.end_tokens - progress.tokens_merged) / fmean(self._speeds)
 
     async def _carry_out(self, decision: Decision) -> None:
         if decision.job in (Job.FINAL, Job.BASE, Job.CURVE) and self._must_time_child():
@@ -351,15 +351,14 @@ class EvaluationLoop:
     async def _add_point(self, sample_share: float) -> None:
         """Adds a point to the curve, and notes when that was done and what it cost."""
         began_at = _now()
-        tokens = self._node.strategy.tokens_merged
-        epoch = self._node.state.epoch
+        before = self._node.read.progress()
         uses_child = self._executors.uses_child
         await self._evaluator.evaluate_model(self._evaluate_interruptibly, sample_share)
         if uses_child:  # a learner keeps its own account
             self._child_spent_s += _now() - began_at
         self._last_point_at = _now()
-        self._last_point_tokens = tokens
-        self._last_point_epoch = epoch
+        self._last_point_tokens = before.tokens_merged
+        self._last_point_epoch = before.epoch
 
     async def _evaluate_for_result(
         self, anchors: Sequence[Vector], wanted: EvaluationOptions

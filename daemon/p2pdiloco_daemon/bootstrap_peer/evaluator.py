@@ -129,8 +129,8 @@ class Evaluator:
     def has_new_model(self) -> bool:
         """Whether the held model has yet to be evaluated, and the core knows all of its merges."""
         states = self._unevaluated_states()
-        # During a `change` of lineage, the held fragments may belong to two different models.
-        if not states or self._node.state.change or self._node.condition is Condition.FINISHING:
+        is_mixed = self._node.read.progress().is_changing_lineage
+        if not states or is_mixed or self._node.condition is Condition.FINISHING:
             return False
         if self._average and not self._average.can_add(states):
             return False
@@ -151,7 +151,9 @@ class Evaluator:
             return 0
         inconclusive = set(self._scores.inconclusive)
         evaluated_at = (tokens for tokens, _ in self._scores.curve if tokens not in inconclusive)
-        return evaluations_since(self.best.tokens, evaluated_at, self._node.state.end_tokens)
+        return evaluations_since(
+            self.best.tokens, evaluated_at, self._node.read.progress().end_tokens
+        )
 
     def status(self) -> Evaluation:
         """Returns the results so far, for the status page and the final message."""
@@ -190,12 +192,12 @@ class Evaluator:
         best = self._scores.fullest_score(best)
         score = scale.words(best.loss) + scale.and_accuracy(best.accuracy)
         score += best.sample_words
-        share = best.tokens / max(1, self._node.strategy.tokens_merged)
+        share = best.tokens / max(1, self._node.read.progress().tokens_merged)
         return f"the model at {share:.0%} of the run was clearly better ({score}), and is exported"
 
     def _position_of(self, states: Sequence[FragmentState]) -> tuple[int, int]:
         """Returns the model's position in the run: its epoch, and its number of merges."""
-        return self._node.state.epoch, sum(state.version for state in states)
+        return self._node.read.progress().epoch, sum(state.version for state in states)
 
     def _compare_with_best(
         self, states: Sequence[FragmentState], best: ScoredModel | None, last: Evaluated
@@ -205,8 +207,8 @@ class Evaluator:
         Rewards are too noisy for this comparison. A best model from before a rollback is ignored,
         since it may be what the owner has undone.
         """
-        state = self._node.state
-        if not (best and best.epoch == state.epoch and state.config.features.exports_best):
+        epoch = self._node.read.progress().epoch
+        if not (best and best.epoch == epoch and self._node.config.features.exports_best):
             return
         num_candidates = len(self._scores.curve) - 1
         if not self._scale.is_reward and is_clearly_better(best, last, num_candidates):
@@ -219,7 +221,7 @@ class Evaluator:
         newest = self._scores.newest
         if kept is None or kept.loss is None or self._scale.is_reward:
             return None
-        epoch = self._node.state.epoch
+        epoch = self._node.read.progress().epoch
         # A part of the standard sample is noisier.
         noise_factor = 1 / math.sqrt(min(STANDARD_SAMPLE, self._scores.sample_share))
         margin = noise_factor * max(JUMP_MIN, JUMP_SHARE * kept.loss)
@@ -236,7 +238,7 @@ class Evaluator:
 
         A model is *void* if it may contain a merge that was proved false.
         """
-        self._keeper.drop_if_void(self._node.state)
+        self._keeper.drop_if_void(self._node)
         if self._is_finished:
             self._storage.disk.save_deferred(ignores_budget=True)
 
@@ -352,8 +354,8 @@ class Evaluator:
         The result is discarded if a rollback or a false merge has voided the model in the meantime.
         """
         states = self._held_states()
-        tokens = self._node.strategy.tokens_merged
-        epoch = self._node.state.epoch
+        tokens = self._node.read.progress().tokens_merged
+        epoch = self._node.read.progress().epoch
         candidate = self._retention.candidate() if self._retention else None
         lacks_base = self._scores.on_sample(wanted.sample_share).base is None
         try:
@@ -376,7 +378,7 @@ class Evaluator:
                 epoch=epoch,
                 sample_share=findings.sample_share,
             )
-            if is_void(scored, self._node.state) or epoch != self._node.state.epoch:
+            if is_void(scored, self._node) or epoch != self._node.read.progress().epoch:
                 return
             if self._retention and candidate:
                 self._retention.offer(candidate, scored.loss)

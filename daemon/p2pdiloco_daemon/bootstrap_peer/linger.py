@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.node import Node
 from p2pdiloco_daemon.system.processes.command import send_event
 
 STAYING = "this peer stays until the last member has left"
@@ -19,7 +19,7 @@ POLL_S = 0.2
 
 
 async def linger(
-    supervisor_fd: int, node: CoreState | None, say: Callable[[str], None], stop: Callable[[], None]
+    supervisor_fd: int, node: Node | None, say: Callable[[str], None], stop: Callable[[], None]
 ) -> None:
     """Calls `stop` once the supervisor and all members that `node` knows of are gone."""
     loop = asyncio.get_running_loop()
@@ -39,5 +39,5 @@ async def linger(
     stop()
 
 
-def _has_members(node: CoreState) -> bool:
-    return any(each.alive(node.now - ABSENT_S) for each in node.membership.members.values())
+def _has_members(node: Node) -> bool:
+    return any(each.overdue_s <= ABSENT_S and not each.has_left for each in node.read.members())

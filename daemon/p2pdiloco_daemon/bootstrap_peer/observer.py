@@ -26,7 +26,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Finish, Order, targets_of
+from p2pdiloco.protocol.orders import Finish, Order
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
@@ -88,14 +88,13 @@ class ObserverContent(NodeContent):
     async def records(self, fragment: int, since: int) -> RecordsPage | None:
         """Returns the fragment's merge records, and the snapshots from which a peer can start.
 
-        A register is what the core knows of one fragment, and its chain is that fragment's records.
         An epoch is the number of the rollback under which a merge was made.
         """
-        chain = self._node.state.registers[fragment].chain if self._knows(fragment) else None
+        chain = self._node.read.fragment(fragment).chain if self._knows(fragment) else None
         if chain is None:
             return await self._genesis.records(fragment, since)
         head = chain.head
-        if head is None or head.epoch == self._node.state.epoch:
+        if head is None or head.epoch == self._node.read.progress().epoch:
             return await super().records(fragment, since)
         # The owner has ordered a rollback, and no merge has followed it yet. The page then always
         # includes the head's record, and offers the kept state as the snapshot of that version.
@@ -111,7 +110,7 @@ class ObserverContent(NodeContent):
 
     async def _kept_part(self, fragment: int, digest: str) -> Body | None:
         """Locates the fragment in a kept state. Kept states are served only after a rollback."""
-        is_rolled_back = self._knows(fragment) and self._node.state.rollback
+        is_rolled_back = self._knows(fragment) and self._node.read.progress().rollback_targets
         kept = self._storage.kept if is_rolled_back else None
         return await self._storage.disk.run(kept.state_part, fragment, digest) if kept else None
 
@@ -147,7 +146,7 @@ class Observer:
         self._tally = Tally(options.directory)
         self._retention = None
         # States are kept only in a run that counts members by invite and checks unwitnessed work.
-        if shell.node.state.config.by_invite:
+        if shell.node.config.by_invite:
             self._retention = CheckpointRetention(
                 options.owner_files, shell.node.state, shell.storage
             )
@@ -181,7 +180,7 @@ class Observer:
             peer.status.results = self.results.rows
 
     def _final_model(self) -> int | None:
-        return model_tag(self.shell.node.state.heads) if self.shell.finished.is_set() else None
+        return model_tag(self.shell.node.read.heads()) if self.shell.finished.is_set() else None
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates a model for the core's trial of unwitnessed work, or returns None if it
@@ -215,17 +214,16 @@ class Observer:
         node = self.shell.node
         storage = self.shell.storage
         registry = self._peer.registry
-        held = [register.chain for register in node.state.registers]
-        # The disk thread gets copies, because the core goes on changing its chains.
-        chains = [chain and replace(chain, records=list(chain.records)) for chain in held]
-        known = {*registry.entries, *node.state.membership.members}
-        await storage.disk.run(self._tally.update, chains, known, targets_of(node.state.rollback))
+        chains = [fragment.chain for fragment in node.read.fragments()]
+        known = {*registry.entries, *node.read.peers()}
+        targets = node.read.progress().rollback_targets
+        await storage.disk.run(self._tally.update, chains, known, targets)
         registry.take_node(node, self._tally.tokens, self._tally.refusals)
         for line in registry.news(node.state):
             self.shell.tell(line, logger)
         storage.disk.save("tally", self._tally.save)
         addresses = await storage.disk.run(storage.load_peers)
-        registry.take_addresses(addresses[peer] for peer in addresses if node.state.is_alive(peer))
+        registry.take_addresses(addresses[peer] for peer in addresses if node.read.is_alive(peer))
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         """Returns the work that runs beside the core, by task name."""
@@ -240,7 +238,7 @@ class Observer:
             background["progress"] = show_progress(
                 self._peer.status.build, lambda: self.own.news.words
             )
-        if shell.node.state.config.features.saves_bandwidth:
+        if shell.node.config.features.saves_bandwidth:
             peer = self._peer
             background["uplink"] = report_uplink_capacity(
                 shell, peer.exchange, peer.traffic, peer.network
@@ -274,8 +272,8 @@ class Observer:
         return replace(self._evaluator.status(), scorer=scorer, schedule=schedule)
 
     def accounts(self) -> Sequence[Account]:
-        assert self.shell.node.state.orders
-        return self._peer.registry.accounts(self.shell.node.state.orders)
+        assert self._peer.orders
+        return self._peer.registry.accounts(self._peer.orders)
 
     def refused_newcomers(self) -> Sequence[str]:
         return self._peer.registry.run.refused_newcomers
@@ -284,12 +282,12 @@ class Observer:
         """Adds the swarm's figures to the TensorBoard curves whenever the merged tokens change."""
         node = self.shell.node
         disk = self.shell.storage.disk
-        written = node.strategy.tokens_merged
+        written = node.read.progress().tokens_merged
         while True:
             await asyncio.sleep(CURVES_PERIOD_S)
-            tokens = node.strategy.tokens_merged
+            tokens = node.read.progress().tokens_merged
             if tokens != written:
-                scalars = scalars_of(node.state)
+                scalars = scalars_of(node)
                 if self.own.news.is_training and self.own.loss is not None:
                     scalars["loss/training"] = self.own.loss
                 disk.save("curves", self._curves.add, tokens, scalars)
@@ -308,7 +306,7 @@ class Observer:
             num_before = num_since_best
             num_since_best = self._evaluator.num_evaluations_since_best
             is_patience_spent = num_since_best > num_before and num_since_best >= patience
-            if is_patience_spent and not self.shell.node.state.is_ending:
+            if is_patience_spent and not self.shell.node.read.progress().is_ending:
                 with logging_store_errors():
                     await asyncio.to_thread(options.issue, Finish())
                     evaluations = plural(num_since_best, "evaluation")
@@ -321,12 +319,12 @@ class Observer:
         We log it here, because the bootstrap peer does not log the core's notes, and the progress
         line truncates long messages.
         """
-        ending = self.shell.node.ending
         told = ""
         while True:
             await asyncio.sleep(POLL_S)
-            if ending.awaited and ending.explanation != told:
-                told = ending.explanation
+            progress = self.shell.node.read.progress()
+            if progress.awaits_partners and progress.end_explanation != told:
+                told = progress.end_explanation
                 logger.warning("%s", told)
 
     async def _tell_of_end(self) -> None:
@@ -345,7 +343,7 @@ class Observer:
             else:
                 await self.shell.finished.wait()
                 await asyncio.sleep(RESULT_POLL_S)
-            tokens = node.strategy.tokens_merged
+            tokens = node.read.progress().tokens_merged
             is_evaluated = evaluator.is_up_to_date
             is_finished = self.shell.finished.is_set()
             # The result waits for the final evaluation, unless this peer evaluates nothing.
@@ -362,9 +360,9 @@ class Observer:
                     if not self.shell.finished.is_set():
                         continue
                 await evaluator.save_choice()
-                tokens = node.strategy.tokens_merged
+                tokens = node.read.progress().tokens_merged
                 told_at_tokens = tokens
-                how = node.ending.explanation
+                how = node.read.progress().end_explanation
                 width = shutil.get_terminal_size().columns
                 results = self._peer.status.results()
                 words = farewell(options, tokens, how, evaluator.status(), width, results)

@@ -16,12 +16,11 @@ from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.protocol.events import DataCounted
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco.strategies.gossip.strategy import GossipStrategy
-from p2pdiloco.strategies.hybrid import HybridStrategy
 from p2pdiloco_bootstrap.http.peer_api import exchange_application
 from p2pdiloco_bootstrap.http.probe_route import add_probe
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
@@ -112,7 +111,7 @@ class OpenNode:
 
         A dedicated relay sends no heartbeats, so it is recognized by this node's addresses.
         """
-        is_member = peer in self.shell.node.state.membership.members
+        is_member = self.shell.node.read.member(PeerId(peer)) is not None
         return is_member or peer in relays_in(self._peer.network.addresses())
 
     def start(self) -> asyncio.Task[None]:
@@ -204,10 +203,9 @@ async def open_node(
 def handlers_of(spec: RunSpec, shell: Shell) -> StrategyHandlers:
     """Returns the handlers that match the core's strategy."""
     shares_data = spec.directions_agree
-    match shell.node.strategy:
-        case GossipStrategy():
-            return GossipHandlers(shell, MixSettings.of(spec, shell.node.state.me))
-        case HybridStrategy():
-            return HybridHandlers(shell, MixSettings.of(spec, shell.node.state.me), shares_data)
-        case _:
-            return QuorumHandlers(shell, shares_data)
+    config = shell.node.config
+    if config.gossip:
+        return GossipHandlers(shell, MixSettings.of(spec, config.me))
+    if config.mixes_below_quorum:
+        return HybridHandlers(shell, MixSettings.of(spec, config.me), shares_data)
+    return QuorumHandlers(shell, shares_data)

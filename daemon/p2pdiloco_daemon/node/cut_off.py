@@ -59,10 +59,11 @@ async def pause_while_cut_off(
         elif before is Phase.WAITING and not context.settle.asked.is_set():
             report.paused = False
             report.stepped_at = None  # Otherwise the learner would seem stuck.
-            if not shell.node.state.pauses_learner:  # If the core pauses it, the core resumes it.
+            # If the core pauses it, the core resumes it.
+            if not shell.node.read.progress().pauses_learner:
                 learner.resume()
         shell.tell(context.status.summary(), is_essential=True)
-        if phase is not Phase.TRAINING and shell.node.state.is_beside_bootstrap_peer:
+        if phase is not Phase.TRAINING and shell.node.read.is_beside_bootstrap_peer():
             _warn_owner(shell.node, isolation)
 
 
@@ -72,13 +73,12 @@ def has_lost_the_swarm(node: Node, isolation: Isolation, has_bootstrap_peer: boo
     Other nodes on the same machine do not count as company. If the owner's machine and a single
     other one lose each other, only the other one pauses, and the owner's keeps training.
     """
-    state = node.state
-    heard = [beat for _, beat in state.membership.recent_heartbeats(state.now)]
+    heard = [member for member, _ in node.read.heard()]
     is_training = node.condition in (Condition.ISOLATED, Condition.TRAINING)
-    if not (is_training and all(map(state.shares_machine, heard))):
+    if not (is_training and all(member.is_on_this_machine for member in heard)):
         return False
-    num_lost = node.ending.partners.count_machines(isolation.partners)
-    if state.is_beside_bootstrap_peer:
+    num_lost = node.read.count_partner_machines(isolation.partners)
+    if node.read.is_beside_bootstrap_peer():
         return num_lost > 1
     return not has_bootstrap_peer and (num_lost > 0 or not heard)
 
@@ -88,12 +88,11 @@ def _warn_owner(node: Node, isolation: Isolation) -> None:
 
     It is a warning because `train` shows only the warnings of its node.
     """
-    partners = node.ending.partners
     stops_in_s = isolation.stops_in_s
     logger.warning(
         "%s cannot be reached, and may have continued without this machine. %s until one answers; "
         "`p2pdiloco join` there serves their model, and `p2pdiloco resume` here trains alone",
-        name_list(partners.names(partners.missing) or ["the others"]),
+        name_list(node.read.missing_partner_names() or ["the others"]),
         f"In {stops_in_s / 60:.0f} min training pauses" if stops_in_s else "Training is paused",
     )
 
@@ -101,17 +100,16 @@ def _warn_owner(node: Node, isolation: Isolation) -> None:
 def _update_isolation(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
     """Tells `isolation` whether the swarm is in reach, and which members are present or have
     left."""
-    state = shell.node.state
+    read = shell.node.read
     network = context.network
-    members = state.membership
     has_bootstrap_peer = not (network.problem or network.isolation_reason())
     has_relay = network.host and network.host.connected_relays()
     is_cut_off = not has_relay and has_lost_the_swarm(shell.node, isolation, has_bootstrap_peer)
     isolation.look(
         POLL_S,
         is_in_reach=not is_cut_off,
-        present=[member.peer for member, _ in members.ready(state.now)],
-        departed={peer for peer, member in members.members.items() if member.left},
+        present=list(read.ready_heartbeats()),
+        departed={member.peer for member in read.members() if member.has_left},
     )
 
 

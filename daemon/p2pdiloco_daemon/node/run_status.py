@@ -19,7 +19,7 @@ from p2pdiloco.protocol.orders import (
     Roster,
     Start,
 )
-from p2pdiloco.protocol.state import Condition, CoreState
+from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status import view, whole_run
@@ -41,10 +41,11 @@ def completion(
     is_saved: bool = True,
 ) -> whole_run.Completion:
     """Returns how far the run is and how much time is left, or says why that is unknown."""
-    merged = node.strategy.tokens_merged
-    end = node.state.end_tokens
-    speed = rate.tokens_per_s(now)
-    is_finished = node.ending.is_finished
+    progress = node.read.progress()
+    merged = progress.tokens_merged
+    end = progress.end_tokens
+    speed = rate.per_s(now)
+    is_finished = node.is_finished
     percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
     words = f"{merged:,} {unit}s merged"
     if end:
@@ -53,14 +54,14 @@ def completion(
     if node.condition is Condition.FETCHING:
         percent = None
         words = "not known until the model is here"
-    elif node.state.is_ending:
+    elif progress.is_ending:
         left_s = 0.0 if is_finished else None
         speed = None
         if percent != 100:
             words += "; ended by the owner"
-    elif node.state.awaits_start:
+    elif progress.awaits_start:
         words += "; the run has not started"
-    elif node.state.wait.reason:
+    elif node.read.attendance().why_waiting:
         words += "; the run waits for a member"
     elif not end:
         words += "; no end is set"
@@ -79,7 +80,7 @@ def completion(
         left_s=left_s,
         words=words,
         export_command=export_command if is_finished else None,
-        is_final=is_finished and node.ending.is_final and is_saved,
+        is_final=is_finished and progress.is_final and is_saved,
     )
 
 
@@ -98,24 +99,24 @@ def access(
     )
 
 
-def orders(state: CoreState, label: Label, unit: str = "token") -> list[whole_run.Order] | None:
+def orders(node: Node, label: Label, unit: str = "token") -> list[whole_run.Order] | None:
     """Returns the owner's last orders, newest first, or None if the run takes no orders."""
-    if state.orders is None:
+    log = node.read.orders()
+    if log is None:
         return None
     return [
         view.snapshot(
             whole_run.Order, each, kind=each.body.kind, words=_describe(each.body, label, unit)
         )
-        for each in reversed(state.orders.orders[-ORDERS_SHOWN:])
+        for each in reversed(log.orders[-ORDERS_SHOWN:])
     ]
 
 
-def learning_rates(
-    state: CoreState, spec: RunSpec, is_script: bool = False
-) -> whole_run.LearningRates:
+def learning_rates(node: Node, spec: RunSpec, is_script: bool = False) -> whole_run.LearningRates:
     """Returns the learning rates in force, and their source. A script sets its own inner rates."""
-    amended = state.learner.amendment
-    newest = state.orders.amendment if state.orders else Amendment()
+    log = node.read.orders()
+    amended = node.read.training().amendment
+    newest = log.amendment if log else Amendment()
     source = "the owner's amendment" if _rates_in(amended) else "the run spec"
     if _rates_in(newest) != _rates_in(amended):
         source += f", until version {newest.from_version}"
@@ -129,17 +130,19 @@ def learning_rates(
     )
 
 
-def defences(state: CoreState, label: Label) -> whole_run.Defences | None:
+def defences(node: Node, label: Label) -> whole_run.Defences | None:
     """Returns the flagged members and the outcomes of audits, or None unless the run is robust."""
-    if not state.config.is_robust:
+    if not node.config.is_robust:
         return None
-    flagged = sorted(state.faulty, key=lambda peer: (peer != state.me, peer))[: view.MEMBERS_MAX]
-    audits = {outcome: state.audits[outcome] for outcome in ("right", "false", "failed")}
+    found = node.read.defences()
+    me = node.config.me
+    flagged = sorted(found.flagged, key=lambda peer: (peer != me, peer))[: view.MEMBERS_MAX]
+    audits = {outcome: found.audits.get(outcome, 0) for outcome in ("right", "false", "failed")}
     words = "{right} right, {false} false, {failed} not completed".format_map(audits)
     return whole_run.Defences(
-        named=[_flagged(peer, state.faulty[peer], peer == state.me, label) for peer in flagged],
+        named=[_flagged(peer, found.flagged[peer], peer == me, label) for peer in flagged],
         audits=audits,
-        words=words if state.audits.total() else "none by this node",
+        words=words if any(found.audits.values()) else "none by this node",
     )
 
 
@@ -155,26 +158,26 @@ def estimate_gain(
     The two rates are those of recent merges. Until they are known, the members' speeds and the
     planned period stand in. Returns None if fewer than two members have a speed, or at the end.
     """
-    state = node.state
-    members = [(h.tokens_per_s, h.uplink_mb_s) for _, h in state.membership.ready(state.now)]
-    if state.ready:
-        members.append((state.tokens_per_s, state.uplink_mb_s))
+    progress = node.read.progress()
+    rounds = node.read.rounds()
+    own = node.read.training()
+    members = [(h.tokens_per_s, h.uplink_mb_s) for h in node.read.ready_heartbeats().values()]
+    if own.is_ready:
+        members.append((own.tokens_per_s, own.uplink_mb_s))
     speeds = [speed for speed, _ in members if speed]
-    pace_s = state.plan.pace_s if state.plan else state.swarm_step_s()
-    planned_s = state.times.inner_steps * pace_s
-    period_s = 1 / merges_per_s if merges_per_s else planned_s
-    if len(speeds) < 2 or not period_s or state.is_ending:
+    period_s = 1 / merges_per_s if merges_per_s else rounds.period_s
+    if len(speeds) < 2 or not period_s or progress.is_ending:
         return None
     # In a large swarm, `members` is only a sample.
-    throughput = sum(speeds) * max(1.0, (len(state.ready_peers) + state.ready) / len(members))
+    throughput = sum(speeds) * max(1.0, rounds.num_ready / len(members))
     num_merges = None
-    if state.end_tokens:
-        tokens_left = max(0, state.end_tokens - node.strategy.tokens_merged)
+    if progress.end_tokens:
+        tokens_left = max(0, progress.end_tokens - progress.tokens_merged)
         left_s = tokens_left / (tokens_per_s or throughput)
-        num_merges = min(register.version for register in state.registers) + left_s / period_s
+        num_merges = min(each.version for each in node.read.fragments()) + left_s / period_s
     # Members of a run with fixed rounds report what they send, and not what they could.
-    uplinks = [1e6 * mb_s for _, mb_s in members if mb_s and state.plan]
-    plan = state.plan if has_forecast else None
+    uplinks = [1e6 * mb_s for _, mb_s in members if mb_s and rounds.plan]
+    plan = rounds.plan if has_forecast else None
     density = (plan.usual_density or plan.density) if plan else None
     return GainEstimate(
         period_s=period_s,
@@ -183,8 +186,8 @@ def estimate_gain(
         uplink=statistics.median_high(uplinks) if uplinks else None,
         fastest_share=max(speeds) / throughput,
         merge_density=density and merge_density(density, len(speeds)),
-        divides_batch=state.config.divides_batch,
-        keeps_fast_pace=state.config.features.keeps_fast_pace,
+        divides_batch=node.config.divides_batch,
+        keeps_fast_pace=node.config.features.keeps_fast_pace,
         effective_members=effective_members_of(speeds) * throughput / sum(speeds),
     )
 

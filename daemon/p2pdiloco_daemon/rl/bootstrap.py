@@ -67,11 +67,11 @@ class RlBootstrapWorkload(BootstrapWorkload):
         return replace(facts, learning=self._shares)
 
     async def _collect_results(self) -> None:
-        register = self._shell.node.state.registers[0]
-        first = max(0, register.version)
+        read = self._shell.node.read
+        first = max(0, read.fragment(0).version)
         while True:
             await asyncio.sleep(POLL_S)
-            version = max(0, register.version)
+            version = max(0, read.fragment(0).version)
             if version < first:  # after a rollback, the steps come again
                 self._shares = ShareReport(names=self._shares.names)
             elif version > first:
@@ -80,8 +80,8 @@ class RlBootstrapWorkload(BootstrapWorkload):
 
     async def _ask_all(self, step: int) -> list[Results]:
         """Fetches the members' results from this step on, and a random member's episodes."""
-        state = self._shell.node.state
-        peers = [peer for peer in state.ready_peers if peer not in state.faulty]
+        alive = (member for member in self._shell.node.read.members() if member.is_alive)
+        peers = [member.peer for member in alive if member.is_ready and not member.is_flagged]
         async with asyncio.TaskGroup() as tasks:
             answers = [
                 tasks.create_task(self._ask(peer, step, 0 if index else EPISODES_MAX))
@@ -99,13 +99,13 @@ class RlBootstrapWorkload(BootstrapWorkload):
 
     def _take(self, answers: Sequence[Results], steps: range) -> None:
         """Adds the members' results for `steps` to the status and to the curves."""
-        state = self._shell.node.state
+        read = self._shell.node.read
         disk = self._shell.storage.disk
         by_step: defaultdict[int, list[ShareProcessed]] = defaultdict(list)
         for share in (share for each in answers for share in each.shares if share.step in steps):
             by_step[share.step].append(share)
-        chain = state.registers[0].chain
-        tokens = self._shell.node.strategy.tokens_merged
+        chain = read.fragment(0).chain
+        tokens = read.progress().tokens_merged
         for step, shares in sorted(by_step.items()):
             record = chain.record(step + 1) if chain else None
             scalars = self._shares.take(*shares)
@@ -114,8 +114,8 @@ class RlBootstrapWorkload(BootstrapWorkload):
             )
         if answers and answers[0].episodes:
             self._episodes = answers[0].episodes
-            if state.now >= self._text_due_at:
-                self._text_due_at = state.now + TEXT_PERIOD_S
+            if read.now() >= self._text_due_at:
+                self._text_due_at = read.now() + TEXT_PERIOD_S
                 text = "\n\n".join(map(_transcript, self._episodes))
                 disk.save("curves", self._curves.add_text, tokens, "completions", text)
 

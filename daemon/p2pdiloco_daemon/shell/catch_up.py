@@ -25,7 +25,6 @@ from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import Record, describe, unpack_record
-from p2pdiloco.protocol.orders import targets_of
 from p2pdiloco.strategies.quorum.transfer import replay_pays
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage, merge_path, merge_stream_path, state_path
 from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
@@ -81,7 +80,7 @@ class CatchUpHandlers:
                 held = snapshots
             if await self._starts_from_genesis(peer, fragment, (records, snapshots), begun):
                 # The core prefers a snapshot that is begun, if the records reach back to it.
-                digest = self._shell.node.state.config.genesis_digests[fragment]
+                digest = self._shell.node.config.genesis_digests[fragment]
                 begun = events.SnapshotInfo(0, digest)
                 snapshots = (*snapshots, begun)
         except Expected as error:
@@ -119,8 +118,8 @@ class CatchUpHandlers:
         """
         storage = self._storage
         records, snapshots = offer
-        # A fragment's register has a chain of records only once the node holds a state of it.
-        if self._shell.node.state.registers[fragment].chain or not records:
+        # A fragment has a chain of records only once the node holds a state of it.
+        if self._shell.node.read.fragment(fragment).chain or not records:
             return False
         if await storage.disk.run(built_path(storage.store.directory, fragment).exists):
             return True  # It is built from the hub only where the replay pays.
@@ -142,22 +141,22 @@ class CatchUpHandlers:
     async def _fallback(self, peer: PeerId, fragment: int) -> _Page | None:
         """Returns the fallback's records and snapshots, if this node is reverting to its
         fallback."""
-        node = self._shell.node.state
-        if peer != node.me or not node.returns_to_fallback(fragment):
+        node = self._shell.node
+        if peer != node.config.me or not node.read.fragment(fragment).returns_to_fallback:
             return None
         return await self._storage.disk.run(self._storage.fallback.lineage, fragment)
 
     async def _records_of(self, peer: PeerId, fragment: int, after_version: int) -> _Page:
         """Returns the offer of `peer`. This node answers its own request from its storage."""
-        node = self._shell.node.state
+        node = self._shell.node
         kept = self._storage.kept
         # The owner has ordered a rollback, and this is the bootstrap peer, which keeps old states.
-        if peer == node.me and kept and fragment in node.going_back:
-            target = targets_of(node.rollback)[fragment]
+        if peer == node.config.me and kept and node.read.fragment(fragment).is_rolling_back:
+            target = node.read.progress().rollback_targets[fragment]
             page = await self._storage.disk.run(kept.page, fragment, target)
             if page:
                 return page
-        if peer == node.me:
+        if peer == node.config.me:
             snapshots = await self._storage.disk.run(self._storage.snapshots, fragment)
             return self._shell.node.records_after(fragment, after_version), snapshots
         return unpack_page(await self._shell.exchange.records(peer, fragment, after_version))
@@ -176,11 +175,12 @@ class CatchUpHandlers:
             state = await self._storage.derive_genesis(p)
         if state is None:
             state = await self._fetch_state(p, info, action.donors)
-        node = self._shell.node.state
+        node = self._shell.node
+        is_changing_lineage = node.read.progress().is_changing_lineage
         # A change of lineage must not replace a state before the old model is kept. Other loads
         # must not wait: a newcomer's trial holds the lock until all fragments have arrived.
-        async with self._storage.fallback_lock if node.change else nullcontext():
-            chain = node.registers[p].chain
+        async with self._storage.fallback_lock if is_changing_lineage else nullcontext():
+            chain = node.read.fragment(p).chain
             before = chain.weight if chain else None
             self._storage.load(state, action.vouching, action.records, before, action.is_revert)
         self._shell.post(events.StateReached(p, info.version, info.state_digest, None))
@@ -256,14 +256,14 @@ class CatchUpHandlers:
 
     async def _download(self, record: Record, donors: Sequence[str]) -> Buffer:
         """Downloads a merge outside a tree. Of two siblings, only one asks the donors."""
-        node = self._shell.node.state
+        node = self._shell.node
         digest = record.payload_digest
         path = merge_path(record.fragment, record.version, digest)
         fetch = partial(
             fetch_checked, self._shell, donors, path, record.payload_bytes, digest, check_payload
         )
         sibling = self._shell.exchange.throttle.sibling
-        if sibling is None or not node.is_alive(PeerId(sibling)):
+        if sibling is None or not node.read.is_alive(PeerId(sibling)):
             return await fetch()
         payload = await self._from_sibling(sibling, record)
         if payload is None and node.config.is_observer:
@@ -317,7 +317,7 @@ class CatchUpHandlers:
         self._shell.merged()
         # Only in a run that counts members by invite does the core use the cosine between a merge
         # and our own contribution to it.
-        compares_with_own = self._shell.node.state.config.by_invite
+        compares_with_own = self._shell.node.config.by_invite
         cosine = await self._storage.cosine_with_own(record, payload) if compares_with_own else None
         self._shell.post(events.StateReached(p, version, state.digest, record, cosine))
 

@@ -61,13 +61,13 @@ async def leave_when_finished(
 
 def _last_words(shell: NodeShell, unit: str, is_undelivered: bool, stays: bool) -> Iterator[str]:
     """Yields the lines that tell the user how the run has ended, and what to do next."""
-    ending = shell.node.ending
+    progress = shell.node.read.progress()
     directory = shell.storage.store.directory
-    tokens = shell.node.strategy.tokens_merged
-    yield f"the run is finished after {tokens:,} {unit}s; {ending.explanation}"
+    tokens = progress.tokens_merged
+    yield f"the run is finished after {tokens:,} {unit}s; {progress.end_explanation}"
     if is_undelivered and not stays:
-        yield _owner_lacks_it(directory, ending.is_final)
-    which = "the final model" if ending.is_final else "this unconfirmed model"
+        yield _owner_lacks_it(directory, progress.is_final)
+    which = "the final model" if progress.is_final else "this unconfirmed model"
     yield f"export {which}: {export_command(directory)}"
     if stays:
         yield "this node serves it until you press Ctrl-C"
@@ -79,18 +79,18 @@ async def deliver(shell: NodeShell) -> None:
     The wait ends when the bootstrap peer has the model, when it turns out to keep no model, or when
     the run resumes.
     """
-    state = shell.node.state
-    heads_before = state.heads
+    node = shell.node
+    heads_before = node.read.heads()
     while True:
         await asyncio.sleep(ASK_S)
-        if not state.is_ending:
+        if not node.read.progress().is_ending:
             break
         if shell.finished.is_set() and not await _is_undelivered(shell):
             break
-    if state.is_ending:
+    if node.read.progress().is_ending:
         await final_model_saved(shell)
         shell.save()
-        if state.heads != heads_before:
+        if node.read.heads() != heads_before:
             command = export_command(shell.storage.store.directory)
             replaced = f"the run's model has replaced this node's own, so export again: {command}"
             shell.tell(replaced, is_essential=True)
@@ -125,7 +125,7 @@ async def final_model_saved(shell: NodeShell) -> None:
             await asyncio.sleep(RETRY_S)
         num_tries += 1
         for state in unsaved:
-            chain = shell.node.state.registers[state.fragment].chain
+            chain = shell.node.read.fragment(state.fragment).chain
             is_still_current = storage.replica.state(state.fragment) is state
             if chain and shell.finished.is_set() and is_still_current:
                 storage.load(state, tuple(chain.records), following=(), before=None)
@@ -141,9 +141,9 @@ async def _drop_old_model(shell: NodeShell) -> None:
 
 async def _is_undelivered(shell: NodeShell) -> bool:
     """Returns whether the bootstrap peer lacks the final model, and may still want it."""
-    state = shell.node.state
-    bootstrap_peer = state.config.bootstrap_peer
-    if state.orders is None or bootstrap_peer is None:
+    node = shell.node
+    bootstrap_peer = node.config.bootstrap_peer
+    if node.read.orders() is None or bootstrap_peer is None:
         return False  # In a run without orders, the bootstrap peer does not follow the merges.
     if _bootstrap_peer_has_model(shell):
         return False
@@ -157,12 +157,13 @@ async def _is_undelivered(shell: NodeShell) -> bool:
 
 def _bootstrap_peer_has_model(shell: NodeShell) -> bool:
     """Returns whether the bootstrap peer's last heartbeat shows it ending with our model."""
-    state = shell.node.state
-    assert state.config.bootstrap_peer is not None
-    member = state.membership.members.get(state.config.bootstrap_peer)
+    node = shell.node
+    assert node.config.bootstrap_peer is not None
+    member = node.read.member(node.config.bootstrap_peer)
     heartbeat = member.heartbeat if member else None
-    has_model = heartbeat is not None and heartbeat.is_drained and heartbeat.heads == state.heads
-    return has_model and state.is_agreed  # The core notes the agreement only at its next beat.
+    if not (heartbeat and heartbeat.is_drained and heartbeat.heads == node.read.heads()):
+        return False
+    return node.read.progress().is_agreed  # The core notes the agreement only at its next beat.
 
 
 def _owner_lacks_it(directory: Path, is_final: bool) -> str:

@@ -12,9 +12,9 @@ from p2pdiloco.bandwidth.relay_share import Share
 from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.bandwidth.usable_uplink import UsableUplink
 from p2pdiloco.display import short_id
+from p2pdiloco.node import Node
 from p2pdiloco.protocol.events import UplinkMeasured
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
 from p2pdiloco_bootstrap.membership.relay_urls import default_relays, is_url
@@ -49,12 +49,12 @@ class _CapacityReporter:
 
     def __init__(self, shell: NodeShell, traffic: Traffic, network: Network) -> None:
         self._shell = shell
-        self._state = shell.node.state
+        self._node = shell.node
         self._traffic = traffic
         self._network = network
-        self._usable = UsableUplink(self._state.me)
+        self._usable = UsableUplink(self._node.config.me)
         self._uplink = traffic.uplink
-        if self._state.config.is_observer:
+        if self._node.config.is_observer:
             # Its uploads are not paced by probes, which may show only the limit of one newcomer.
             self._uplink = Uplink(
                 allowed=traffic.uplink.allowed, distances=traffic.uplink.distances
@@ -68,12 +68,12 @@ class _CapacityReporter:
             self._network.direct_peers,
             self._take_measurement,
             self._num_served,
-            first_wait_s=OBSERVER_WAIT_S if self._state.config.is_observer else 0.0,
+            first_wait_s=OBSERVER_WAIT_S if self._node.config.is_observer else 0.0,
         )
 
     async def follow_distances(self) -> None:
         while True:
-            _update_distances(self._state, self._uplink, self._network)
+            _update_distances(self._node, self._uplink, self._network)
             await asyncio.sleep(DISTANCES_PERIOD_S)
 
     async def follow_relays(self) -> None:
@@ -89,13 +89,13 @@ class _CapacityReporter:
         self._usable.take_routes(
             {peer: routes[peer] for peer in self._members() if peer in routes},
             host.relay_loads,
-            observers=_separate_observers(self._state, host.relay_loads),
+            observers=_separate_observers(self._node, host.relay_loads),
             free_relays=default_relays() if host.tunnel else (),
         )
         share = self._usable.share
         self._uplink.keep_within(share.rate if share else inf)
         _report_rate(self._shell, self._usable.mb_s)
-        _tell_of_limit(self._traffic, share, self._state.me)
+        _tell_of_limit(self._traffic, share, self._node.config.me)
 
     def _take_measurement(self, mb_s: float) -> None:
         self._usable.measured_mb_s = mb_s
@@ -103,7 +103,7 @@ class _CapacityReporter:
 
     def _members(self) -> list[str]:
         """Lists the recently heard members, except those that are too slow to probe."""
-        heard = self._state.membership.recent_heartbeats(asyncio.get_running_loop().time())
+        heard = self._node.read.heard()
         return [each.peer for each, _ in heard if not self._usable.is_too_slow(each.uplink_mb_s)]
 
     def _probed(self) -> list[str]:
@@ -114,28 +114,28 @@ class _CapacityReporter:
     def _num_served(self) -> int:
         """Counts the peers that use this node as their relay."""
         host = self._network.host
-        load = host.relay_loads.get(self._state.me) if host else None
+        load = host.relay_loads.get(self._node.config.me) if host else None
         return len(load.users) if load else 0
 
 
-def _update_distances(state: CoreState, uplink: Uplink, network: Network) -> None:
+def _update_distances(node: Node, uplink: Uplink, network: Network) -> None:
     if network.host:
-        uplink.distances.update(network.host.distances(), state.membership.members)
+        uplink.distances.update(network.host.distances(), node.read.peers())
 
 
 def _report_rate(shell: NodeShell, mb_s: float) -> None:
-    if mb_s != shell.node.state.uplink_mb_s:
+    if mb_s != shell.node.read.training().uplink_mb_s:
         shell.post(UplinkMeasured(mb_s))
 
 
-def _separate_observers(state: CoreState, relays: Iterable[str]) -> list[str]:
+def _separate_observers(node: Node, relays: Iterable[str]) -> list[str]:
     """Returns the relays that need none of their uplink for themselves.
 
     These are observers that share their machine with no learner.
     """
-    if not state.config.features.streams_merges:
+    if not node.config.features.streams_merges:
         return []
-    return [relay for relay in relays if state.is_separate_observer(PeerId(relay))]
+    return [relay for relay in relays if node.read.is_separate_observer(PeerId(relay))]
 
 
 def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:
@@ -164,7 +164,6 @@ async def report_uplink_usage(shell: NodeShell, traffic: Traffic, network: Netwo
 
     This task runs in runs that are not adaptive, which send no probes.
     """
-    state = shell.node.state
     uplink = traffic.uplink
     peak_mb_s = 0.0
 
@@ -178,7 +177,7 @@ async def report_uplink_usage(shell: NodeShell, traffic: Traffic, network: Netwo
         rate_mb_s = (sent_bytes() - sent_before) / USAGE_PERIOD_S / 1e6
         carried_mb_s = (uplink.carried or 0.0) / 1e6
         peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * peak_mb_s)
-        _update_distances(state, uplink, network)
+        _update_distances(shell.node, uplink, network)
         if uplink.distances.farthest is not distance:
             uplink.reset()
             peak_mb_s = 0.0

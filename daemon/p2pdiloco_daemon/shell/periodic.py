@@ -11,10 +11,10 @@ from itertools import count, islice
 from pathlib import Path
 
 from p2pdiloco.bandwidth.uplink import SLOW_LINK
+from p2pdiloco.node import Node
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery, DiscoveryWarnings, credential_in
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.learner.learner import Learner
@@ -97,7 +97,6 @@ async def discover(
         shell.post(events.PeersFound(tuple(remembered)))
     problems = DiscoveryWarnings()
     pause_s, longest_s = DISCOVERY_S
-    state = shell.node.state
     now = asyncio.get_running_loop().time
     while True:
         members: tuple[PeerId, ...] = ()
@@ -106,7 +105,7 @@ async def discover(
             await discovery.announce(roles)
             listed = await discovery.members()
             records = [each for each in listed if {LEARNER_ROLE, OBSERVER_ROLE} & set(each.roles)]
-            if state.config.by_invite:
+            if shell.node.config.by_invite:
                 credentials = tuple(filter(None, map(credential_in, records)))
             found = {PeerId(m.peer): m.addresses for m in records if m.peer != host.peer_id}
             members = tuple(found)
@@ -124,7 +123,7 @@ async def discover(
         looked_at = now()
         while not await is_set_within(look_again, pause_s):
             pause_s = min(2 * pause_s, longest_s)
-            if _needs_look(state, members, now() - looked_at):
+            if _needs_look(shell.node, members, now() - looked_at):
                 break
             with suppress(OSError):  # The next full look reports a DHT that does not answer.
                 await discovery.look_up_relays()
@@ -133,10 +132,10 @@ async def discover(
             pause_s = DISCOVERY_S[0]
 
 
-def _needs_look(state: CoreState, found: Collection[PeerId], age_s: float) -> bool:
+def _needs_look(node: Node, found: Collection[PeerId], age_s: float) -> bool:
     """Returns whether the last look, which `found` these members, is too old or out of date."""
-    is_slow = state.config.adaptive and 0 < 1e6 * state.uplink_mb_s < SLOW_LINK
-    alive = {member.peer for member in state.membership.alive(state.now)}
+    is_slow = node.config.adaptive and 0 < 1e6 * node.read.training().uplink_mb_s < SLOW_LINK
+    alive = {member.peer for member in node.read.members() if member.is_alive}
     is_old = age_s >= (SLOW_DISCOVERY_S if is_slow else DISCOVERY_S[1])
     return is_old or not alive or alive != set(found)
 

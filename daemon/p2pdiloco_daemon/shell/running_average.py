@@ -87,10 +87,10 @@ class RunningAverage:
 
     def _drop_if_decaying(self) -> None:
         """Drops the average if the run now has an end that leaves time for a decay."""
-        end = self._node.state.end_tokens
+        end = self._node.read.progress().end_tokens
         labels = self._labels
         if not end:
-            self._tokens_before_end = self._node.strategy.tokens_merged
+            self._tokens_before_end = self._node.read.progress().tokens_merged
             return
         before = max([self._tokens_before_end, *(label.tokens for label in labels.values())])
         if labels and end > DECAY_MIN * before:
@@ -109,7 +109,7 @@ class RunningAverage:
         now = asyncio.get_running_loop().time
         state = storage.replica.state(fragment)
         before = self._labels.get(fragment)
-        if self._node.state.end_tokens or storage.disk.is_busy:
+        if self._node.read.progress().end_tokens or storage.disk.is_busy:
             return 0.0
         if not (state and state.version):
             return 0.0
@@ -117,7 +117,7 @@ class RunningAverage:
         if position is None or (before and not before.average.is_due(position)):
             return 0.0
         started = now()
-        tokens = self._node.strategy.tokens_merged
+        tokens = self._node.read.progress().tokens_merged
         averaged = await self._average_with(state, position)
         digest = await storage.compute(digest_of, averaged.values)
         label = Label(averaged.average, tokens)
@@ -150,10 +150,9 @@ class RunningAverage:
 
     def _position(self, state: FragmentState) -> Position | None:
         """Returns the state's place in its lineage, or None if the core does not have it yet."""
-        core = self._node.state
-        if core.config.gossip or not state.version:
+        if self._node.config.gossip or not state.version:
             return Position(state.version, state.digest)
-        chain = core.registers[state.fragment].chain
+        chain = self._node.read.fragment(state.fragment).chain
         if chain and chain.head and chain.head.state_digest == state.digest:
             return Position(state.version, state.digest, tuple(chain.records))
         return None

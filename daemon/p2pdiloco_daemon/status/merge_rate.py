@@ -1,4 +1,4 @@
-"""Measures how fast tokens are merged, from a total that grows in jumps."""
+"""Measures the growth of a total that jumps with each merge, such as the merged tokens."""
 
 from collections import deque
 from itertools import pairwise
@@ -42,7 +42,7 @@ class MergeRate:
         gaps = [later - earlier for (earlier, _), (later, _) in pairwise(self._jumps)]
         return bool(gaps) and now - self._jumps[-1][0] > max(STALL_S, STALL_GAPS * max(gaps))
 
-    def tokens_per_s(self, now: float) -> float | None:
+    def per_s(self, now: float) -> float | None:
         """Returns the recent rate, or None if there are too few jumps or merging has stalled."""
         if len(self._jumps) < JUMPS_NEEDED or self.is_stalled(now):
             return None

@@ -57,15 +57,15 @@ class NodeContent:
         it."""
         if not self._knows(fragment):
             return None
-        register = self._node.state.registers[fragment]
+        held = self._node.read.fragment(fragment)
         kept = None
         round_id = RoundId(fragment, version, term, attempt)
-        if register.round and register.round.upstream == peer:
+        if held.aggregates_for == peer:
             kept = self._storage.rounds.aggregated(round_id)
-        elif register.offer and register.offer.synchronizer == peer:
+        elif held.contributes_to == peer:
             kept = self._storage.contribution(round_id)
         return Contribution(kept.steps, kept.tokens, kept.payload) if kept else None
 
     def _knows(self, fragment: int) -> bool:
         """Returns whether a fragment index from a peer is in range."""
-        return fragment < len(self._node.state.registers)
+        return fragment < self._node.config.num_fragments

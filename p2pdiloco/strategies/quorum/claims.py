@@ -40,11 +40,11 @@ class SpeedCaps:
 
     def __init__(self, node: CoreState) -> None:
         self.node = node
-        self._measured: dict[PeerId, Speed] = {}
+        self.measured: dict[PeerId, Speed] = {}
 
     def forget(self) -> None:
         """Clears the measured speeds, so that they are read from the newest merges again."""
-        self._measured.clear()
+        self.measured.clear()
 
     def apply(self, ready: Heard) -> Heard:
         """Returns the heartbeat of each member's fastest key, with the highest speeds capped."""
@@ -62,9 +62,9 @@ class SpeedCaps:
             second = max([own, *(claim for name, claim in claims.items() if name != top)])
             if top is None or top == heard[top][0].peer or not 0 < second < claims[top]:
                 return {}  # A key that counts as a member by itself belongs to our own invite.
-            if top not in self._measured:
-                self._measured[top] = self._measure(top)
-            return {top: min(claims[top], self._limit(self._measured[top][unit], second))}
+            if top not in self.measured:
+                self.measured[top] = self._measure(top)
+            return {top: min(claims[top], self._limit(self.measured[top][unit], second))}
 
         steps = {name: _steps_per_s(h.step_s) for name, (_, h) in heard.items()}
         for name, most in cap("steps", _steps_per_s(node.step_s), steps).items():

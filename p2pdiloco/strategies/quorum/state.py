@@ -15,7 +15,8 @@ nodes that can contribute, each with its last heartbeat, whereas `self.ready` sa
 
 import statistics
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import product
@@ -143,6 +144,16 @@ class QuorumState(CoreState):
     @cached_property
     def _speed_caps(self) -> SpeedCaps:
         return SpeedCaps(self) if self.config.features.keeps_fast_pace else RelativeSpeedCaps(self)
+
+    @contextmanager
+    def restoring_caches(self) -> Iterator[None]:
+        leases = dict(self._posts)
+        speeds = dict(self._speed_caps.measured)
+        try:
+            yield
+        finally:
+            self._posts = leases
+            self._speed_caps.measured = speeds
 
     def merge_partners(self, ago_s: float = 0.0) -> list[tuple[str, Heartbeat]]:
         """Returns the invite and heartbeat of each other node that we could merge with.

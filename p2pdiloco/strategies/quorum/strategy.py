@@ -33,7 +33,7 @@ from p2pdiloco.protocol.wire import (
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.quorum import aggregator, contributor, shares, speed_limit
 from p2pdiloco.strategies.quorum.follower import Follower
-from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES, QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 
 _FREQUENT_EVENTS = (events.Woke, events.StepsDone, events.FragmentInstalled, events.MachineMeasured)
@@ -229,6 +229,18 @@ class QuorumStrategy(Strategy):
 
     def synchronizer_of(self, register: QuorumRegister) -> Lease:
         return self.state.synchronizer_of(register)
+
+    def may_synchronize(self, peer: PeerId, register: QuorumRegister) -> bool:
+        """Returns whether the peer is elected in our current attempt, or in a nearby one.
+
+        Members that timed out at different moments disagree about the attempt.
+        """
+        if self.state.stands_aside:
+            return False
+        elected, term, attempt = self.synchronizer_of(register)
+        near = range(max(0, attempt - NUM_DEPUTIES), attempt + NUM_DEPUTIES + 1)
+        drawn = (self.state.drawing(register.index, term, each).first for each in near)
+        return peer == elected or peer in drawn
 
     def announce_due(self, register: QuorumRegister) -> None:
         synchronizer = self.synchronizer_of(register)[0]

@@ -73,8 +73,8 @@ class TrainingRun(Run):
         self.account = TimeAccount()
         self.account.sample_tokens = round(predicted_s / FORWARD_SHARE / STEP_S * STEP_TOKENS)
         self.node.condition = Condition.FOLLOWING
-        merged = self.node.strategy.tokens_merged
-        self.node.state.end_tokens = merged + STEP_TOKENS * (num_planned or len(losses))
+        merged = self.progress.tokens_merged
+        self.progress.end_tokens = merged + STEP_TOKENS * (num_planned or len(losses))
         self._learner = asyncio.Lock()
 
         async def scene(evaluator: Evaluator, _: EvaluationLoop) -> None:
@@ -149,7 +149,7 @@ def test_a_run_of_two_minutes_or_more_gets_the_base_early_and_four_points_within
     run.misjudged_by = misjudged_by
     curve = run.train(falling(round(run_s / STEP_S)), ends=False).status().curve
     assert curve[0][0] == 0 and len(curve) >= 1 + 4
-    assert curve[-1][0] > 0.7 * run.node.state.end_tokens, "it is not spent in the first half"
+    assert curve[-1][0] > 0.7 * run.progress.end_tokens, "it is not spent in the first half"
     assert run.base_at and run.base_at < run_s / 3
     for elapsed_s, share in run.shares_of_time:
         assert share <= (0.10 if elapsed_s < 600 else 0.05)
@@ -338,7 +338,7 @@ def finish(run: TrainingRun, within_s: float) -> Evaluator:
 def test_only_a_complete_result_has_an_earlier_model_exported(chats: LongChats) -> None:
     chats.train([1.0] * 150 + [5.0] * 150, ends=False)
     interrupted = finish(chats, within_s=20)
-    assert interrupted.scores.newest.tokens == chats.node.strategy.tokens_merged
+    assert interrupted.scores.newest.tokens == chats.progress.tokens_merged
     assert interrupted.scores.sample_share >= 1
     assert read_scores(chats.directory).beaten is None
     assert "on 16 examples" in finish(chats, within_s=200).status().earlier_model
@@ -350,7 +350,7 @@ def test_a_restart_at_the_end_does_not_shrink_the_result(chats: LongChats) -> No
 
 
 def test_the_tokens_of_a_friend_who_has_left_do_not_lengthen_the_result(chats: LongChats) -> None:
-    chats.node.strategy.tokens_merged = 10**7
+    chats.progress.tokens_merged = 10**7
     assert chats.train(falling(150)).status().num_examples == 16
 
 
@@ -389,7 +389,7 @@ def test_a_slow_child_does_not_inherit_the_sample_of_a_fast_learner(
 
 
 def test_the_start_does_not_wait_for_the_base_on_long_chats(chats: LongChats) -> None:
-    chats.node.state.awaits_start = True
+    chats.progress.awaits_start = True
     chats.play(lambda *_: asyncio.sleep(60))
     assert not chats.asked
 
@@ -506,8 +506,8 @@ def test_only_an_idle_learner_prepares_the_result_and_only_once(
 
     monkeypatch.setattr(run, "evaluate", fail)
     run.uses_child = uses_child
-    run.node.state.awaits_start = waits_for == "the start"
-    run.node.state.end.is_drained = waits_for == "the end"
+    run.progress.awaits_start = waits_for == "the start"
+    run.progress.is_drained = waits_for == "the end"
     evaluator = run.play(lambda *_: asyncio.sleep(60))
     answers = EvaluationOptions(samples=True, answers_s=ANSWERS_S_MIN)
     score = EvaluationOptions(base=True)

@@ -5,6 +5,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing
+from copy import copy
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,7 +28,6 @@ from p2pdiloco.planning.evaluation import (
     TimeAccount,
 )
 from p2pdiloco.protocol.lineage import Chain
-from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.bootstrap_peer import scores
@@ -51,20 +51,24 @@ class Run:
 
     def __init__(self, directory: Path, curves: CurveWriter) -> None:
         self.directory, self.curves = directory, curves
+        self.progress = SimpleNamespace(
+            tokens_merged=0,
+            end_tokens=None,
+            awaits_start=False,
+            is_changing_lineage=False,
+            is_drained=False,
+            epoch=0,
+        )
+        self.flagged: dict[str, Accusation] = {}
+        fragment = SimpleNamespace(index=0, chain=Chain(0, ""), is_catching_up=False)
         self.node: Any = SimpleNamespace(
             condition=Condition.FOLLOWING,
-            strategy=SimpleNamespace(tokens_merged=0),
-            state=SimpleNamespace(
-                config=SimpleNamespace(features=features_of(9, "0.5")),
-                end_tokens=None,
-                awaits_start=False,
-                change=None,
-                end=SimpleNamespace(is_drained=False),
-                faulty={},
-                epoch=0,
-                registers=[FragmentProgress(0, Chain(0, ""))],
-                now=0,
-                membership=SimpleNamespace(ready=lambda _: self.members),
+            config=SimpleNamespace(features=features_of(9, "0.5")),
+            read=SimpleNamespace(
+                progress=lambda: copy(self.progress),
+                defences=lambda: SimpleNamespace(flagged=self.flagged),
+                fragments=lambda: [fragment],
+                ready_heartbeats=lambda: dict(self.members),
             ),
         )
         self.state = make_state(0, 0, np.full(1, BASE_LOSS, np.float32), NO_MOMENTUM)
@@ -85,7 +89,7 @@ class Run:
     def merge(self, loss: float) -> None:
         version = self.state.version + 1
         self.state = make_state(0, version, np.full(1, loss, np.float32), NO_MOMENTUM)
-        self.node.strategy.tokens_merged += 100
+        self.progress.tokens_merged += 100
 
     def follow(self, losses: Sequence[float | None], every_s: float = 300) -> Evaluator:
         """Makes a merge for each loss."""
@@ -248,7 +252,7 @@ def test_a_score_that_gives_way_to_the_node_is_a_failure_only_at_the_end(run: Ru
 
 def test_a_best_model_with_a_false_merge_is_dropped(run: Run) -> None:
     run.follow([3])
-    run.node.state.faulty["liar"] = Accusation("a false merge", proof="ab")
+    run.flagged["liar"] = Accusation("a false merge", proof="ab")
     assert run.follow([None], every_s=2).best is None
     assert not best_path(run.directory).exists()
 
@@ -299,7 +303,7 @@ def test_neither_thinning_nor_a_rollback_drops_the_start(
     monkeypatch.setattr(scores, "CURVE_POINTS_MAX", 4)
     curve = run.follow([8, 7, 6, 5, 4]).status().curve
     assert (len(curve), curve[0], curve[-1]) == (4, (0, BASE_LOSS), (500, 4))
-    run.node.strategy.tokens_merged = -50
+    run.progress.tokens_merged = -50
     assert run.follow([3]).status().curve == ((0, BASE_LOSS), (50, 3))
 
 
@@ -403,9 +407,9 @@ def test_a_clearly_better_earlier_model_replaces_the_final_one_of_a_new_run(
 ) -> None:
     run.scale = Scale(is_reward=kind == "rl")
     if kind == "of 0.4":
-        run.node.state.config.features = features_of(8, "0.4")
+        run.node.config.features = features_of(8, "0.4")
     assert run.follow([3, 2, 4], every_s=400).status().earlier_model is None
-    run.node.condition, run.node.state.epoch = Condition.FINISHED, int(kind == "rolled back")
+    run.node.condition, run.progress.epoch = Condition.FINISHED, int(kind == "rolled back")
     run.follow([last])
     words = run.follow([None]).status().earlier_model or ""
     assert ("at 50% of the run was clearly better (held-out loss 2.0000)" in words) == is_beaten
@@ -437,7 +441,7 @@ def test_a_learner_scores_the_base_and_each_tenth_of_a_short_run_within_its_budg
 ) -> None:
     monkeypatch.setitem(globals(), "SCORE_S", score_s)
     run.lend_learner()
-    run.node.state.end_tokens = 2000
+    run.progress.end_tokens = 2000
     run.follow([None, *[3] * 20], every_s=2)
     assert run.num_scores == num_scores
 

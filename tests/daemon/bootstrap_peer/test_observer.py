@@ -20,7 +20,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_not_evaluated: str | None
 ) -> None:
     said, finished = list[str](), asyncio.Event()
-    node = Stub(strategy=Stub(tokens_merged=100), ending=Stub(explanation="confirmed"))
+    node = Stub(read=Stub(progress=lambda: Stub(tokens_merged=100, end_explanation="confirmed")))
     observer = Observer.__new__(Observer)
     observer.shell = Stub(node=node, finished=finished)
     observer.why_not_evaluated = why_not_evaluated
@@ -71,7 +71,7 @@ def test_patience_ends_a_running_run_once_and_only_at_a_new_score(
     monkeypatch: pytest.MonkeyPatch, counts: list[int], is_ending: bool, orders: list[Finish]
 ) -> None:
     issued, observer = list[Finish](), Observer.__new__(Observer)
-    observer.shell = Stub(node=Stub(state=Stub(is_ending=is_ending)))
+    observer.shell = Stub(node=Stub(read=Stub(progress=lambda: Stub(is_ending=is_ending))))
     observer._peer, observer._evaluator = Stub(options=Stub(issue=issued.append)), Stub()
 
     async def main() -> None:

@@ -114,7 +114,7 @@ def test_each_address_has_its_row_beside_the_line_for_newcomers() -> None:
 def test_the_time_left_is_given_only_while_it_is_known() -> None:
     run = Reported(end_tokens=4000)
     assert "25 %, 1,000 of 4,000 tokens merged; time left is unknown until" in run.text()
-    run.reporter._rate, run.now = measured(50), 50
+    run.reporter._token_rate, run.now = measured(50), 50
     assert "about 30 s left to train" in run.text() and run.metrics()["run_left_seconds"] == 30
     run.order(Amendment(end_tokens=12_900))
     assert "7.7 %, 1,000 of 12,900 tokens merged; about 2 min left" in run.text()

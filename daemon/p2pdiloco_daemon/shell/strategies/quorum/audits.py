@@ -34,7 +34,7 @@ class Audits:
         self._shell = shell
         self._storage = storage = shell.storage
         if storage.replica.is_robust:
-            proofs = {record.digest for record in shell.node.state.proofs.values()}
+            proofs = shell.node.read.defences().proofs
             storage.disk.save("audit files", storage.audit_files.clean, proofs)
 
     def drop_proof(self, digest: str) -> None:
@@ -72,8 +72,8 @@ class Audits:
     def _is_owed(self, action: actions.AuditMerge) -> bool:
         """Returns whether the synchronizer was asked for the inputs while it had to keep them."""
         record = action.record
-        register = self._shell.node.state.registers[record.fragment]
-        age = max(register.version, register.newest_seen) - record.version
+        fragment = self._shell.node.read.fragment(record.fragment)
+        age = max(fragment.version, fragment.newest_seen) - record.version
         return record.synchronizer in action.donors and age < REVERT_DEPTH - 1
 
     async def _collect(
@@ -103,14 +103,14 @@ class Audits:
     ) -> Buffer:
         """Returns a payload from local storage, or else from its author and the donors."""
         storage = self._storage
-        node = self._shell.node.state
+        node = self._shell.node
         key = record.fragment, record.version, wanted.digest
         kept = await storage.disk.run(storage.audit_files.read, wanted.digest)
         payload = kept or await storage.merge_payload(*key)
         if payload:
             return payload
-        authors = [wanted.author] if node.is_alive(wanted.author) else []
-        asked = [peer for peer in dict.fromkeys([*authors, *donors]) if peer != node.me]
+        authors = [wanted.author] if node.read.is_alive(wanted.author) else []
+        asked = [peer for peer in dict.fromkeys([*authors, *donors]) if peer != node.config.me]
         body = Download(wanted.num_bytes)
         body.slots = slots
         path = audit_path(*key)

@@ -58,7 +58,7 @@ class Checks:
         That is so if the run has ended and the disk refuses the new model. The logs then hold a mix
         of both models, which no further training will repair.
         """
-        if not self._shell.node.state.is_ending:
+        if not self._shell.node.read.progress().is_ending:
             return False
         self._storage.flush()
         await self._storage.disk.run(lambda: None)  # The writes are queued before this.

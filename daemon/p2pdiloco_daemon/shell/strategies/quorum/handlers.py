@@ -92,7 +92,7 @@ class QuorumHandlers(StrategyHandlers):
     def install(self, action: actions.InstallFragment) -> None:
         self._num_installs[action.fragment] += 1
         # Only runs with this feature skip installs, and so need the state that the learner has.
-        if self._shell.node.state.config.features.keeps_fast_pace:
+        if self._shell.node.config.features.keeps_fast_pace:
             self._installed[action.fragment] = self._storage.replica.state(action.fragment)
         self._behind.pop(action.fragment, None)
         super().install(action)
@@ -159,7 +159,7 @@ class QuorumHandlers(StrategyHandlers):
             digest = await self._storage.publish(own)
             # With this setting, the learner keeps part of what it learns during the merge. The next
             # install needs this snapshot to tell that work from what was contributed.
-            if self._shell.node.state.config.keep_in_flight:
+            if self._shell.node.config.keep_in_flight:
                 if num_installs != self._num_installs[taken.fragment]:
                     raise P2PDilocoError("the fragment was installed anew in the meantime")
                 self._offered[taken.fragment] = taken
@@ -189,7 +189,7 @@ class QuorumHandlers(StrategyHandlers):
 
     async def _contribution(self, round_id: RoundId, peer: PeerId) -> Contribution:
         """Pulls a peer's contribution, or takes our own from storage."""
-        if peer == self._shell.node.state.me:
+        if peer == self._shell.node.config.me:
             own = self._storage.contribution(round_id)
             if own is None:
                 raise P2PDilocoError("our own contribution is gone")
@@ -262,7 +262,7 @@ class Screener:
         buffers, whose change depends on the data and not on the number of steps.
         """
         fragment = self._shell.storage.replica.fragments[action.round.fragment]
-        abstains = self._shell.node.state.config.rolls_out or fragment.holds_buffers
+        abstains = self._shell.node.config.rolls_out or fragment.holds_buffers
         # A contribution can only stand out against at least `OTHERS_MIN` others.
         if self._is_busy or abstains or len(action.parts) <= OTHERS_MIN:
             return
@@ -274,7 +274,7 @@ class Screener:
     ) -> None:
         """Computes the findings in one job per payload, so that merges can run in between."""
         compute = self._shell.storage.compute
-        node = self._shell.node.state
+        config = self._shell.node.config
         parts = action.parts
         try:
             sizes = [await compute(size_of, delta) for delta in deltas]
@@ -283,11 +283,11 @@ class Screener:
                 findings += await compute(direction_findings, parts, sizes, deltas, SystemRandom())
             # On different data, honest directions may oppose each other. `Responses` instead
             # compares how each member's contributions change over time.
-            elif node.config.by_invite:
+            elif config.by_invite:
                 compare = self._responses[action.round.fragment].findings
                 findings += await compute(compare, action.round.version, parts, sizes, deltas)
         finally:
             self._is_busy = False
         self._shell.post(
-            events.ContributionsScreened(tuple(f for f in findings if f.peer != node.me))
+            events.ContributionsScreened(tuple(f for f in findings if f.peer != config.me))
         )

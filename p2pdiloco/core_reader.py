@@ -1,0 +1,300 @@
+"""Reads a core for the daemon, which never sees the core's state itself.
+
+    progress = node.read.progress()
+
+Reading changes nothing that the core will do, so its events alone determine its actions. Each
+method returns a view of `views.py` or a plain value. Only `members`, `peers`, `rounds`, `activity`
+and `next_roster` take longer in a larger swarm.
+"""
+
+from collections.abc import Collection, Iterable
+from types import MappingProxyType
+
+from p2pdiloco import views
+from p2pdiloco.protocol.attendance import Attendance
+from p2pdiloco.protocol.credentials import Credential
+from p2pdiloco.protocol.ending import Ending
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Chain
+from p2pdiloco.protocol.membership import SAMPLE_MAX, Member
+from p2pdiloco.protocol.orders import Roster, RosterEntry, targets_of
+from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.roster import next_roster
+from p2pdiloco.protocol.state import Lease
+from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.wire import Head, Heartbeat
+from p2pdiloco.strategies.base import Strategy
+
+
+class CoreReader:
+    """Takes the views of one core."""
+
+    def __init__(self, strategy: Strategy, ending: Ending, attendance: Attendance) -> None:
+        self._state = strategy.state
+        self._strategy = strategy
+        self._ending = ending
+        self._attendance = attendance
+
+    def now(self) -> float:
+        """Returns the time of the last event."""
+        return self._state.now
+
+    # ---------------------------------------------------------------- the run and its model
+
+    def progress(self) -> views.ProgressView:
+        state = self._state
+        return views.ProgressView(
+            awaits_start=state.awaits_start,
+            why_not_started=state.awaited,
+            tokens_merged=self._strategy.tokens_merged,
+            end_tokens=state.end_tokens,
+            pauses_learner=state.pauses_learner,
+            epoch=state.epoch,
+            rollback_targets=tuple(targets_of(state.rollback)),
+            is_rolling_back=bool(state.going_back),
+            is_changing_lineage=state.change is not None,
+            is_ending=state.is_ending,
+            is_drained=state.end.is_drained,
+            is_agreed=state.is_agreed,
+            is_final=state.is_ending and self._ending.is_final,
+            awaits_partners=bool(self._ending.awaited),
+            end_explanation=self._ending.explanation,
+        )
+
+    def orders(self) -> views.OrdersView | None:
+        """Returns None in a run that takes no orders."""
+        log = self._state.orders
+        if log is None:
+            return None
+        return views.OrdersView(
+            orders=tuple(log.orders),
+            checksum=log.checksum,
+            amendment=log.amendment,
+            roster=log.roster,
+        )
+
+    def heads(self) -> tuple[Head, ...]:
+        return self._state.heads
+
+    def fragments(self) -> list[views.FragmentView]:
+        return [self.fragment(register.index) for register in self._state.registers]
+
+    def fragment(self, index: int) -> views.FragmentView:
+        state = self._state
+        register = state.registers[index]
+        chain = register.chain
+        return views.FragmentView(
+            index=index,
+            chain=Chain(chain.base, chain.base_digest, list(chain.records)) if chain else None,
+            version=register.version,
+            newest_seen=register.newest_seen,
+            steps=register.steps,
+            steps_on_version=state.local_steps(register),
+            is_fetching=register.busy,
+            is_catching_up=register.pursuit is not None,
+            is_rolling_back=index in state.going_back,
+            returns_to_fallback=state.returns_to_fallback(index),
+            is_diverged=register.distrusted,
+            times_damaged=register.damaged,
+            mended_at=register.mended_at,
+            contributes_to=register.offer.synchronizer if register.offer else None,
+            aggregates_for=register.round.upstream if register.round else None,
+        )
+
+    # ---------------------------------------------------------------- this node's work
+
+    def training(self) -> views.TrainingView:
+        state = self._state
+        decays = state.config.decays and state.end_tokens
+        return views.TrainingView(
+            is_ready=state.ready,
+            is_settling=state.settling,
+            has_learner=state.learner_alive,
+            is_stalled=state.standstill.is_stalled,
+            step_s=state.step_s,
+            update_s=state.least_steps * state.step_s,
+            tokens_per_s=state.tokens_per_s,
+            uplink_mb_s=state.uplink_mb_s,
+            is_uplink_too_slow=state.cannot_help,
+            decay=decay_at(state.learner.run_tokens, state.end_tokens) if decays else None,
+            amendment=state.learner.amendment,
+        )
+
+    def script(self) -> views.ScriptView:
+        state = self._state
+        return views.ScriptView(
+            tokens=state.ledger.totals(),
+            has_pending_tokens=any(state.ledger.pending),
+            tokens_at_loop_end=state.learner.at_loop_end,
+            batches_tag=state.learner.batches_tag,
+        )
+
+    def activity(self, peers: str, doing: str) -> str:
+        """Returns the status sentence, from phrases such as "2 other nodes" and "learns"."""
+        with self._state.restoring_caches():
+            return self._strategy.describe(peers, doing)
+
+    def activity_alone(self) -> str:
+        """Returns a phrase for what happens while no peer can be reached."""
+        return self._strategy.describe_alone()
+
+    # ---------------------------------------------------------------- rounds
+
+    def rounds(self) -> views.RoundsView:
+        state = self._state
+        with state.restoring_caches():
+            pace_s = state.plan.pace_s if state.plan else state.swarm_step_s()
+        return views.RoundsView(
+            recent=tuple(state.rounds),
+            num_merges=state.merges,
+            plan=state.plan,
+            period_s=state.times.inner_steps * pace_s,
+            num_ready=len(state.ready_peers) + state.ready,
+            lacks_quorum=state.lacks_quorum,
+        )
+
+    def leases(self) -> list[Lease]:
+        """Returns who makes the next version of each fragment."""
+        with self._state.restoring_caches():
+            return [self._strategy.synchronizer_of(each) for each in self._state.registers]
+
+    def may_synchronize(self, peer: PeerId, fragment: int) -> bool:
+        with self._state.restoring_caches():
+            return self._strategy.may_synchronize(peer, self._state.registers[fragment])
+
+    def gossip_partners(self) -> list[PeerId]:
+        return list(self._strategy.subscribers()) if self._state.config.gossip else []
+
+    def pacing(self) -> views.PacingView:
+        pacer = self._state.pacer
+        return views.PacingView(
+            syncs=tuple(map(self._next_sync, self._state.registers)),
+            pressure=pacer.pressure,
+            served=pacer.served,
+            quiet=self._latency(is_syncing=False),
+            syncing=self._latency(is_syncing=True),
+            num_answers=pacer.model.num_answers,
+            times_relearned=pacer.model.relearned,
+        )
+
+    def _next_sync(self, register: FragmentProgress) -> views.NextSync:
+        opens, closes = self._state.window(register)
+        decision = self._state.pacer.decisions.get(register.index)
+        return views.NextSync(
+            fragment=register.index,
+            steps=self._state.local_steps(register),
+            opens=opens,
+            closes=closes,
+            asks_for_time=register.asks_for_time,
+            reason=decision.reason if decision else "nothing was measured yet",
+        )
+
+    def _latency(self, is_syncing: bool) -> views.Latency | None:
+        pacer = self._state.pacer
+        served = pacer.served
+        if served is None:
+            return None
+        return views.Latency(
+            bound_s=pacer.model.bound_s(served.load, is_syncing),
+            late=pacer.model.late(served.load, is_syncing, served.target_s),
+            coverage=pacer.model.coverage[is_syncing].share,
+        )
+
+    # ---------------------------------------------------------------- the other members
+
+    def peers(self) -> frozenset[PeerId]:
+        """Returns the ids of `members`."""
+        return frozenset(self._state.membership.members)
+
+    def members(self) -> list[views.MemberView]:
+        """Returns all members that this node knows, whether or not they live."""
+        return [self._member(each) for each in self._state.membership.members.values()]
+
+    def member(self, peer: PeerId) -> views.MemberView | None:
+        member = self._state.membership.members.get(peer)
+        return self._member(member) if member else None
+
+    def last_heard(self, at_most: int = SAMPLE_MAX) -> list[views.MemberView]:
+        """Returns the senders of the newest heartbeats, whether or not they still live."""
+        return [self._member(each) for each in self._state.membership.last_heard(at_most)]
+
+    def heard(self) -> list[tuple[views.MemberView, Heartbeat]]:
+        """Returns the live members with their last heartbeats, or a sample in a large swarm."""
+        heard = self._state.membership.recent_heartbeats(self._state.now)
+        return [(self._member(member), heartbeat) for member, heartbeat in heard]
+
+    def ready_heartbeats(self, at_most: int = SAMPLE_MAX) -> dict[PeerId, Heartbeat]:
+        """Returns the heartbeats of `heard` whose senders can contribute."""
+        heard = self._state.membership.ready(self._state.now, at_most)
+        return {member.peer: heartbeat for member, heartbeat in heard}
+
+    def is_alive(self, peer: PeerId) -> bool:
+        """Returns whether the peer is a live member, or this node."""
+        return self._state.is_alive(peer)
+
+    def is_separate_observer(self, peer: PeerId) -> bool:
+        """Returns whether the peer does not train, and has no training member on its machine."""
+        return self._state.is_separate_observer(peer)
+
+    def is_beside_bootstrap_peer(self) -> bool:
+        return self._state.is_beside_bootstrap_peer
+
+    def credential_of(self, peer: PeerId) -> Credential | None:
+        return self._state.credential_of(peer)
+
+    def defences(self) -> views.DefencesView:
+        state = self._state
+        return views.DefencesView(
+            flagged=MappingProxyType(dict(state.faulty)),
+            proofs=frozenset(record.digest for record in state.proofs.values()),
+            audits=MappingProxyType(dict(state.audits)),
+            refusals=MappingProxyType(dict(state.refusals)),
+            why_work_is_refused=state.trial.refusal,
+        )
+
+    def _member(self, member: Member) -> views.MemberView:
+        state = self._state
+        heartbeat = member.heartbeat
+        serves_genesis = member.peer in state.config.genesis_donors
+        return views.MemberView(
+            peer=member.peer,
+            heartbeat=heartbeat,
+            last_news_at=member.last_news,
+            overdue_s=state.now - member.alive_until,
+            is_alive=member.alive(state.now),
+            has_left=member.left,
+            is_ready=member.ready,
+            is_observer=heartbeat.is_observer if heartbeat else serves_genesis,
+            is_on_this_machine=state.shares_machine(heartbeat),
+            is_flagged=member.peer in state.faulty,
+            is_trusted=state.cooled_down(member.peer),
+            uplink_mb_s=member.uplink_mb_s,
+        )
+
+    # ---------------------------------------------------------------- members that are missing
+
+    def attendance(self) -> views.AttendanceView:
+        attendance = self._attendance
+        return views.AttendanceView(
+            is_complete=attendance.is_complete,
+            absent=tuple(attendance.absent),
+            awaited=tuple(attendance.awaited),
+            left_behind=tuple(attendance.left_behind),
+            why_waiting=self._state.wait.reason,
+        )
+
+    def names_of(self, entries: Collection[RosterEntry]) -> str:
+        return self._attendance.names(entries)
+
+    def next_roster(
+        self, invited: Collection[str], epochs: float | None, sample_tokens: int
+    ) -> Roster | None:
+        """Returns the roster to sign now, or None if the one in force still holds."""
+        return next_roster(self._state, invited, epochs, sample_tokens)
+
+    def missing_partner_names(self) -> list[str]:
+        partners = self._ending.partners
+        return partners.names(partners.missing)
+
+    def count_partner_machines(self, peers: Iterable[PeerId]) -> int:
+        return self._ending.partners.count_machines(peers)

@@ -1,0 +1,244 @@
+"""The frozen views through which the daemon reads a core. `Node.read` takes them.
+
+A view shows the core as its last event left it, and shares nothing that the core changes later. It
+may therefore be passed to another thread, but must be taken again after a wait. Times are on the
+core's monotonic clock.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from p2pdiloco.pacing.pacer import Served
+from p2pdiloco.pacing.policies import Pressure
+from p2pdiloco.planning.adaptive import RoundPlan
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Totals
+from p2pdiloco.protocol.lineage import Chain, Record
+from p2pdiloco.protocol.names import shown_name
+from p2pdiloco.protocol.orders import Amendment, Order, Roster, RosterEntry, Target
+from p2pdiloco.protocol.state import RoundOutcome
+from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco.protocol.wire import Heartbeat
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProgressView:
+    """How far the run is on its way from the start to a final model."""
+
+    awaits_start: bool
+    why_not_started: str
+    """A sentence that names the members for which the start is waiting."""
+    tokens_merged: int
+    end_tokens: int | None
+    pauses_learner: bool
+    """Whether the run has yet to start, or is at its end."""
+
+    epoch: int
+    rollback_targets: tuple[Target, ...]
+    """The state to which the owner's newest rollback takes each fragment; empty before any."""
+    is_rolling_back: bool
+    is_changing_lineage: bool
+    """Whether the held fragments may belong to two different models."""
+
+    is_ending: bool
+    """Whether the run has reached its end, which includes the time after it has finished."""
+    is_drained: bool
+    """Whether the last work is merged, and no better model than ours is known."""
+    is_agreed: bool
+    """Whether another node was seen to end with our model."""
+    is_final: bool
+    """Whether the model is agreed, and nobody is missing who may hold another."""
+    awaits_partners: bool
+    """Whether the end waits for silent members that may hold the final model."""
+    end_explanation: str
+    """What the end is waiting for, or how it went."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FragmentView:
+    """One fragment of the model."""
+
+    index: int
+    chain: Chain | None
+    """A copy of the merge records, or None while this node holds no state of the fragment."""
+    version: int
+    """The version that this node holds, or -1."""
+    newest_seen: int
+    """The newest version that anybody is known to hold, or -1."""
+    steps: int
+    """The learner's steps since it last received the fragment."""
+    steps_on_version: int
+    """Equals `steps` if the learner holds `version`, and is otherwise 0."""
+    is_fetching: bool
+    """Whether a request for records, or a catch-up, is under way."""
+    is_catching_up: bool
+    is_rolling_back: bool
+    returns_to_fallback: bool
+    """Whether reloading the fragment from our own disk takes the fallback."""
+    is_diverged: bool
+    times_damaged: int
+    mended_at: float | None
+    contributes_to: PeerId | None
+    """The peer that may pull our contribution."""
+    aggregates_for: PeerId | None
+    """The synchronizer that may pull our group's contribution."""
+
+    @property
+    def head(self) -> Record | None:
+        return self.chain.head if self.chain else None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberView:
+    """Another node."""
+
+    peer: PeerId
+    heartbeat: Heartbeat | None
+    """The last one that it sent to us directly."""
+    last_news_at: float
+    """When we last heard from it or of it, or -inf."""
+    overdue_s: float
+    """The time since its timeout, which is negative before that."""
+    is_alive: bool
+    has_left: bool
+    is_ready: bool
+    is_observer: bool
+    """Before its first heartbeat, this is assumed of a peer that serves the initial weights."""
+    is_on_this_machine: bool
+    is_flagged: bool
+    is_trusted: bool
+    """Whether it is neither banned nor flagged."""
+    uplink_mb_s: float
+
+    @property
+    def name(self) -> str:
+        """The member's own name, if that is fit to be shown; otherwise its short id."""
+        return shown_name(self.peer, self.heartbeat.name if self.heartbeat else "")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingView:
+    """This node's own part in the training. A speed is 0 while it is unknown."""
+
+    is_ready: bool
+    """Whether this node holds every fragment and takes part in rounds."""
+    is_settling: bool
+    has_learner: bool
+    is_stalled: bool
+    step_s: float
+    update_s: float
+    """The time of one optimizer update, with the batch that suits this learner."""
+    tokens_per_s: float
+    uplink_mb_s: float
+    is_uplink_too_slow: bool
+    """Whether this node only follows the merges for that reason."""
+    decay: float | None
+    """The factor by which the learning rates have decayed, in a run in which they do."""
+    amendment: Amendment
+    """The owner's amendment that the learner follows."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptView:
+    """What has become of an attached script's work."""
+
+    tokens: Totals
+    has_pending_tokens: bool
+    tokens_at_loop_end: Totals | None
+    """None while the script's training loop runs."""
+    batches_tag: int
+    """A digest of the script's first batches, or 0."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundsView:
+    """The rounds that were, and the plan for the next."""
+
+    recent: tuple[RoundOutcome, ...]
+    num_merges: int
+    """The merges that this node has applied since it started."""
+    plan: RoundPlan | None
+    period_s: float
+    """The planned time between two merges of a fragment, or 0 while no learner steps."""
+    num_ready: int
+    """The nodes that take part in rounds, which may include this one."""
+    lacks_quorum: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AttendanceView:
+    """Which members of the roster are missing, in a run on the members' own data."""
+
+    is_complete: bool
+    """Whether all who have joined are present, and have had work merged since they came."""
+    absent: tuple[RosterEntry, ...]
+    awaited: tuple[RosterEntry, ...]
+    """The absent members for which the learners rest."""
+    left_behind: tuple[RosterEntry, ...]
+    """The absent members that the run has stopped waiting for."""
+    why_waiting: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OrdersView:
+    """The owner's orders, oldest first, with the newest amendment and roster."""
+
+    orders: tuple[Order, ...]
+    checksum: int
+    amendment: Amendment
+    roster: Roster
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DefencesView:
+    """What this node has found wrong with peers and their work."""
+
+    flagged: Mapping[PeerId, Accusation]
+    """The keys that the swarm takes to be faulty, which may include ours."""
+    proofs: frozenset[str]
+    """The digests of the merge records that are proven false."""
+    audits: Mapping[str, int]
+    """This node's audits by outcome."""
+    refusals: Mapping[str, int]
+    """How often this node has refused something, by reason."""
+    why_work_is_refused: str
+    """Why the last trial of unwitnessed work has failed, if it has."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NextSync:
+    """A fragment's next sync, which may begin between the steps `opens` and `closes`."""
+
+    fragment: int
+    steps: int
+    opens: int
+    closes: int
+    asks_for_time: bool
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Latency:
+    """The forecast for a local server's answers."""
+
+    bound_s: float | None
+    """The time within which 95 % of the answers should come."""
+    late: float | None
+    """The share of the answers that missed the target."""
+    coverage: float | None
+    """The share of the answers that kept to their bound."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PacingView:
+    """How a paced run times its syncs to spare the machine's other work."""
+
+    syncs: tuple[NextSync, ...]
+    pressure: Pressure
+    served: Served | None
+    """The last second's requests. Without a local server, this and the latencies are None."""
+    quiet: Latency | None
+    syncing: Latency | None
+    num_answers: int
+    times_relearned: int
+    """How often the latency model was reset, because the machine's behaviour had changed."""
