@@ -287,10 +287,14 @@ class CoreReader:
         return self._attendance.names(entries)
 
     def next_roster(
-        self, invited: Collection[str], epochs: float | None, sample_tokens: int
+        self,
+        invited: Collection[str],
+        epochs: float | None,
+        sample_tokens: int,
+        downloading: Collection[str],
     ) -> Roster | None:
         """Returns the roster to sign now, or None if the one in force still holds."""
-        return next_roster(self._state, invited, epochs, sample_tokens)
+        return next_roster(self._state, invited, epochs, sample_tokens, downloading)
 
     def missing_partner_names(self) -> list[str]:
         partners = self._ending.partners

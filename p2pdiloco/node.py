@@ -10,11 +10,15 @@ fragment, and its *chain* holds that fragment's merge records.
 
 The core does no I/O and never blocks. When it has to wait, it either sets a deadline or expects an
 event that answers one of its actions. The daemon and the simulator both drive it.
+
+Only `handle` changes the core. The daemon reads it through the frozen views of `node.read`, and
+leaves `state`, `strategy` and the other parts to the simulator and the tests.
 """
 
 import random
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from p2pdiloco.core_reader import CoreReader
@@ -265,6 +269,10 @@ class Node:
                 state.clock_offset_s = unix_s - state.now
             case events.UplinkMeasured(mb_s):
                 state.uplink_mb_s = mb_s
+            case events.RoundTripsMeasured(seconds):
+                state.membership.take_round_trips(lambda peer: seconds.get(peer, 0.0))
+            case events.TwinSeen(unix_s):
+                self._outrank_twin(unix_s)
             case events.MessageArrived(sender, message, credential):
                 if sender != state.me and invites.admits(state, sender, credential):
                     self._receive(sender, message)
@@ -378,6 +386,15 @@ class Node:
                     self.strategy.receive(sender, message)
         except PeerError as error:
             state.refuse(str(error), sender)
+
+    def _outrank_twin(self, unix_s: float) -> None:
+        """Takes an incarnation above the twin's.
+
+        The twin's own is either one above the incarnation that it copied, or the time on its clock
+        at its start.
+        """
+        highest = max(self.config.incarnation + 1, int(unix_s))
+        self.state.config = replace(self.config, incarnation=highest + 1)
 
     def _orders_found(self, orders: Sequence[Order]) -> None:
         """Adds orders that came in no peer's message, so a forged one gets nobody banned."""

@@ -30,8 +30,7 @@ class Owner:
         self._ends_waits = ends_waits
         self._files = OwnerFiles(swarm.directory / "owner", swarm.signed)
         self._files.directory.mkdir()
-        state = self._peer.node.state
-        self._retention = CheckpointRetention(self._files, state, self._peer.storage)
+        self._retention = CheckpointRetention(self._files, self._peer.node, self._peer.storage)
 
     def start(self) -> None:
         watcher = AbsenceWatcher(self._peer.node, self._retention, "p2pdiloco export")

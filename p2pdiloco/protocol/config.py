@@ -27,7 +27,7 @@ class NodeConfig:
     me: PeerId
     name: str
     incarnation: int
-    """A number that grows each time the node starts."""
+    """A number that grows each time the node starts, and with the event `TwinSeen`."""
     genesis_digests: tuple[str, ...]
     """The digest of version 0 of each fragment, which holds the initial weights."""
     genesis_donors: tuple[PeerId, ...]

@@ -258,6 +258,24 @@ class UplinkMeasured:
 
 
 @dataclass(frozen=True, slots=True)
+class RoundTripsMeasured:
+    """The shortest recent round trip to each of the recently heard members was measured."""
+
+    seconds: Mapping[PeerId, float]
+
+
+@dataclass(frozen=True, slots=True)
+class TwinSeen:
+    """A copy of this node, with the same key, has started or ended.
+
+    `unix_s` is the newest time that is known of its clock. The node takes a higher incarnation,
+    which the shell must save.
+    """
+
+    unix_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class ClockRead:
     """The wall clock was read, in seconds since 1970.
 
@@ -500,6 +518,6 @@ QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | Rollout
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
 PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened | InvitesListed
-SensorEvent = ClockRead | MachineMeasured | UplinkMeasured | DataCounted
-LocalEvent = Woke | SensorEvent | OrdersFound | SettleAsked | LeaveAsked
+SensorEvent = ClockRead | MachineMeasured | UplinkMeasured | RoundTripsMeasured | DataCounted
+LocalEvent = Woke | SensorEvent | OrdersFound | TwinSeen | SettleAsked | LeaveAsked
 Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

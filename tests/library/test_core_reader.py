@@ -55,6 +55,7 @@ def test_a_swarm_that_is_read_has_the_same_history_and_leaves_old_views_alone(
 
 def test_reading_leaves_no_lease_or_speed_in_the_caches() -> None:
     script = training(B, C)
+    script.wait(0.1)
     script.beat(B, step_s=0.01)
     script.beat(C, step_s=1.0)
     state = script.node.state

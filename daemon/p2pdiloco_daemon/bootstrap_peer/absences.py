@@ -17,18 +17,17 @@ class AbsenceWatcher:
     """Watches the core's `Attendance`, in a run on the members' own data."""
 
     def __init__(self, node: Node, retention: CheckpointRetention, export_command: str) -> None:
-        self._wait = node.state.wait
-        self._attendance = node.attendance
+        self._read = node.read
         self._retention = retention
         self._export_command = export_command
 
     async def run(self) -> None:
         """Keeps the model when a member goes, and says so if the run continues without it."""
-        attendance = self._attendance
         was_complete = False
         told = ""
         while True:
             await asyncio.sleep(POLL_S)
+            attendance = self._read.attendance()
             was_complete |= attendance.is_complete
             has_lost_member = was_complete and any(each.size for each in attendance.absent)
             if has_lost_member and self._retention.keep_with_all_members():
@@ -43,22 +42,23 @@ class AbsenceWatcher:
         told: set[tuple[str, bool]] = set()
         while True:
             await asyncio.sleep(POLL_S)
-            awaited = {(each.invite, each.is_downloading) for each in self._attendance.awaited}
+            attendance = self._read.attendance()
+            awaited = {(each.invite, each.is_downloading) for each in attendance.awaited}
             if awaited - told:
-                logger.info("%s", self._wait.reason, extra=ESSENTIAL)
+                logger.info("%s", attendance.why_waiting, extra=ESSENTIAL)
             told = awaited
 
     def warn_at_end(self) -> None:
         """Tells the owner if the final model was trained without some members."""
-        missing = self._attendance.left_behind
+        missing = self._read.attendance().left_behind
         if missing:
-            names = self._attendance.names(missing)
+            names = self._read.names_of(missing)
             lack = f"the run has ended without {names}, so its model may not know their data"
             logger.warning("%s", "; ".join(filter(None, (lack, self._advice()))))
 
     def _advice(self) -> str:
         kept = self._retention.with_all_members
-        departed = [each for each in self._attendance.left_behind if each.size]
+        departed = [each for each in self._read.attendance().left_behind if each.size]
         if not (kept and departed):
             return ""
         return (

@@ -8,7 +8,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.orders import OrderLog
-from p2pdiloco.protocol.state import Condition, CoreState
+from p2pdiloco.protocol.state import Condition
 from p2pdiloco_bootstrap.membership.addresses import is_public, is_relayed
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_bootstrap.membership.gate import Gate
@@ -87,46 +87,48 @@ class MemberRegistry:
 
         Peers that are known only from other members' gossip get no entry.
         """
-        state = node.state
-        started = time.time() - node.state.now
-        for member in state.membership.members.values():
+        heads = node.read.heads()
+        flagged = node.read.defences().flagged
+        started = time.time() - node.read.now()
+        for member in node.read.members():
             beat = member.heartbeat
             if beat:
                 num_orders = beat.orders[0] if beat.orders else 0
                 self.update(member.peer, name=member.name, num_orders=num_orders)
-                has_same_model = beat.is_drained and beat.heads == state.heads
+                has_same_model = beat.is_drained and beat.heads == heads
                 self.update(
                     member.peer, wants_credit=beat.wants_credit, has_final_model=has_same_model
                 )
-            if member.peer in self.entries and member.last_news > float("-inf"):
-                self.update(member.peer, last_seen=started + member.last_news)
+            if member.peer in self.entries and member.last_news_at > float("-inf"):
+                self.update(member.peer, last_seen=started + member.last_news_at)
         for peer in map(PeerId, {*self.entries, *tokens, *refusals}):
             self.update(
                 peer,
-                is_alive=state.membership.is_alive(peer, state.now),
-                tokens_merged=tokens.get(peer, 0) // len(state.registers),
+                is_alive=node.read.is_alive(peer),
+                tokens_merged=tokens.get(peer, 0) // node.config.num_fragments,
                 contributions_refused=refusals.get(peer, 0),
-                accusation=state.faulty[peer].reason if peer in state.faulty else None,
+                accusation=flagged[peer].reason if peer in flagged else None,
             )
-        ready = state.membership.ready(state.now, MEMBERS_MAX)
+        ready = node.read.ready_heartbeats(MEMBERS_MAX)
         self.update_run(
-            tokens_per_s=sum(beat.tokens_per_s for _, beat in ready),
-            versions=tuple(max(0, r.version, r.newest_seen) for r in state.registers),
-            tokens_merged=node.strategy.tokens_merged,
+            tokens_per_s=sum(beat.tokens_per_s for beat in ready.values()),
+            versions=tuple(
+                max(0, each.version, each.newest_seen) for each in node.read.fragments()
+            ),
+            tokens_merged=node.read.progress().tokens_merged,
             is_finished=node.condition is Condition.FINISHED,
         )
 
-    def news(self, state: CoreState) -> list[str]:
+    def news(self, node: Node) -> list[str]:
         """Returns a line for each member that has come or gone since the last call."""
         before = self._present
-        members = state.membership.members
         self._present = {p for p, entry in self.entries.items() if entry.is_alive and entry.name}
         lines = []
         for peer in sorted((before ^ self._present) & self.entries.keys()):
-            has_left = peer in members and members[PeerId(peer)].left
+            member = node.read.member(PeerId(peer))
             if peer in self._present:
                 how = "is here"
-            elif has_left:
+            elif member and member.has_left:
                 how = "has left"
             else:
                 how = "is silent"

@@ -56,14 +56,17 @@ class MembersWriter:
         if peer.gate:
             owner_file = await asyncio.to_thread(peer.options.owner_files.read)
             peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
-            if self._observer and (self._roster or self._observer.shell.node.state.pauses_learner):
-                self._observer.shell.post(self._listed(owner_file.invites))
+            shell = self._observer.shell if self._observer else None
+            if shell and (self._roster or shell.node.read.progress().pauses_learner):
+                shell.post(self._listed(owner_file.invites))
             invited = self._expected(owner_file.invites)
         if self._roster and is_running:
             await self._roster.update(invited, self._downloading())
         if self._observer:
             await self._observer.update_registry()
-            peer.registry.update_run(is_confirmed=self._observer.shell.node.ending.is_final)
+            peer.registry.update_run(
+                is_confirmed=self._observer.shell.node.read.progress().is_final
+            )
         if peer.network.host:
             peer.registry.take_tunnels(peer.network.host.has_tunnel)
         paths = peer.network.paths()

@@ -147,9 +147,7 @@ class Observer:
         self._retention = None
         # States are kept only in a run that counts members by invite and checks unwitnessed work.
         if shell.node.config.by_invite:
-            self._retention = CheckpointRetention(
-                options.owner_files, shell.node.state, shell.storage
-            )
+            self._retention = CheckpointRetention(options.owner_files, shell.node, shell.storage)
         self._absences = None
         if self._retention and options.signed.spec.keeps_roster:
             self._absences = AbsenceWatcher(shell.node, self._retention, options.export_command)
@@ -219,7 +217,7 @@ class Observer:
         targets = node.read.progress().rollback_targets
         await storage.disk.run(self._tally.update, chains, known, targets)
         registry.take_node(node, self._tally.tokens, self._tally.refusals)
-        for line in registry.news(node.state):
+        for line in registry.news(node):
             self.shell.tell(line, logger)
         storage.disk.save("tally", self._tally.save)
         addresses = await storage.disk.run(storage.load_peers)

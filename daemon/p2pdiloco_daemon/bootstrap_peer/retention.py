@@ -22,8 +22,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.node import Node
 from p2pdiloco.protocol.orders import Amendment, Order, Rollback, Target
-from p2pdiloco.protocol.state import CoreState
 from p2pdiloco_daemon.bootstrap_peer.best_model import ScoredModel
 from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
 from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
@@ -75,14 +75,14 @@ class Candidate:
 class CheckpointRetention:
     """Saves and thins the kept states. The constructor reads the directory, and blocks."""
 
-    def __init__(self, files: OwnerFiles, node: CoreState, storage: NodeStorage) -> None:
+    def __init__(self, files: OwnerFiles, node: Node, storage: NodeStorage) -> None:
         self._files = files
         self._node = node
         self._storage = storage
         self._disk = KeptStates(kept_folder(files.directory), storage.store.scratch)
         # This lets the peer API serve a kept state to the members after a rollback.
         storage.kept = self._disk
-        self._num_bytes = sum(map(storage.replica.state_bytes, range(len(node.registers))))
+        self._num_bytes = sum(map(storage.replica.state_bytes, range(node.config.num_fragments)))
         storage.disk.set_budget(KEPT, KEPT_SHARE, self._num_bytes)
         self._written = self._disk.listed()
         self._unwritten: KeptState | None = None
@@ -111,11 +111,12 @@ class CheckpointRetention:
 
     def candidate(self) -> Candidate | None:
         """Returns the current model, or None unless it is whole and the core knows its merges."""
-        checkpoint = checkpoint_of(self._storage.replica, self._node.registers) or ()
+        checkpoint = checkpoint_of(self._storage.replica, self._node.read.fragments()) or ()
         heads = [records[-1] for _, records in checkpoint if records]
         # During a rollback or a change of lineage, the fragments belong to different models.
-        is_mixed = self._node.going_back or self._node.change
-        if is_mixed or len(heads) < len(self._node.registers):
+        progress = self._node.read.progress()
+        is_mixed = progress.is_rolling_back or progress.is_changing_lineage
+        if is_mixed or len(heads) < self._node.config.num_fragments:
             return None
         kept = KeptState(
             targets=tuple(Target(head.version, head.digest) for head in heads),

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.orders import Roster
-from p2pdiloco.protocol.roster import counted_tokens, next_roster
+from p2pdiloco.protocol.roster import counted_tokens
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.bootstrap_peer.directory import Outage
 from p2pdiloco_daemon.status.figures import plural
@@ -19,17 +19,18 @@ class RosterSigner:
 
     def __init__(self, options: BootstrapPeerOptions, node: Node) -> None:
         spec = options.signed.spec
-        assert spec.genesis and node.state.orders
+        orders = node.read.orders()
+        assert spec.genesis and orders
         self._options = options
         self._node = node
         self._sample_tokens = spec.genesis.epoch_tokens or 0
-        self._signed = node.state.orders.roster
+        self._signed = orders.roster
         self._outage = Outage("cannot save the roster of members")
 
     async def update(self, invited: Collection[str], downloading: Collection[str]) -> None:
         """Signs a new roster if one is due. The arguments are those of `next_roster`."""
         epochs = self._options.signed.spec.end.epochs
-        roster = next_roster(self._node.state, invited, epochs, self._sample_tokens, downloading)
+        roster = self._node.read.next_roster(invited, epochs, self._sample_tokens, downloading)
         if roster is None or roster == self._signed:  # The last one may be on its way to the core.
             return
         with self._outage:
@@ -43,7 +44,7 @@ class RosterSigner:
         for entry in roster.entries:
             if entry.size is None or entry.size == known.get(entry.invite):
                 continue
-            name = self._node.attendance.names([entry])
+            name = self._node.read.names_of([entry])
             news = f"{name} has announced {plural(entry.size.examples, 'example')}"
             if roster.end_tokens and counted[entry.invite] < entry.size.tokens:
                 logger.warning(

@@ -1,15 +1,14 @@
 """Tells an attached script when its steps are being wasted, and when it may exit.
 
-The advice is derived from the state of the node's core, mostly from its *ledger*, which counts each
+The advice is derived from the node's core, mostly from its *ledger*, which counts each
 trained token as pending, merged, rejected or lost. Each kind of warning is given once.
 """
 
 from collections import Counter
 from collections.abc import Iterator
 
-from p2pdiloco.node import JOIN_PATIENCE_S
+from p2pdiloco.node import JOIN_PATIENCE_S, Node
 from p2pdiloco.protocol.ledger import Totals
-from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco_daemon.learner.messages import Linger
 
@@ -29,12 +28,12 @@ LINGER_MAX_S = 600.0
 class ScriptAdvice:
     """Works out the warnings for one attached script, and how long the script should stay."""
 
-    def __init__(self, node: CoreState) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
         self._kinds_given: set[str] = set()
-        self._window_started_at = node.now
-        self._totals_before = node.ledger.totals()
-        self._attached_at = node.now
+        self._window_started_at = node.read.now()
+        self._totals_before = node.read.script().tokens
+        self._attached_at = node.read.now()
         self._linger_s = 0.0
         self._last_versions: list[int] = []
         """Each fragment's version when, after the script's loop, no token was pending any more. The
@@ -48,14 +47,15 @@ class ScriptAdvice:
         may lose some of the work in flight.
         """
         node = self._node
-        before = node.learner.at_loop_end  # These are the ledger's totals at that moment.
+        script = node.read.script()
+        before = script.tokens_at_loop_end
         if before is None:
             return None
-        is_pending = any(node.ledger.pending)
+        is_pending = script.has_pending_tokens
         if not (is_pending or self._last_versions):
-            self._last_versions = [register.version for register in node.registers]
-        if (is_pending and node.lacks_quorum) or self._is_passed_on():
-            after = node.ledger.totals()
+            self._last_versions = [fragment.version for fragment in node.read.fragments()]
+        if (is_pending and node.read.rounds().lacks_quorum) or self._is_passed_on():
+            after = script.tokens
             is_mostly_merged = 2 * (after.merged - before.merged) >= before.pending
             return Linger(0.0, is_mostly_merged and not after.pending)
         if not self._linger_s:
@@ -71,11 +71,11 @@ class ScriptAdvice:
         if not self._last_versions:
             return False
         node = self._node
-        heard = [heartbeat for _, heartbeat in node.membership.recent_heartbeats(node.now)]
+        heard = [heartbeat for _, heartbeat in node.read.heard()]
         bootstrap_peers = [each for each in heard if each.is_observer and not node.config.gossip]
         keepers = bootstrap_peers or [each for each in heard if each.ready]
         if not keepers:
-            return node.now > self._attached_at + JOIN_PATIENCE_S
+            return node.read.now() > self._attached_at + JOIN_PATIENCE_S
         return any(self._has_last_merges(keeper) for keeper in keepers)
 
     def _has_last_merges(self, heartbeat: Heartbeat) -> bool:
@@ -86,10 +86,8 @@ class ScriptAdvice:
 
     def _window_s(self) -> float:
         """Returns the length of the window over which the ledger is judged."""
-        node = self._node
-        pace_s = node.plan.pace_s if node.plan else node.swarm_step_s()
-        period_s = node.times.inner_steps * pace_s
-        return max(WINDOW_S, WINDOW_PERIODS * max(period_s, node.step_s))
+        read = self._node.read
+        return max(WINDOW_S, WINDOW_PERIODS * max(read.rounds().period_s, read.training().step_s))
 
     def news(self) -> list[str]:
         """Returns the warnings that apply now and have not been given before."""
@@ -100,24 +98,25 @@ class ScriptAdvice:
     def _findings(self) -> Iterator[tuple[str, str]]:
         """Yields the kind and text of each warning that applies, and starts a new window if due."""
         node = self._node
-        own_tag = node.learner.batches_tag
-        heard = node.membership.recent_heartbeats(node.now) if own_tag else []
+        script = node.read.script()
+        training = node.read.training()
+        own_tag = script.batches_tag
+        heard = node.read.heard() if own_tag else []
         twins = [member.name for member, heartbeat in heard if heartbeat.batches_tag == own_tag]
         if twins:
             yield "twin", _SAME_BATCHES.format(name=twins[0])
-        accusation = node.faulty.get(node.me)
+        accusation = node.read.defences().flagged.get(node.config.me)
         if accusation:
             yield "flagged", f"the others leave this script's steps out: {accusation.reason}"
         # A window is judged only if the script was meant to train and took steps throughout.
-        if node.standstill.is_stalled or node.is_ending or not node.step_s:
-            self._begin_window(node.ledger.totals())
-        if node.now - self._window_started_at > self._window_s():
-            totals = node.ledger.totals()
-            yield from self._judge(totals)
-            self._begin_window(totals)
+        if training.is_stalled or node.read.progress().is_ending or not training.step_s:
+            self._begin_window(script.tokens)
+        if node.read.now() - self._window_started_at > self._window_s():
+            yield from self._judge(script.tokens)
+            self._begin_window(script.tokens)
 
     def _begin_window(self, totals: Totals) -> None:
-        self._window_started_at = self._node.now
+        self._window_started_at = self._node.read.now()
         self._totals_before = totals
 
     def _judge(self, totals: Totals) -> Iterator[tuple[str, str]]:
@@ -125,7 +124,7 @@ class ScriptAdvice:
         node = self._node
         merged = totals.merged - self._totals_before.merged
         dropped = _dropped(totals) - _dropped(self._totals_before)
-        lately = f"in the last {node.now - self._window_started_at:.0f} s"
+        lately = f"in the last {node.read.now() - self._window_started_at:.0f} s"
         if dropped.total() > max(0, merged):
             reason = dropped.most_common(1)[0][0]
             yield "dropped", f"most of this script's steps {lately} were not merged: {reason}"

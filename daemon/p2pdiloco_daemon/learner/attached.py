@@ -12,7 +12,7 @@ from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, suppress
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.node import Node
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.advice import ScriptAdvice
 from p2pdiloco_daemon.learner.learner import Detached, Learner, LearnerOptions, OnEvent
@@ -79,7 +79,7 @@ def attached_learner(
     listener: ScriptListener,
     anchors: Callable[[], list[Vector] | None],
     finished: asyncio.Event,
-    node: CoreState,
+    node: Node,
 ) -> AbstractAsyncContextManager["AttachedLearner"]:
     """Accepts an attached script during the block, as `running_learner` runs a process.
 
@@ -105,7 +105,7 @@ class AttachedLearner(Learner):
         listener: ScriptListener,
         anchors: Callable[[], list[Vector] | None],
         finished: asyncio.Event,
-        node: CoreState,
+        node: Node,
     ) -> None:
         super().__init__(options, on_event, executor, memory_fd)
         self._transfers.returns_memory = memory_bytes(self.sizes) > KEPT_BYTES_MAX
@@ -193,7 +193,7 @@ class AttachedLearner(Learner):
             if linger and linger != last_linger:
                 script.send(linger)
             last_linger = linger
-            awaited = self._node.awaited
+            awaited = self._node.read.progress().why_not_started
             if awaited and awaited != last_awaited:
                 script.send(Advise(awaited))
             last_awaited = awaited

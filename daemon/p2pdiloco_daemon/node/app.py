@@ -359,7 +359,7 @@ def _learning(
     if context.scripts is None:
         return running_learner(options, on_event, worker)
     finished = run.shell.finished
-    node = run.shell.node.state
+    node = run.shell.node
     return attached_learner(options, on_event, worker, context.scripts, anchors, finished, node)
 
 

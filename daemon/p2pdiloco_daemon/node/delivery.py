@@ -77,7 +77,7 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
                 is_essential=True,
             )
             await first_of(deliver(node.shell), lease_ended(directory, until))
-            if not node.shell.node.state.is_ending:
+            if not node.shell.node.read.progress().is_ending:
                 logger.info("the run resumes, so this node starts anew to train", extra=ESSENTIAL)
                 run_resumed.set()
         finally:

@@ -80,7 +80,7 @@ class OwnResult:
         while True:
             await self._shell.changes.until(lambda: self._is_due)
             logger.info("%s ...", _EVALUATING, extra=ESSENTIAL)
-            model = model_tag(self._shell.node.state.heads)
+            model = model_tag(self._shell.node.read.heads())
             try:
                 self._outcome = await self._result(model, first)
                 await self._store(RESULT_FILE, self._outcome)
@@ -111,7 +111,7 @@ class OwnResult:
 
     @property
     def _is_current(self) -> bool:
-        return self._evaluated_model == model_tag(self._shell.node.state.heads)
+        return self._evaluated_model == model_tag(self._shell.node.read.heads())
 
     @property
     def _is_due(self) -> bool:
@@ -155,10 +155,10 @@ class OwnResult:
             return stored
         try:
             anchors = await self._until_ready()
-            state = self._shell.node.state
-            if state.is_ending:
+            read = self._shell.node.read
+            if read.progress().is_ending:
                 return None
-            is_base = all(head.version <= 0 for head in state.heads)
+            is_base = all(head.version <= 0 for head in read.heads())
             baseline = await self._baseline_of(anchors, is_base=is_base)
         except P2PDilocoError as error:
             logger.warning("the result will lack the scores before training: %s", error)

@@ -13,7 +13,7 @@ from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.bandwidth.usable_uplink import UsableUplink
 from p2pdiloco.display import short_id
 from p2pdiloco.node import Node
-from p2pdiloco.protocol.events import UplinkMeasured
+from p2pdiloco.protocol.events import RoundTripsMeasured, UplinkMeasured
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.serving import Traffic
@@ -188,4 +188,5 @@ async def report_round_trips(shell: NodeShell, traffic: Traffic) -> None:
     """Keeps telling the core the shortest recent round trip to each member."""
     while True:
         await asyncio.sleep(USAGE_PERIOD_S)
-        shell.node.state.membership.take_round_trips(traffic.round_trips.least)
+        peers = [member.peer for member in shell.node.read.last_heard()]
+        shell.post(RoundTripsMeasured({peer: traffic.round_trips.least(peer) for peer in peers}))

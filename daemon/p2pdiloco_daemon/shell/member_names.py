@@ -6,21 +6,21 @@ Without them, a restarted node would know members only by id until their next he
 from collections.abc import Mapping
 
 from p2pdiloco.display import short_id
+from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.names import shown_name
 
 NAMES_KEPT = 32
 """The most names that are saved. Only half as many addresses are saved (`PEERS_REMEMBERED`)."""
 
 
-def with_heard_names(names: Mapping[PeerId, str], membership: Membership) -> dict[PeerId, str]:
+def with_heard_names(names: Mapping[PeerId, str], node: Node) -> dict[PeerId, str]:
     """Returns `names`, updated with the names of the members that were heard most recently.
 
     The result has at most `NAMES_KEPT` entries, and the most recently heard member comes last.
     """
     kept = dict(names)
-    for member in reversed(membership.last_heard(NAMES_KEPT)):
+    for member in reversed(node.read.last_heard(NAMES_KEPT)):
         kept.pop(member.peer, None)
         if member.name != short_id(member.peer):  # A member without a name goes by its short id.
             kept[member.peer] = member.name

@@ -97,6 +97,8 @@ class NodeShell:
         self._running: set[asyncio.Task[None]] = set()
         self._orders_saved = 0
         """The checksum of the orders that the file holds."""
+        self._clock_offset_s = 0.0
+        """The wall clock minus the monotonic one, as the core was last told."""
         self._gone = asyncio.Event()
         self._all_sent = asyncio.Event()
         self._all_sent.set()
@@ -118,7 +120,9 @@ class NodeShell:
                 self._carry_out(action)
             if isinstance(event, events.StateReached) and event.record is None:
                 self.save()  # A snapshot was loaded, and an older ledger would not fit it.
-            if self.node.ending.is_finished:
+            elif isinstance(event, events.TwinSeen):
+                self.save()  # A restart must continue from the new incarnation.
+            if self.node.is_finished:
                 self.finished.set()
             else:
                 self.finished.clear()
@@ -132,10 +136,10 @@ class NodeShell:
         One cause is a suspend, during which the monotonic clock stops. The core is told only in a
         run that counts members by invite, because its merge records are dated.
         """
-        state = self.node.state
         unix_s = self.wall_clock()
-        jump_s = abs(unix_s - now - state.clock_offset_s)
-        if state.config.by_invite and jump_s > CLOCK_JUMP_S:
+        jump_s = abs(unix_s - now - self._clock_offset_s)
+        if self.node.config.by_invite and jump_s > CLOCK_JUMP_S:
+            self._clock_offset_s = unix_s - now
             for action in self.node.handle(events.ClockRead(unix_s), now):
                 self._carry_out(action)
 
@@ -154,16 +158,16 @@ class NodeShell:
 
     def save(self) -> None:
         """Saves, in the background, what this node needs after a restart."""
-        names = with_heard_names(self.storage.member_names, self.node.state.membership)
+        names = with_heard_names(self.storage.member_names, self.node)
         self.storage.member_names = names
         self.storage.save_json(SAVED_NODE, saved(self.node, names))
         self._save_orders()
 
     def _save_orders(self) -> None:
         """Saves the orders if they differ from the file, so that a failed write is tried again."""
-        log = self.node.state.orders
+        log = self.node.read.orders()
         if log and log.checksum != self._orders_saved:
-            self.storage.disk.save("orders", self._write_orders, tuple(log.orders), log.checksum)
+            self.storage.disk.save("orders", self._write_orders, log.orders, log.checksum)
 
     def _write_orders(self, orders: tuple[Order, ...], checksum: int) -> None:
         write_orders(self.storage.store.directory / ORDERS_FILE, orders)
@@ -199,9 +203,9 @@ class NodeShell:
 
         A node's *incarnation* grows with each start, so a greater one suggests a copy with our key.
         """
-        state = self.node.state
-        ours = (each for each in heartbeat.sightings if each.peer == state.me)
-        return any(each.incarnation > state.config.incarnation for each in ours)
+        config = self.node.config
+        ours = (each for each in heartbeat.sightings if each.peer == config.me)
+        return any(each.incarnation > config.incarnation for each in ours)
 
     def _carry_out(self, action: actions.Action) -> None:
         """Starts an action that all strategies share, and passes any other to the strategy."""
@@ -241,7 +245,7 @@ class NodeShell:
         elif action.is_paused:
             self.learner.pause()
         # A node that was asked to settle joins no more rounds, so its learner stays paused.
-        elif not self.node.state.settling:
+        elif not self.node.read.training().is_settling:
             self.learner.resume()
 
     async def _evaluate_in_learner(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
@@ -301,4 +305,4 @@ class NodeShell:
 
 def saved(node: Node, names: Mapping[PeerId, str]) -> dict[str, Any]:
     """Returns what a node needs after a restart, as plain data."""
-    return {"incarnation": node.state.config.incarnation, "core": node.save(), "names": names}
+    return {"incarnation": node.config.incarnation, "core": node.save(), "names": names}

@@ -6,8 +6,8 @@ incarnation, as a restart would.
 """
 
 import asyncio
-from dataclasses import replace
 
+from p2pdiloco.protocol.events import TwinSeen
 from p2pdiloco_bootstrap.membership.key_use import KeyUse
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 
@@ -32,17 +32,5 @@ async def outlast_twins(shell: NodeShell, key_use: KeyUse, look_again: asyncio.E
             pause_s = min(2 * pause_s, longest_s)
         # This also happens when the twin ends, because peers take its goodbye for ours.
         if key_use.twin != twin and not key_use.is_later:
-            _outrank(shell, key_use.twin_wrote_at)
+            shell.post(TwinSeen(key_use.twin_wrote_at))
         twin = key_use.twin
-
-
-def _outrank(shell: NodeShell, twin_wrote_at: float) -> None:
-    """Takes an incarnation above the twin's.
-
-    The twin's own is either one above the incarnation that it copied, or the time on its clock at
-    its start.
-    """
-    state = shell.node.state
-    highest = max(state.config.incarnation + 1, int(twin_wrote_at))
-    state.config = replace(state.config, incarnation=highest + 1)
-    shell.save()

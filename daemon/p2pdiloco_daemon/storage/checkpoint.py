@@ -6,7 +6,7 @@ from typing import NamedTuple
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.views import FragmentView
 
 
 class FragmentCheckpoint(NamedTuple):
@@ -19,12 +19,12 @@ class FragmentCheckpoint(NamedTuple):
 Checkpoint = Sequence[FragmentCheckpoint]
 
 
-def checkpoint_of(replica: Replica, registers: Sequence[FragmentProgress]) -> Checkpoint | None:
+def checkpoint_of(replica: Replica, fragments: Sequence[FragmentView]) -> Checkpoint | None:
     """Returns the current model, or None while a state is missing or is ahead of its chain."""
     checkpoint = []
-    for register in registers:
-        state = replica.state(register.index)
-        chain = register.chain
+    for fragment in fragments:
+        state = replica.state(fragment.index)
+        chain = fragment.chain
         if not (state and chain):
             return None
         digest = chain.head.state_digest if chain.head else chain.digest

@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.orders import Finish, OrderBody, Start
+from p2pdiloco.views import MemberView
 from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
 from p2pdiloco_daemon.bootstrap_peer.member_results import MemberResults
 from p2pdiloco_daemon.bootstrap_peer.members_writer import MembersWriter
@@ -129,12 +129,13 @@ class OwnPart:
 
     async def _members_gone(self, observer: Observer) -> None:
         """Waits until all members have left, except the owner's node if that is to stay."""
-        node = observer.shell.node.state
+        node = observer.shell.node
 
-        def is_awaited(member: Member) -> bool:
-            return not (self.node_stays and observer.invite_name_of(member.peer) == OWNER_INVITE)
+        def is_awaited(member: MemberView) -> bool:
+            stays = self.node_stays and observer.invite_name_of(member.peer) == OWNER_INVITE
+            return member.is_alive and not stays
 
-        await _until(lambda: not any(map(is_awaited, node.membership.alive(node.now))))
+        await _until(lambda: not any(map(is_awaited, node.read.members())))
 
     async def _train(self, peer: BootstrapPeer, observer: Observer) -> None:
         """Runs the owner's node, and tells the owner if it stops before the run ends."""
@@ -142,7 +143,7 @@ class OwnPart:
             return
 
         def on_news(news: NodeNews) -> None:
-            observer.own.take(news, observer.shell.node.strategy.tokens_merged)
+            observer.own.take(news, observer.shell.node.read.progress().tokens_merged)
 
         problem = await self._run_node(peer, stays=self.node_stays, on_news=on_news)
         if problem and self.node_stays and observer.concluded.is_set():
@@ -152,7 +153,7 @@ class OwnPart:
             raise UserError(f"this machine cannot train: {problem}")
         if problem:
             logger.warning("`train` does not train here: %s", problem)
-        if not observer.shell.node.state.is_ending:
+        if not observer.shell.node.read.progress().is_ending:
             logger.warning(
                 "other members can continue, and `train` exports at the end; Ctrl-C stops it"
             )
@@ -167,24 +168,26 @@ async def _go_on_at_enter(peer: BootstrapPeer, observer: Observer) -> None:
     """Lets the owner press Enter to end a wait, without a second terminal."""
     node = observer.shell.node
     options = peer.options
-    if node.state.awaits_start and not node.strategy.tokens_merged:
-        await _order_at_enter(options, Start(), lambda: node.state.awaits_start)
+    if node.read.progress().awaits_start and not node.read.progress().tokens_merged:
+        await _order_at_enter(options, Start(), lambda: node.read.progress().awaits_start)
     results = observer.results
     while True:
         await _until(
             lambda: (
-                node.ending.awaited or node.state.wait.reason or (results and results.is_waiting)
+                node.read.progress().awaits_partners
+                or node.read.attendance().why_waiting
+                or (results and results.is_waiting)
             )
         )
         if results and results.is_waiting:
             await _export_at_enter(options, results)
             continue
-        if node.state.wait.reason:
-            await _order_at_enter(options, Start(), lambda: node.state.wait.reason)
-            await _until(lambda: not node.state.wait.reason)
+        if node.read.attendance().why_waiting:
+            await _order_at_enter(options, Start(), lambda: node.read.attendance().why_waiting)
+            await _until(lambda: not node.read.attendance().why_waiting)
             continue
-        await _order_at_enter(options, Finish(), lambda: node.ending.awaited)
-        await _until(lambda: not node.ending.awaited)
+        await _order_at_enter(options, Finish(), lambda: node.read.progress().awaits_partners)
+        await _until(lambda: not node.read.progress().awaits_partners)
 
 
 async def _order_at_enter(

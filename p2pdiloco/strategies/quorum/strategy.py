@@ -36,7 +36,13 @@ from p2pdiloco.strategies.quorum.follower import Follower
 from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES, QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 
-_FREQUENT_EVENTS = (events.Woke, events.StepsDone, events.FragmentInstalled, events.MachineMeasured)
+_FREQUENT_EVENTS = (
+    events.Woke,
+    events.StepsDone,
+    events.FragmentInstalled,
+    events.MachineMeasured,
+    events.RoundTripsMeasured,
+)
 
 
 class QuorumStrategy(Strategy):

@@ -13,7 +13,7 @@ def test_each_arrival_and_departure_is_told_once_under_the_invites_name() -> Non
 
     def news() -> list[str]:
         registry.take_node(run.node, {}, {})
-        return registry.news(run.node.state)
+        return registry.news(run.node)
 
     registry.update(B, invite_name="bob")
     registry.update(C, invite_name="default")

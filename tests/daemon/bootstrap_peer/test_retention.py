@@ -21,7 +21,6 @@ from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.orders import Target, targets_of
-from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -61,7 +60,11 @@ class Run:
             disk=InlineDisk(),
         )
         node: Any = SimpleNamespace(
-            registers=[FragmentProgress(0, self.chain)], going_back=set(), change=None
+            config=SimpleNamespace(num_fragments=1),
+            read=SimpleNamespace(
+                fragments=lambda: [SimpleNamespace(index=0, chain=self.chain)],
+                progress=lambda: SimpleNamespace(is_rolling_back=False, is_changing_lineage=False),
+            ),
         )
         self.retention = CheckpointRetention(self.files, node, self.storage)
 

@@ -17,7 +17,7 @@ def started(num_machines: int, **settings: object) -> World:
 
 
 def said_in(seconds: float, world: World) -> list[list[str]]:
-    advisers = [ScriptAdvice(machine.node.state) for machine in world.up]
+    advisers = [ScriptAdvice(machine.node) for machine in world.up]
     said: list[list[str]] = [[] for _ in advisers]
     for _ in range(int(seconds)):
         world.run(world.now + 1)

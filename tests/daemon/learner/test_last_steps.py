@@ -34,7 +34,7 @@ def end(world: World, *scripts: Machine) -> list[bool]:
     for machine in scripts:
         world.handle(machine, LoopEnded())
         assert machine.node.state.learner.at_loop_end.pending
-    advice = {machine.name: ScriptAdvice(machine.node.state) for machine in scripts}
+    advice = {machine.name: ScriptAdvice(machine.node) for machine in scripts}
     began, verdicts = world.now, dict[str, bool]()
     while staying := [machine for machine in scripts if machine.name not in verdicts]:
         world.run(world.now + POLL_S)
@@ -112,7 +112,7 @@ def test_a_script_below_the_quorum_does_not_wait() -> None:
     world = started("adaptive", 0.5, quorum=2)
     (script,) = world.learners
     world.handle(script, LoopEnded())
-    linger = ScriptAdvice(script.node.state).linger()
+    linger = ScriptAdvice(script.node).linger()
     assert (linger.timeout_s, linger.is_merged) == (0, False)
 
 

@@ -58,7 +58,8 @@ def test_a_directory_without_a_node_gets_no_new_key(
 
 def test_a_rumour_causes_only_a_look_and_a_proof_a_higher_incarnation() -> None:
     async def main() -> None:
-        shell = Mock(node=training().node, is_twin_rumoured=True)
+        script = training()
+        shell = Mock(node=script.node, post=script.do, is_twin_rumoured=True)
         state = shell.node.state
         config = state.config
         use = KeyUse(asyncio.get_running_loop().time)

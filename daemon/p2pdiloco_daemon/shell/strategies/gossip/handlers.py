@@ -76,7 +76,7 @@ class GossipHandlers(StrategyHandlers):
                 self._endings.clear()
 
     async def run(self) -> None:
-        await self._monitor.compare(self._shell.node.strategy.subscribers)
+        await self._monitor.compare(self._shell.node.read.gossip_partners)
 
     def disagreement(self) -> view.Disagreement:
         return self._monitor.status()

@@ -86,7 +86,7 @@ class Checks:
     async def _model(self) -> Checkpoint:
         """Waits until all fragments are held, and the core has learnt of their newest merges."""
         for _ in range(round(DEADLINE_S / POLL_S)):
-            model = checkpoint_of(self._storage.replica, self._shell.node.state.registers)
+            model = checkpoint_of(self._storage.replica, self._shell.node.read.fragments())
             if model:
                 return model
             await asyncio.sleep(POLL_S)
