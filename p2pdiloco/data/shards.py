@@ -107,6 +107,16 @@ class ShardSummary:
     """The training examples, if all pieces of a split chat count as one."""
     num_held_out_rows: int = 0
     """The held-out examples, counted in the same way."""
+    num_overlapping: int = 0
+    """The held-out rows whose group is too large to be held out with them."""
+
+    def warnings(self) -> Iterator[str]:
+        if self.num_overlapping:
+            yield (
+                f"{self.num_overlapping:,} of {self.num_held_out_rows:,} held-out rows share a "
+                "picture, a long text or a chat with more training rows than can be spared, so "
+                "the held-out loss may hide overfitting"
+            )
 
 
 class ShardFile(Sequence[E]):
@@ -332,6 +342,7 @@ def _write_shard_files(
     gets training rows, and `ALL_TRAINED_FILE` says so.
     """
     spared: set[bytes] = set()
+    num_overlapping = 0
     if validation:
         held_out = validation.examples
         num_held_out_rows = validation.num_rows
@@ -341,7 +352,7 @@ def _write_shard_files(
         chosen = hold_out(
             data.spool, form.tokens_of, text_width, data.num_examples_of, num_held_out_wanted
         )
-        related = data.groups.completed(chosen, data.spool)
+        related, num_overlapping = data.groups.completed(chosen, data.spool)
         held_out = data.examples_of(related[:HELD_OUT_MAX])[:HELD_OUT_EXAMPLES_MAX]
         num_held_out_rows = min(len(related), HELD_OUT_MAX)
         spared.update(related)
@@ -376,4 +387,5 @@ def _write_shard_files(
         num_copies=0 if validation else data.num_examples - num_examples - len(held_out),
         num_rows=num_rows,
         num_held_out_rows=num_held_out_rows,
+        num_overlapping=num_overlapping,
     )

@@ -392,6 +392,7 @@ def _write_data(
         write_shards = shard_writer_for(draft.task_definition, draft.data)
         written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
     _warn_about_data(inputs, model, judge, trainable)
+    inputs.warnings += written.warnings()
     facts = _data_facts(inputs, data_set, written, first)
     # The owner has only a sample of members' own data, so a member may have longer examples.
     if draft.data.source != "own":

@@ -90,7 +90,8 @@ def _write_tokens(
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
     held_out = f", {made.num_held_out:,} held out" if made.num_held_out else f"; {ALL_TRAINED}"
-    warnings = [f"warning: {each}" for each in judge.warnings(report, data, positions=None)]
+    doubts = chain(judge.warnings(report, data, positions=None), made.warnings())
+    warnings = [f"warning: {each}" for each in doubts]
     preview = Preview.of(first, tokenizer.decode, TRAITS[kind])
     return [*warnings, *_preview_lines(preview, report), counts + held_out]
 

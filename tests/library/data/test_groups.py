@@ -36,12 +36,13 @@ def write(folder: Path, columns: Columns, num_rows: int = 250) -> None:
     (folder / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
 
-def split(folder: Path, rules: Literal["0.6", "0.7"]) -> list[list[str]]:
+def split(folder: Path, rules: Literal["0.6", "0.7"], *, warns: bool = False) -> list[list[str]]:
     """Returns the group of each held-out example, and of each training example."""
     data = DataSpec(source="files", paths=("a.jsonl",), sequence_length=512, rules=rules)
     job = preparation.Preparation(data, "chat", TOKENIZER, folder, DataReport(), folder / "saved")
     task, examples = job.examples()
-    write_shards(examples, task, TOKENIZER, 512, folder / rules)
+    written = write_shards(examples, task, TOKENIZER, 512, folder / rules)
+    assert any(written.warnings()) == warns
     shards = map(Shard, sorted((folder / rules).glob("*.shard")))
     texts = (str([TOKENIZER.decode(example.tokens) for example in shard]) for shard in shards)
     return [re.findall(r"group \d+", text) for text in texts]
@@ -89,3 +90,33 @@ def test_a_first_exchange_belongs_to_its_chat_but_not_to_another_picture() -> No
     keys = group_keys(Conversation(first, "a"))
     assert keys == group_keys(Conversation(first * 2, "a"))
     assert keys not in group_keys(Conversation(first, "a", subjects=("a picture",)))
+
+
+def test_rows_that_are_linked_through_others_are_one_group(tmp_path: Path) -> None:
+    def chain_of_four(link: int) -> dict[str, object]:
+        group, place = divmod(link, 4)
+        chat = f"{group}-{(place + 1) // 2}"
+        return {"context": f"Bay {link // 2}", "chat_id": chat, "answer": f"group {group}"}
+
+    write(tmp_path, chain_of_four, num_rows=300)
+    held_out, trained = split(tmp_path, "0.7")
+    assert held_out and set(held_out).isdisjoint(trained)
+
+
+def test_a_group_that_is_too_large_stays_in_training(tmp_path: Path) -> None:
+    write(tmp_path, lambda group: dict.fromkeys(["context", "answer"], f"group {max(group, 15)}"))
+    held_out, trained = split(tmp_path, "0.7")
+    assert held_out and set(held_out).isdisjoint(trained)
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        lambda group: {"context": f"Bay {group % 3}"},
+        lambda group: {"input": f"{LONG}{group % 3}"},
+        lambda group: {"context": f"Bay {group // 2}", "chat_id": (group + 1) // 2},
+    ],
+)
+def test_an_overlap_that_cannot_be_avoided_is_warned_of(tmp_path: Path, columns: Columns) -> None:
+    write(tmp_path, columns)
+    assert split(tmp_path, "0.7", warns=True) == split(tmp_path, "0.6")
