@@ -6,7 +6,7 @@ A field is named by its path, such as `messages[].content[].citations`.
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
 from pydantic import JsonValue
@@ -21,6 +21,10 @@ from p2pdiloco.data.records import Document, Record
 SEARCHED_CHARACTERS_MAX = 1 << 28
 """The most characters that are searched for one row, which takes under a second. After that, only a
 value that has been kept unchanged counts as used."""
+
+QUOTE_CHARACTERS_MIN = 40
+"""A text of this length counts as kept wherever it occurs. A shorter one could occur by chance, so
+it needs a place that no other field explains."""
 
 _STRUCTURE = {
     "role",
@@ -44,7 +48,10 @@ def lost_fields(fields: Mapping[str, JsonValue], kept: JsonValue) -> dict[str, s
 
     An object of which nothing is kept counts as one field.
     """
-    comparison = _Comparison(kept)
+    kept_values = dict.fromkeys(_texts(kept))
+    if all(_is_among(value, kept_values) for value in fields.values()):
+        return {}
+    comparison = _Comparison(list(fields.values()), kept_values)
     lost: dict[str, str] = {}
     for name, value in fields.items():
         for path, text in comparison.lost_in(value, name, depth=1):
@@ -65,11 +72,21 @@ def content_of(record: Record | str | None) -> JsonValue:
 
 
 class _Comparison:
-    def __init__(self, kept: JsonValue) -> None:
-        self._values = dict.fromkeys(_texts(kept))
-        self._text = "\0".join(self._values)
+    def __init__(self, source: JsonValue, kept: Collection[str]) -> None:
+        self._text = "\0".join(kept)
         self._num_searched = 0
         self._num_found = 0
+        self._found = {text.strip() for text in kept}
+        self._parsed: dict[str, JsonValue] = {}
+        """The strings of JSON that are not kept as they are, and so are compared field by field."""
+        texts = dict.fromkeys(self._leaves(source, depth=1))
+        unexplained = "\0".join(text for text in kept if text not in texts)
+        for text in sorted((text for text in texts if text not in kept), key=len, reverse=True):
+            spelling = self._spelling(text, unexplained)
+            if spelling:
+                unexplained = unexplained.replace(spelling, "\0")
+            if spelling or (len(text) >= QUOTE_CHARACTERS_MIN and self._spelling(text, self._text)):
+                self._found.add(text.strip())
 
     def lost_in(self, value: JsonValue, path: str, depth: int) -> list[tuple[str, str]]:
         if not isinstance(value, list | dict):
@@ -85,20 +102,51 @@ class _Comparison:
     def _lost_value(self, text: str, path: str, depth: int) -> list[tuple[str, str]]:
         if not text or text.isspace():
             return []
-        if text in self._values or self._contains(text.strip()):
+        if text.strip() in self._found:
             self._num_found += 1
             return []
-        if _JSON_START.match(text) and depth < NESTING_MAX:
-            with suppress(RowError):
-                return self.lost_in(structured(text, path), path, depth)
+        if text in self._parsed and depth < NESTING_MAX:
+            return self.lost_in(self._parsed[text], path, depth)
         return [(path, text)]
 
-    def _contains(self, text: str) -> bool:
-        """Returns whether the text is part of a kept value, as it is or escaped as in JSON."""
-        self._num_searched += len(self._text)
+    def _leaves(self, value: JsonValue, depth: int) -> Iterator[str]:
+        if isinstance(value, list | dict):
+            for _, item in _items(value):
+                yield from self._leaves(item, depth + 1)
+            return
+        text = as_text(value, "a value")
+        may_be_parsed = _JSON_START.match(text) and depth < NESTING_MAX
+        if (
+            may_be_parsed
+            and text.strip() not in self._found
+            and not self._spelling(text, self._text)
+        ):
+            with suppress(RowError):
+                self._parsed[text] = structured(text, "a value")
+                yield from self._leaves(self._parsed[text], depth)
+                return
+        yield text
+
+    def _spelling(self, text: str, within: str) -> str:
+        """Returns the text as it occurs `within`, plain or escaped as in JSON, or else ""."""
+        self._num_searched += len(within)
         if self._num_searched > SEARCHED_CHARACTERS_MAX:
-            return False
-        return text in self._text or json.dumps(text, ensure_ascii=False) in self._text
+            return ""
+        if text.strip() in within:
+            return text.strip()
+        escaped = json.dumps(text, ensure_ascii=False)
+        return escaped if escaped in within else ""
+
+
+def _is_among(value: JsonValue, kept: Collection[str]) -> bool:
+    """Returns whether all content is kept unchanged, which is usual and quick to tell."""
+    if isinstance(value, str):
+        return value in kept
+    if isinstance(value, dict):
+        return all(_is_among(item, kept) or _is_structure(key, item) for key, item in value.items())
+    if isinstance(value, list):
+        return all(_is_among(item, kept) for item in value)
+    return value is None
 
 
 def _items(value: list[JsonValue] | dict[str, JsonValue]) -> list[tuple[str, JsonValue]]:
@@ -113,12 +161,16 @@ def _items(value: list[JsonValue] | dict[str, JsonValue]) -> list[tuple[str, Jso
 
 
 def _is_structure(key: str, value: JsonValue) -> bool:
+    if key in _STRUCTURE:
+        return not isinstance(value, list | dict) and " " not in str(value)
     is_thought_flag = key == "thought" and isinstance(value, bool)
-    return key in _STRUCTURE or is_thought_flag or bool(read_marks({key: value}))
+    return is_thought_flag or bool(read_marks({key: value}))
 
 
 def _texts(value: JsonValue) -> Iterator[str]:
-    if isinstance(value, list | dict):
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, list | dict):
         for item in value.values() if isinstance(value, dict) else value:
             yield from _texts(item)
     elif value is not None:

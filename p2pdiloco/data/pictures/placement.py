@@ -15,6 +15,7 @@ from p2pdiloco.data.cells import column_name, is_blank, structured
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.parts import PICTURE_TYPES
 from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.lost_fields import lost_fields
 from p2pdiloco.data.pictures.chat import PICTURE_MARK
 from p2pdiloco.data.pictures.references import listed_references, looks_like_picture, unwrapped
 from p2pdiloco.data.records import Message
@@ -73,6 +74,18 @@ class Placement:
     def has_parts(self) -> bool:
         """Whether any message so far had a part that is a picture."""
         return bool(self._parts)
+
+    def lost_fields(self, listed: list[JsonValue]) -> dict[str, str]:
+        """Returns what the parts and the `listed` references hold beside their pictures."""
+        objects = [each for each in (*self._parts, *listed) if isinstance(each, dict)]
+        kept: JsonValue = [
+            [unwrapped(each), each.get("index"), each.get("path")] for each in objects
+        ]
+        fields: dict[str, str] = {}
+        for each in objects:
+            by_path = {f"<picture>.{key}": item for key, item in each.items() if key != "type"}
+            fields |= lost_fields(by_path, kept)
+        return fields
 
     def tagged(self, cell: JsonValue) -> JsonValue:
         """Returns the cell with a tag in place of each picture in its messages."""

@@ -14,6 +14,7 @@ from p2pdiloco.data.pictures.placement import Placement
 from p2pdiloco.data.pictures.references import PictureFiles, listed_references
 from p2pdiloco.data.records import Conversation, DataReport
 from p2pdiloco.data.rows import RowConverter, Shapes
+from p2pdiloco.data.unused import report_lost_fields
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -107,6 +108,7 @@ class PictureRowConverter(RowConverter):
         if is_moved and _COORDINATES.search(str(placed.messages)):
             remarks.append(_STALE_COORDINATES)
         self._report.note(remarks, origin)
+        report_lost_fields(placement.lost_fields(listed), (), self._report, origin)
         return PictureChat(
             messages=placed.messages,
             origin=origin,
