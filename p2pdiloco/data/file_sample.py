@@ -4,27 +4,25 @@ The file is parsed as the run's reader does it, but each row keeps its cells ins
 record. Faults of the data raise no error here, since reading it for the run reports them.
 """
 
-import heapq
-import io
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from itertools import islice
-from pathlib import Path
-from random import Random
+from operator import itemgetter
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import Binary, Row, check_value, column_name
+from p2pdiloco.data.cells import Row, check_value, column_name
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.chat.exports import conversion_advice, read_export
-from p2pdiloco.data.formats.excerpts import excerpt
+from p2pdiloco.data.formats.excerpts import Quota
+from p2pdiloco.data.formats.reservoir import json_size, reservoir, until_full
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.nested_rows import flat_rows
 from p2pdiloco.data.pair_rows import CHOSEN
-from p2pdiloco.data.paths import shown
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.rows import BAD_ROWS_MAX, Shapes
@@ -44,9 +42,6 @@ is not a table."""
 SCAN_FACTOR = 10
 """A sample is drawn from at most this many times the rows and characters that it may keep. Parsing
 those takes a second or two."""
-
-EXCERPT_BYTES = 1 << 20
-"""The size to which large files of lines are thinned out. Even short lines then fit the scan."""
 
 
 class RowKind(Enum):
@@ -81,69 +76,46 @@ class FileSample:
 
 
 class FileSampler(FileReader[JsonValue]):
-    """Samples one of `num_files` files, which share the bounds equally.
+    """Samples a file, within its `share` of the bounds.
 
     If `shapes` names columns, only the rows that have them count. With `only_start`, reading ends
     as soon as the sample is full.
     """
 
-    def __init__(self, data: DataSpec, shapes: Shapes, num_files: int, *, only_start: bool) -> None:
+    def __init__(self, data: DataSpec, shapes: Shapes, share: float, *, only_start: bool) -> None:
         super().__init__(data, shapes, DataReport(), None)
-        self._num_files = num_files
+        self._share = share
         self._only_start = only_start
         self._usual_shapes = Shapes(DataSpec())
         self._has_header_line = False
         self._error = ""
 
     def sample(self, source: Source) -> FileSample:
-        """Returns the first row and a uniform sample of the others, which is always the same.
-
-        Each row draws a priority, and the lowest priorities give way once the sample is full.
-        """
-        random = Random(0)
-        kept: list[tuple[float, int, int, SampledRow]] = []
-        room = CHARACTERS_MAX // self._num_files
-        priority_min = 0.0
-        for number, (value, size) in enumerate(self._scan(source)):
-            priority = random.random() if number else 1.0
-            if priority < priority_min:
-                continue
-            row = self._classified(value)
-            rows_max = ROWS_MAX if row.kind is RowKind.OTHER else USUAL_ROWS_MAX
-            cost = max(size, CHARACTERS_MAX // rows_max)
-            heapq.heappush(kept, (priority, number, cost, row))
-            room -= cost
-            if room < 0 and self._only_start:
-                break
-            while room < 0 and len(kept) > 1:
-                priority_min, _, freed, _ = heapq.heappop(kept)
-                room += freed
-        rows = [row for *_, row in sorted(kept, key=lambda entry: entry[1])]
+        """Returns the first row and a uniform sample of the others, which is always the same."""
+        room = self._share * CHARACTERS_MAX
+        if self._only_start:
+            first = map(self._with_cost, self._scan(replace(source, quota=None)))
+            rows = [row for row, _ in until_full(first, itemgetter(1), room)]
+        else:
+            values = self._scan(replace(source, quota=Quota(self._share)))
+            rows = reservoir(values, self._with_cost, room)
         return FileSample(source, rows, self._has_header_line, self._error)
 
-    def _scan(self, source: Source) -> Iterator[tuple[JsonValue, int]]:
-        """Yields rows with their sizes, until the file or its share of the time ends."""
-        num_left = SCAN_FACTOR * CHARACTERS_MAX // self._num_files
+    def _with_cost(self, value: JsonValue) -> tuple[SampledRow, float]:
+        row = self._classified(value)
+        rows_max = ROWS_MAX if row.kind is RowKind.OTHER else USUAL_ROWS_MAX
+        return row, max(json_size(value), CHARACTERS_MAX // rows_max)
+
+    def _scan(self, source: Source) -> Iterator[JsonValue]:
+        """Yields rows until the file or its share of the time ends."""
+        factor = SCAN_FACTOR * self._share
         try:
-            for row in islice(self._read(source), SCAN_FACTOR * ROWS_MAX // self._num_files):
-                size = _size(row)
-                yield row, size
-                num_left -= size
-                if num_left < 0:
-                    return
+            rows = islice(self._read(source), math.ceil(factor * ROWS_MAX))
+            yield from until_full(rows, json_size, factor * CHARACTERS_MAX)
         except NotDataError:
             return
         except UserError as error:
             self._error = str(error)
-
-    def _read(self, source: Source) -> Iterator[JsonValue]:
-        lines = None
-        if not self._only_start:
-            with suppress(OSError):  # The reader below words the error.
-                lines = excerpt(Path(source.name), EXCERPT_BYTES // self._num_files)
-        if lines is None:
-            return super()._read(source)
-        return self._file(io.BytesIO(lines), shown(source.name), len(lines), source.is_named)
 
     def _parsed(
         self, head: str, chunks: Iterable[str], place: str, how: str
@@ -210,14 +182,3 @@ def _valid(row: JsonValue | RowError) -> JsonValue:
     except RowError:
         return None
     return row
-
-
-def _size(value: JsonValue) -> int:
-    """Returns about the length of a value as JSON, where a picture counts with its bytes."""
-    if isinstance(value, Binary):
-        return len(value.data)
-    if isinstance(value, dict):
-        return sum(map(_size, [*value, *value.values()]))
-    if isinstance(value, list):
-        return sum(map(_size, value))
-    return len(str(value)) + len('"", ')

@@ -15,6 +15,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
+from dataclasses import replace
 from itertools import chain, islice
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
@@ -33,11 +34,14 @@ from p2pdiloco.data.formats.csv_layout import (
 )
 from p2pdiloco.data.formats.csv_rows import csv_rows
 from p2pdiloco.data.formats.decoding import TextDecoder, check_encoding
+from p2pdiloco.data.formats.excerpts import Quota, excerpt
 from p2pdiloco.data.formats.json_rows import JsonRows, json_format
+from p2pdiloco.data.formats.reservoir import json_size, until_full
 from p2pdiloco.data.formats.sheets import sheets
 from p2pdiloco.data.formats.unpacking import UnpackedSize, metered
 from p2pdiloco.data.hub import open_remote, selected_rows
 from p2pdiloco.data.limits import NotDataError
+from p2pdiloco.data.lost_fields import content_of
 from p2pdiloco.data.nested_rows import flat_rows
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.records import Conversation, DataReport, Document, Progress, Record
@@ -133,12 +137,15 @@ class FileReader(ABC, Generic[R]):
         self._file_bytes = 0
         self._bytes_done = 0
         self._bytes_total: int | None = None
+        self._quota: Quota | None = None
+        """The bounds on the current file, if only a sample of it is read."""
 
     def files(self, patterns: Sequence[str], base: Path) -> Iterator[R]:
         for source in file_sources(patterns, base, self._report, self._data.split):
             yield from self._read(source)
 
     def _read(self, source: Source) -> Iterator[R]:
+        self._quota = source.quota
         try:
             with _open(source) as file:
                 yield from self._file(file, shown(source.name), source.num_bytes, source.is_named)
@@ -213,7 +220,9 @@ class FileReader(ABC, Generic[R]):
         kind = unpacking.binary_format(stream.peek()[:512], place)
         packing = f" ({', '.join(layers)})" if layers else ""
         if kind is None:
-            yield from self._text(stream, place, packing)
+            some_rows = excerpt(stream, _ending(place), self._quota) if self._quota else None
+            text = stream if some_rows is None else io.BytesIO(some_rows)
+            yield from self._text(text, place, packing)
         elif kind in unpacking.COMPRESSIONS:
             with unpacking.decompressed(stream, kind) as inner:
                 unpacked = metered(inner, place, size.add_content)
@@ -227,7 +236,7 @@ class FileReader(ABC, Generic[R]):
                     yield from self._archive(file, place, size, (*layers, kind))
         else:
             # The remaining formats are those of Parquet and Arrow.
-            rows = arrow_rows(stream, self._shapes, place, size)
+            rows = arrow_rows(stream, self._shapes, place, size, self._quota)
             yield from self._from_rows(rows, place, kind + packing)
 
     def _archive(
@@ -388,7 +397,7 @@ class RecordReader(FileReader[Record]):
         trial._report = DataReport()
         trial._progress = None
         try:
-            return next(trial._read(source), None)
+            return next(trial._read(replace(source, quota=None)), None)
         except NotDataError:
             return None
         except UserError as error:
@@ -402,7 +411,11 @@ class RecordReader(FileReader[Record]):
                 source.name, self._data, keeps_pictures=self._shapes.takes_pictures
             )
             return self._from_rows(rows, str(self._data.dataset), "parsed by `datasets`")
-        return super()._read(source)
+        records = super()._read(source)
+        if source.quota:  # Plain text and archives have no other bound.
+            room = 2 * source.quota.num_bytes
+            return until_full(records, lambda each: Quota.cost(json_size(content_of(each))), room)
+        return records
 
     def _from_likely_table(
         self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str

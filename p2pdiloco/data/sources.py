@@ -4,10 +4,12 @@ No content is read here, so a dataset of any size takes only as long as listing 
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
+from p2pdiloco.data.formats.excerpts import Quota
+from p2pdiloco.data.formats.reservoir import evenly_spaced
 from p2pdiloco.data.hub import dataset_files, is_selection, remote_size
 from p2pdiloco.data.ignored import IGNORED, IgnoredFiles
 from p2pdiloco.data.paths import Search, find_files, locate, shown, warn_if_unfiltered
@@ -24,6 +26,14 @@ BYTES_PER_TOKEN = 4
 PACKED_RATIO = 2
 """The least factor by which text is compressed, also in Parquet."""
 
+LARGE_FILE_BYTES = 1 << 20
+LARGE_FILES_MAX = 128
+SMALL_FILES_MAX = 1024
+"""The most files above and below that size that a sample opens, which takes a few seconds."""
+
+EQUAL_SHARE = 0.25
+"""The part of a sample that is divided equally among the files."""
+
 
 @dataclass(frozen=True, slots=True)
 class Source:
@@ -38,6 +48,8 @@ class Source:
     is_named: bool = True
     """False if the file was found by a folder or pattern. It is then skipped if it holds no
     data."""
+    quota: Quota | None = field(default=None, kw_only=True, repr=False)
+    """If only a sample of the data is read: this file's share of that sample."""
 
 
 def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
@@ -76,6 +88,23 @@ def file_sources(
     return [
         Source("file", str(path), status.st_size, stamp=status.st_mtime_ns, is_named=path in named)
         for path, status in statuses.items()
+    ]
+
+
+def as_sample(sources: Sequence[Source]) -> list[Source]:
+    """Returns the sources with their shares of a sample. Of very many, it takes some of all sizes.
+
+    Most of the sample is divided by size, and the rest equally, so that small files show too.
+    """
+    by_size = sorted(sources, key=lambda source: -source.num_bytes)
+    num_large = sum(source.num_bytes > LARGE_FILE_BYTES for source in sources)
+    taken = [by_size[index] for index in evenly_spaced(num_large, LARGE_FILES_MAX)]
+    small = by_size[num_large:]
+    taken += [small[index] for index in evenly_spaced(len(small), SMALL_FILES_MAX)]
+    share_per_byte = (1 - EQUAL_SHARE) / max(1, sum(source.num_bytes for source in taken))
+    return [
+        replace(source, quota=Quota(EQUAL_SHARE / len(taken) + share_per_byte * source.num_bytes))
+        for source in taken
     ]
 
 

@@ -5,7 +5,6 @@ A row has a *usual shape* if the reader would recognize its columns by their nam
 `question` and `answer`.
 """
 
-import math
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,19 +22,19 @@ from p2pdiloco.data.formats.decoding import check_encoding
 from p2pdiloco.data.images.folders import is_named_like_image
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.rows import Shapes
-from p2pdiloco.data.sources import Source, list_sources
+from p2pdiloco.data.sources import Source, as_sample, list_sources
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
-FILES_MAX = 64
-"""The most files of one ending that are sampled. Each still gives over a hundred rows."""
+NAMED_FILES_MAX = 64
+"""The most files with the named columns that are sampled. Each still gives over a hundred rows."""
 
 LARGEST_FILES = 16
 """The number of files whose starts are sampled for the frozen rules of `fallback_columns.py`."""
 
 MAIN_FILES_MIN = 4
 MAIN_SHARE_MIN = 0.01
-"""Beyond the few largest files, one with less than this share of the bytes has no say in the task.
+"""Beyond the few largest files, one below this share of the largest has no say in the task.
 It is more likely a file of settings than data."""
 
 SampleCache = dict[tuple[object, ...], FileSample]
@@ -87,24 +86,20 @@ class DataSurvey:
 
     def main_files(self) -> Iterator[FileSample]:
         """Yields the samples of all files but the negligible ones, the largest first."""
-        groups = [_spread(sources) for sources in self._by_ending]
-        group_sizes = {source: len(group) for group in groups for source in group}
-        bytes_min = MAIN_SHARE_MIN * _total_bytes(group_sizes)
-        for rank, source in enumerate(_largest_first(group_sizes)):
-            if rank < MAIN_FILES_MIN or source.num_bytes >= bytes_min:
-                yield self._sample(source, group_sizes[source])
+        sources = _largest_first(each for group in self._by_ending for each in as_sample(group))
+        for rank, source in enumerate(sources):
+            if rank < MAIN_FILES_MIN or source.num_bytes >= MAIN_SHARE_MIN * sources[0].num_bytes:
+                yield self._sample(source)
 
     def table(self) -> TableSample:
         """Returns the kind of row that makes up most of the data, whatever its columns are."""
-        groups = map(_spread, self._by_ending)
-        return _main_table([self._sample(each, len(group)) for each in group] for group in groups)
+        return _main_table(map(self._samples, self._by_ending))
 
     def table_beside_chats(self) -> TableSample:
         """Returns the rows of unusual columns, even if most of the data has a usual shape."""
         if not self.data.has_rules_of_0_7:
             return TableSample()
-        groups = map(_spread, self._by_ending)
-        files = [self._sample(each, len(group)) for group in groups for each in group]
+        files = [file for group in self._by_ending for file in self._samples(group)]
         return as_table([each for each in files if each.kind is RowKind.OTHER], RowKind.OTHER)
 
     def first_rows(self) -> TableSample:
@@ -114,7 +109,7 @@ class DataSurvey:
 
         def starts(group: list[Source]) -> list[FileSample]:
             return [
-                FileSampler(self.data, shapes, len(group), only_start=True).sample(source)
+                FileSampler(self.data, shapes, 1 / len(group), only_start=True).sample(source)
                 for source in group
             ]
 
@@ -126,23 +121,27 @@ class DataSurvey:
         That takes another reading, since names are also found below notes and in other sheets.
         """
         shapes = _NamedShapes(self._parsing, names)
-        num_files = min(FILES_MAX, len(self._sources))
+        num_files = min(NAMED_FILES_MAX, len(self._sources))
         files = []
         num_found = 0
         for source in self._sources:
-            sampler = FileSampler(self.data, shapes, num_files, only_start=self._only_start)
+            sampler = FileSampler(self.data, shapes, 1 / num_files, only_start=self._only_start)
             files.append(sampler.sample(source))
             num_found += bool(files[-1].rows)
             if num_found == num_files:
                 break
         return as_table(files, RowKind.USUAL, RowKind.OTHER)
 
-    def _sample(self, source: Source, num_files: int) -> FileSample:
+    def _samples(self, sources: list[Source]) -> list[FileSample]:
+        return [self._sample(source) for source in as_sample(sources)]
+
+    def _sample(self, source: Source) -> FileSample:
         key = (os.path.realpath(source.name), self._parsing, self._only_start)
         if key not in self._cache:
             shapes = self._any_shapes()
             shapes.takes_pictures = True
-            sampler = FileSampler(self.data, shapes, num_files, only_start=self._only_start)
+            share = source.quota.share if source.quota else 1
+            sampler = FileSampler(self.data, shapes, share, only_start=self._only_start)
             self._cache[key] = sampler.sample(source)
         return self._cache[key]
 
@@ -216,13 +215,6 @@ def _main_table(groups: Iterable[list[FileSample]]) -> TableSample:
         if bytes_by_kind:
             return as_table(files, max(bytes_by_kind, key=bytes_by_kind.__getitem__))
     return TableSample()
-
-
-def _spread(sources: list[Source]) -> list[Source]:
-    """Returns up to `FILES_MAX` sources: the largest, and others of all sizes."""
-    others = sources[LARGEST_FILES:]
-    stride = max(1, math.ceil(len(others) / (FILES_MAX - LARGEST_FILES)))
-    return sources[:LARGEST_FILES] + others[::stride]
 
 
 def _without_bytes(cells: Cells) -> Cells:

@@ -9,10 +9,13 @@ from transformers import GenerationConfig, PretrainedConfig
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
 from p2pdiloco.data.examples import choose_encoder, nonempty, num_characters
+from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.judgement import Judge
 from p2pdiloco.data.records import Conversation, DataReport, Example, Record
+from p2pdiloco.data.sources import Source, as_sample
 from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.values import CLASS_NUMBERS
+from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
 from p2pdiloco.models.skeleton import meta_model
@@ -39,6 +42,9 @@ so going beyond this is the owner's decision."""
 
 CHARACTERS_READ = 1 << 24
 """The characters of the data that the survey reads, which takes about a second."""
+
+SAMPLE_FACTOR_MAX = 10
+"""A sample may exceed its size by this factor, since even the smallest file gives some rows."""
 
 EXAMPLES_MADE = 200
 """The examples that the survey tokenizes, which takes about a second."""
@@ -68,10 +74,10 @@ def survey(request: SurveyRequest) -> Survey:
             "empty line and the answer; an instruct model would learn the answers alone"
         )
     wanted = draft.data_format if draft.task else None
-    records = _first_records(data, wanted, inputs)
+    records = _sampled_records(data, wanted, inputs)
     if CLASS_NUMBERS in inputs.report.warnings and "data.class_names" not in request.fixed:
         data = data.model_copy(update={"class_names": True})
-        records = _first_records(data, wanted, inputs)
+        records = _sampled_records(data, wanted, inputs)
         notes.append("classes are learnt by their names in the data (data.class_names)")
     sample = _even_sample(records)
     report = inputs.report
@@ -144,17 +150,24 @@ def _choose_epochs(records: list[Record], task: DataFormat, length: int) -> int:
     return epochs_for(len(records))
 
 
-def _first_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> list[Record]:
-    """Returns the first records of the data, sorted from the longest to the shortest."""
-    records = []
-    num_left = CHARACTERS_READ
+def _sampled_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> list[Record]:
+    """Returns all records of small data, or else some from all over it, the longest first."""
     reader = reader_for(task, data, inputs.tokenizer)
-    numbered = reader.records(reader.sources(inputs.base, inputs.report), inputs.report)
-    for _, record in islice(numbered, reader.rows_surveyed):
-        records.append(record)
-        num_left -= num_characters(record)
-        if num_left < 0:
-            break
+    sources = reader.sources(inputs.base, inputs.report)
+
+    def read(files: list[Source], factor: int) -> list[Record]:
+        numbered = islice(reader.records(files, inputs.report), factor * reader.rows_surveyed)
+        records = (record for _, record in numbered)
+        return list(until_full(records, num_characters, factor * CHARACTERS_READ))
+
+    records = read(sources, 1)
+    has_more = (
+        len(records) == reader.rows_surveyed or sum(map(num_characters, records)) > CHARACTERS_READ
+    )
+    # More than the start would have to be downloaded, or is not trained on.
+    if has_more and not (data.dataset or data.max_tokens):
+        with suppress(UserError):  # The check reports a later fault, with its true line.
+            records = read(as_sample(sources), SAMPLE_FACTOR_MAX)
     return sorted(records, key=num_characters, reverse=True)
 
 

@@ -1,52 +1,195 @@
-"""Takes lines from all over a large file, without reading what lies between them."""
+"""Takes rows from all over a large text file, without parsing what lies between them.
 
-from pathlib import Path
+The file is read in evenly spaced *windows*, and the whole rows in those make a smaller file of the
+same format. Latin-1 stands in for any encoding that extends ASCII, since it keeps all bytes.
+"""
+
+import io
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+
+from p2pdiloco.data.formats.reservoir import evenly_spaced, reservoir
+from p2pdiloco.data.limits import ROW_CHARACTERS_MAX
 
 NUM_WINDOWS = 128
-"""The places at which a file is read. Any hundredth of the file includes one."""
+WINDOW_BYTES = 1 << 17
+"""The places at which the data is read, and their size. Any hundredth of the data includes one."""
 
-LINE_BYTES_MAX = 1 << 18
-"""The longest line of an excerpt, which bounds how far a window can exceed its share."""
+WINDOWS_MIN = 3
+"""Even one of very many files is read at its start, its middle and its end."""
+
+EXCERPT_ROWS = 10_000
+"""The most rows in the excerpts of all files, which take a fraction of a second to parse."""
+
+SKIPPED_BYTES_MAX = 1 << 29
+"""The most bytes that are unpacked to get past them. That takes gzip a few seconds."""
+
+_ARRAY_START = re.compile(r'[\xef\xbb\xbf\s]*(\{[^\[\]{}]*"data"\s*:\s*)?\[\s*(?=\{)')
+_NEXT_OBJECT = re.compile(r',\s*(?=\{\s*")')
+_DECODER = json.JSONDecoder(strict=False)
 
 
-def excerpt(path: Path, num_bytes: int) -> bytes | None:
-    """Returns about `num_bytes` of evenly spaced lines, including the first and the last.
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """One file's share of the bounds on a sample."""
 
-    Returns None if the file is small enough to be read whole, or if its lines may not be its rows.
+    share: float
+
+    @property
+    def num_windows(self) -> int:
+        return max(WINDOWS_MIN, round(self.share * NUM_WINDOWS))
+
+    @property
+    def num_bytes(self) -> float:
+        return max(1, self.share * NUM_WINDOWS) * WINDOW_BYTES
+
+    @property
+    def num_skipped_bytes(self) -> float:
+        return self.share * SKIPPED_BYTES_MAX
+
+    @staticmethod
+    def cost(num_bytes: int, num_rows: int = 1) -> float:
+        """Returns what rows take of the quota's bytes. Short ones are bounded by their number."""
+        return max(num_bytes, num_rows * NUM_WINDOWS * WINDOW_BYTES / EXCERPT_ROWS)
+
+
+def excerpt(stream: io.BufferedReader, ending: str, quota: Quota) -> bytes | None:
+    """Returns the first row and a sample of the others.
+
+    Returns None, and consumes nothing, if the file is small or its rows cannot be told apart.
     """
-    is_row = _ROW_TESTS.get(path.suffix.lower())
-    size = path.stat().st_size
-    if is_row is None or size <= 2 * num_bytes:
+    head = stream.peek().decode("latin-1")
+    syntax = _syntax_of(head, ending) if len(head) >= WINDOW_BYTES else None
+    if syntax is None:
         return None
-    window_bytes = num_bytes // NUM_WINDOWS
-    lines = []
-    with path.open("rb") as file:
-        for index in range(NUM_WINDOWS):
-            start = index * (size - window_bytes) // (NUM_WINDOWS - 1)
-            if start > file.tell():
-                file.seek(start)
-                file.readline(LINE_BYTES_MAX)  # The window begins inside this line.
-            end = min(size, max(start + window_bytes, file.tell() + 1))
-            while file.tell() < end:
-                line = file.readline(LINE_BYTES_MAX)
-                if len(line) in (0, LINE_BYTES_MAX) or 0 in line or not is_row(line):
-                    return None
-                lines.append(line)
-    return b"".join(lines)
+    read = _windows_by_seeking if stream.seekable() else _windows_by_skipping
+    windows = (window.decode("latin-1") for window in read(stream, syntax, quota))
+    rows = (row for index, text in enumerate(windows) for row in syntax.rows(text, index == 0))
+    kept = reservoir(rows, lambda row: (row, quota.cost(len(row))), quota.num_bytes)
+    return syntax.joined(kept).encode("latin-1")
 
 
-def _is_json_row(line: bytes) -> bool:
-    return line.isspace() or line.rstrip().endswith((b"}", b"]"))
+class _Lines:
+    """The syntax of a file that has one row in each line."""
+
+    window_bytes = WINDOW_BYTES
+
+    def finish_line(self, stream: io.BufferedReader) -> bytes:
+        return stream.readline(ROW_CHARACTERS_MAX)
+
+    def rows(self, window: str, is_first: bool) -> list[str]:
+        return [f"{line}\n" for line in window.split("\n") if line]
+
+    def joined(self, rows: list[str]) -> str:
+        return "".join(rows)
 
 
-def _is_table_row(line: bytes) -> bool:
-    """An odd number of quotes opens or closes a cell of several lines."""
-    return line.count(b'"') % 2 == 0
+class _Table(_Lines):
+    """The syntax of a table, whose quoted cells may have several lines."""
+
+    def __init__(self, header: str) -> None:
+        delimiter = max(",;\t|", key=header.count)
+        unquoted = r"[^\t\n]*+" if delimiter == "\t" else rf'[^"\n{delimiter}]*+'
+        cell = rf'(?>"(?:[^"]++|"")*+"|{unquoted})'
+        num_delimiters = re.sub('"[^"]*"', "", header).count(delimiter)
+        self._row = re.compile(rf"(?m)^{cell}(?:[{delimiter}]{cell}){{{num_delimiters}}}\r?\n")
+
+    def rows(self, window: str, is_first: bool) -> list[str]:
+        """Returns one unbroken run of rows. A line within a cell can look like a row by chance."""
+        runs: list[list[str]] = [[]]
+        end = 0
+        for row in self._row.finditer(window):
+            if row.start() > end:
+                runs.append([])
+            runs[-1].append(row[0])
+            end = row.end()
+        return runs[0] if is_first else max(runs, key=lambda run: sum(map(len, run)))
 
 
-_ROW_TESTS = {
-    ".jsonl": _is_json_row,
-    ".ndjson": _is_json_row,
-    ".csv": _is_table_row,
-    ".tsv": _is_table_row,
-}
+class _Array(_Lines):
+    """The syntax of a JSON array. Unlike a nested object, a row has most keys of the first row."""
+
+    def __init__(self, head: str, opening: str) -> None:
+        first, end = _DECODER.raw_decode(head, len(opening))
+        self.window_bytes = max(WINDOW_BYTES, 4 * end)
+        self._opening = opening
+        self._keys = set(first)
+
+    def finish_line(self, stream: io.BufferedReader) -> bytes:
+        return b""  # The whole file may be one line.
+
+    def rows(self, window: str, is_first: bool) -> list[str]:
+        if is_first:
+            window = "," + window.removeprefix(self._opening)
+        rows = []
+        end = 0
+        with suppress(ValueError, RecursionError):  # The window ends within an object.
+            while comma := _NEXT_OBJECT.search(window, end):
+                value, end = _DECODER.raw_decode(window, comma.end())
+                if rows or 2 * len(self._keys.intersection(value)) > len(self._keys):
+                    rows.append(window[comma.end() : end])
+                if rows and not _NEXT_OBJECT.match(window, end):
+                    break
+        return rows
+
+    def joined(self, rows: list[str]) -> str:
+        closing = "]}" if "{" in self._opening else "]"
+        return self._opening + ",".join(rows) + closing
+
+
+def _syntax_of(head: str, ending: str) -> _Lines | None:
+    if "\0" in head:  # UTF-16 does not extend ASCII.
+        return None
+    lines = head.split("\n")[:-1]
+    if ending in (".csv", ".tsv") and lines:
+        table = _Table(lines[0])
+        return table if 2 * len(table.joined(table.rows(head, True))) > len(head) else None
+    if ending not in (".json", ".jsonl", ".ndjson"):
+        return None
+    are_whole = all(line.rstrip().endswith(("}", "]")) for line in lines if line.strip())
+    if lines and are_whole:
+        return _Lines()
+    opening = _ARRAY_START.match(head)
+    if opening is None:
+        return None if lines or ending == ".json" else _Lines()
+    with suppress(ValueError, RecursionError):
+        return _Array(head, opening[0])
+    return None
+
+
+def _windows_by_seeking(stream: io.BufferedReader, syntax: _Lines, quota: Quota) -> Iterator[bytes]:
+    last_start = max(0, stream.seek(0, io.SEEK_END) - syntax.window_bytes)
+    stream.seek(0)
+    for start in evenly_spaced(last_start + 1, quota.num_windows):
+        if start > stream.tell():
+            stream.seek(start)
+            syntax.finish_line(stream)
+        yield stream.read(syntax.window_bytes) + syntax.finish_line(stream)
+
+
+def _windows_by_skipping(
+    stream: io.BufferedReader, syntax: _Lines, quota: Quota
+) -> Iterator[bytes]:
+    """Reads a stream of unknown size, and drops every other window whenever there are too many."""
+    kept: list[bytes] = []
+    last = b""
+    stride = 1
+    num_left = quota.num_skipped_bytes
+    for index in count():
+        window = stream.read(syntax.window_bytes) + syntax.finish_line(stream)
+        if not window or num_left < 0:
+            break
+        num_left -= len(window)
+        last = window
+        if index % stride == 0:
+            kept.append(window)
+        if len(kept) > WINDOWS_MIN and sum(map(len, kept)) > quota.num_bytes:
+            kept = kept[::2]
+            stride *= 2
+    yield from kept
+    if last is not kept[-1]:
+        yield last

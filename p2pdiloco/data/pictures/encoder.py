@@ -14,6 +14,7 @@ from p2pdiloco.data.examples import ChatEncoder, Tokens
 from p2pdiloco.data.pictures.chat import PictureChat
 from p2pdiloco.data.pictures.processor import PictureProcessor
 from p2pdiloco.data.pictures.reader import (
+    ROWS_SURVEYED,
     data_files_among,
     list_picture_sources,
     read_picture_sources,
@@ -31,7 +32,7 @@ class PictureReader(TaskReader):
     """Reads chats whose pictures are scaled for the model."""
 
     saves_segments = False
-    rows_surveyed = 200
+    rows_surveyed = ROWS_SURVEYED
 
     def __init__(self, data: DataSpec, tokenizer: PreTrainedTokenizerBase) -> None:
         super().__init__(data, tokenizer)

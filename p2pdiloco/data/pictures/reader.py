@@ -1,10 +1,13 @@
 """Reads a spec's data as chats with pictures, one row at a time."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import IO
 
 from p2pdiloco.data.cells import Row
+from p2pdiloco.data.formats.excerpts import EXCERPT_ROWS
+from p2pdiloco.data.formats.reservoir import reservoir
 from p2pdiloco.data.formats.unpacking import UnpackedSize
 from p2pdiloco.data.ignored import IGNORED
 from p2pdiloco.data.images.folders import is_named_like_image
@@ -23,6 +26,9 @@ from p2pdiloco.spec import DataSpec
 
 DEFAULT_QUESTION = "Describe this picture."
 """What the model is asked about the pictures of a table that has no questions."""
+
+ROWS_SURVEYED = 200
+"""The rows in a sample of the data. They are few, because each picture is decoded."""
 
 
 def read_picture_chats(
@@ -114,6 +120,7 @@ class _PictureReader(RecordReader):
             raise UserError("the built-in text has no pictures; name your files in data.paths")
         self._folder = _folder_of(source)
         if isinstance(source, PictureFolder):
+            self._quota = source.quota
             rows = source.rows(self._data.encoding, self._report)
             return self._from_rows(rows, shown(source.name), "a folder of pictures")
         return super()._read(source)
@@ -127,6 +134,9 @@ class _PictureReader(RecordReader):
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
         files = PictureFiles(self._folder, self._side_max, looks_above=self._data.has_rules_of_0_7)
         rows = flat_rows(rows, self._shapes, self._report)
+        if self._quota:
+            scanned = islice(rows, EXCERPT_ROWS)
+            rows = reservoir(scanned, lambda row: (row, 1), self._quota.share * ROWS_SURVEYED)
         return PictureRowConverter(self._shapes, files, self._report, place, how).records(rows)
 
     def _check_plain_text(self, head: str, place: str) -> None:

@@ -12,6 +12,7 @@ from command_lines import train_options
 from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
 from transformers import AutoTokenizer
 
+from p2pdiloco.data.task_reader import TaskReader
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
@@ -241,3 +242,9 @@ def test_new_tokens_in_questions_get_a_trained_embedding_or_a_warning() -> None:
     draft = new()
     assert draft.adapter and "embed_tokens" in draft.adapter.targets
     assert "never learnt" not in warnings_of(draft, "second")
+
+
+def test_new_fits_the_length_to_the_end_of_the_data_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TaskReader, "rows_surveyed", 200)
+    write([SHORT] * 500 + [SHORT | {"answer": LONG}] * 100)
+    assert new().data.sequence_length == 2048
