@@ -73,6 +73,17 @@ class Formatted(str):
         return cell
 
 
+class WithOptions(str):
+    """The options of a multiple choice, below the `passage` that other questions may share."""
+
+    passage: str
+
+    def __new__(cls, text: str, passage: str = "") -> Self:
+        cell = super().__new__(cls, text)
+        cell.passage = passage
+        return cell
+
+
 class WrittenNumber(float):
     """A number whose text Python would write differently, such as 19.90."""
 

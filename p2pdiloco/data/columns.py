@@ -24,11 +24,14 @@ from dataclasses import dataclass, field, replace
 
 from p2pdiloco.data.cells import abridged, column_name
 from p2pdiloco.data.chat.conversations import CONTEXTS
+from p2pdiloco.data.file_sample import FileSample, RowKind
 from p2pdiloco.data.pair_rows import CHOSEN, REJECTED, is_a_note, share_a_prompt
-from p2pdiloco.data.survey import DataSurvey, TableSample
+from p2pdiloco.data.rows import PASSAGES
+from p2pdiloco.data.survey import DataSurvey, TableSample, as_table
 from p2pdiloco.data.table import COMPARED_ROWS_MAX, Column, Table
 from p2pdiloco.data.unused import names_an_input
 from p2pdiloco.display import escaped
+from p2pdiloco.spec.data import OTHER_TABLES_MAX
 
 Keys = dict[str, str | list[str] | bool]
 """Keys of the spec's [data] table with their values: the keys that name columns, and `header`."""
@@ -104,9 +107,42 @@ def choose_columns(
         return ColumnChoice(named, examples=examples, is_found=not examples, refusal=refusal)
     table = Table(sample.rows)
     choice = _choose_by_rule(table, sample, named, wants_pairs)
-    if sample.usual_shape and not (choice.keys or wants_pairs):
-        choice = _choose_beside_chats(Table(survey.table_beside_chats().rows)) or choice
     return replace(choice, examples=table.examples)
+
+
+def choose_other_tables(survey: DataSurvey, named: Keys) -> list[tuple[str, ...]]:
+    """Returns `data.other_tables`: the clear inputs and answers of tables beside the main data.
+
+    A table that was merely found in a folder must have a column that is named like an answer, and
+    is left out if the owner has `named` columns.
+    """
+    data = survey.data
+    if data.dataset or not data.has_rules_of_0_7 or len(survey.all_sources) < 2:
+        return []
+    tables = survey.unusual_tables()
+    main = named
+    if tables and not (named or survey.table().usual_shape):
+        main = _choose_for_files(tables.pop(0)).keys
+        if not (main and survey.table().rows):
+            return []
+    if "text_column" in main:
+        return []
+    known = [set(names_in(main))] if main else []
+    found = []
+    for files in tables[:OTHER_TABLES_MAX]:
+        choice = _choose_for_files(files)
+        names = names_in(choice.keys)
+        is_new = not any(each <= files[0].columns for each in known)
+        if not (is_new and choice.is_clear and "completion_column" in choice.keys):
+            continue
+        rows = [row.cells for row in files[0].rows]
+        answer = Column(names[-1], rows, is_first=False)
+        is_meant = any(file.source.is_named for file in files)
+        is_filled = 2 * len(answer.values) > len(rows)
+        if is_filled and (is_meant or (answer.is_named_answer and not named)):
+            known.append(set(names))
+            found.append(tuple(names))
+    return found
 
 
 def names_in(keys: Keys) -> list[str]:
@@ -162,6 +198,10 @@ def _choose_by_rule(
     has_answer = bool(named.keys() & {"completion_column", "text_column", "messages_column"})
     has_sides = bool(named.keys() & _SIDE_KEYS or set(shape) & {*CHOSEN})
     is_recognized = bool(shape) and (not wants_pairs or bool(_present(REJECTED, table)))
+    if sample.needs_names and not (named or wants_pairs):
+        if len(shape) == 1:
+            return ColumnChoice({"messages_column": shape[0]})
+        return ColumnChoice(exchange([*_present(["context"], table), shape[0]], shape[1]))
     if not named and is_recognized and len(shape) > 1:
         return _choose_for_usual_shape(table, shape)
     needs_sides = wants_pairs and (bool(named) or not is_recognized)
@@ -178,13 +218,12 @@ def _choose_by_rule(
     return _choose_unnamed(table)
 
 
-def _choose_beside_chats(table: Table) -> ColumnChoice | None:
-    """Chooses for a smaller table that lies beside chats, if it clearly has inputs and answers."""
-    answers = [each for each in table.candidates if each.is_named_answer]
-    if not any(2 * len(each.values) > len(table.rows) for each in answers):
-        return None
-    choice = _choose_unnamed(table)
-    return choice if choice.is_clear and "completion_column" in choice.keys else None
+def _choose_for_files(files: list[FileSample]) -> ColumnChoice:
+    sample = as_table(files, RowKind.OTHER)
+    table = Table(sample.rows)
+    if sample.has_header_line and table.lacks_header:
+        return ColumnChoice()
+    return _choose_by_rule(table, sample, {}, wants_pairs=False)
 
 
 def _choose_for_usual_shape(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
@@ -324,7 +363,16 @@ def _likeliest_prompt(columns: Sequence[Column]) -> Column:
 
 
 def _likeliest_answer(columns: Sequence[Column]) -> Column:
-    return min(columns, key=lambda each: (not each.is_named_answer, not each.is_answer))
+    def rank(column: Column) -> tuple[bool, ...]:
+        name = column.name
+        return (
+            not column.is_named_answer,
+            "answer" not in name,
+            name in PASSAGES,
+            not column.is_answer,
+        )
+
+    return min(columns, key=rank)
 
 
 def _choose_pairs(table: Table, named: Keys) -> ColumnChoice:

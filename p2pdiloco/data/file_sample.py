@@ -17,11 +17,11 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, check_value, column_name
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
-from p2pdiloco.data.chat.exports import conversion_advice, read_export
+from p2pdiloco.data.chat.exports import conversion_advice, is_export
 from p2pdiloco.data.formats.excerpts import Quota
 from p2pdiloco.data.formats.reservoir import json_size, reservoir, until_full
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
-from p2pdiloco.data.nested_rows import flat_rows
+from p2pdiloco.data.nested_rows import RowOfDocument, flat_rows
 from p2pdiloco.data.pair_rows import CHOSEN
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport
@@ -57,6 +57,7 @@ class SampledRow:
     kind: RowKind
     cells: Cells = field(default_factory=dict)
     usual_shape: tuple[str, ...] = ()
+    needs_names: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +74,10 @@ class FileSample:
         """The kind of most rows, or None if there are none."""
         counts = Counter(row.kind for row in self.rows)
         return max(counts, key=counts.__getitem__, default=None)
+
+    @property
+    def columns(self) -> frozenset[str]:
+        return frozenset(name for row in self.rows for name in row.cells)
 
 
 class FileSampler(FileReader[JsonValue]):
@@ -158,7 +163,7 @@ class FileSampler(FileReader[JsonValue]):
             shape = self._usual_shapes.of_row(cells)
             # A lone column of text is no usual shape, since another column may hold its answer.
             if len(shape) > 1 or shape[0] in CHOSEN or holds_messages(cells[shape[0]]):
-                return SampledRow(RowKind.USUAL, cells, shape)
+                return SampledRow(RowKind.USUAL, cells, shape, isinstance(row, RowOfDocument))
         return SampledRow(RowKind.OTHER, cells)
 
 
@@ -167,10 +172,7 @@ def _has_fixed_form(row: Cells) -> bool:
     request = row.get("input")
     if isinstance(request, dict) and "messages" in request:
         return True
-    try:
-        return read_export(row) is not None
-    except RowError:
-        return True
+    return is_export(row)
 
 
 def _valid(row: JsonValue | RowError) -> JsonValue:

@@ -362,17 +362,17 @@ class RecordReader(FileReader[Record]):
         self._bytes_total = sum(sizes)
         test_files = set() if self._data.dataset else _named_for_evaluation(sources)
         shapes = self._shapes
-        of_usual_shape = self._of_usual_shape(sources)
+        own_shapes = self._own_shapes(sources)
         # A file that is named like test data gets its warning only once it has given a record.
         for index, source in enumerate(sources[start:], start):
-            self._shapes = shapes.without_names() if source in of_usual_shape else shapes
+            self._shapes = own_shapes.get(source, shapes)
             for number, record in enumerate(self._read(source)):
                 if number == 0 and source in test_files:
                     self._warn_of_test_data(shown(source.name))
                 yield index, record
 
-    def _of_usual_shape(self, sources: Sequence[Source]) -> set[Source]:
-        """Returns the files that lack the named columns, but hold chats of a usual shape.
+    def _own_shapes(self, sources: Sequence[Source]) -> dict[Source, Shapes]:
+        """Returns the shapes of files that lack the named columns: usual chats, or other tables.
 
         Some file of the training data must have those columns, so that a misspelt name is refused.
         """
@@ -380,15 +380,21 @@ class RecordReader(FileReader[Record]):
         data = self._data
         is_validation = bool(data.paths) and data.paths == data.eval_paths
         may_differ = is_validation or (len(sources) > 1 and not data.dataset)
-        if not (shapes.has_rules_of_0_7 and shapes.named and may_differ):
-            return set()
-        lacking = [source for source in sources if self._first_record(source, shapes) is None]
-        if len(lacking) == len(sources) and not is_validation:
-            return set()
-        usual = shapes.without_names()
-        return {
-            each for each in lacking if isinstance(self._first_record(each, usual), Conversation)
-        }
+        if not (data.other_tables or (shapes.has_rules_of_0_7 and shapes.named and may_differ)):
+            return {}
+        lacking = sources
+        if shapes.named:
+            lacking = [source for source in sources if self._first_record(source, shapes) is None]
+            if len(lacking) == len(sources) and not is_validation:
+                return {}
+        candidates = [shapes.without_names(), *map(shapes.of_table, data.other_tables)]
+        found = {}
+        for source in lacking:
+            for candidate in candidates:
+                if isinstance(self._first_record(source, candidate), Conversation):
+                    found[source] = candidate
+                    break
+        return found
 
     def _first_record(self, source: Source, shapes: Shapes) -> Record | UserError | None:
         """Reads the start of a file on trial. Returns None if no row has one of the shapes."""

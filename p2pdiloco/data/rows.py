@@ -19,6 +19,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import (
     Row,
+    WithOptions,
     as_stored,
     as_text,
     check_value,
@@ -153,6 +154,11 @@ class Shapes:
     def without_names(self) -> "Shapes":
         """Returns the usual shapes, for a file that lacks the named columns."""
         return Shapes(self._unnamed)
+
+    def of_table(self, columns: tuple[str, ...]) -> "Shapes":
+        """Returns the shape of one entry of `data.other_tables`."""
+        keys = {"prompt_column": columns[:-1], "completion_column": columns[-1], "labelled": True}
+        return Shapes(self._unnamed.model_copy(update=keys))
 
     def of_row(self, cells: Cells) -> tuple[str, ...]:
         """Returns the first matching shape whose columns are all filled, or else the first match.
@@ -489,13 +495,12 @@ class RowConverter:
 
 def _with_subjects(chat: Conversation, cells: Cells, used: Collection[str]) -> Conversation:
     """Adds the passages that the model reads, and any id of the row's chat or document."""
-    # Alpaca's `input` is as often a filler, such as "N/A".
-    passages = [name for name in used if name in PASSAGES and name != "input"]
-    subjects = tuple(
-        str(value)
-        for name, value in cells.items()
-        if (name in passages or _GROUP_ID.fullmatch(name)) and not is_blank(value)
-    )
+    # Alpaca's `input` is as often a filler, and so is a single word.
+    values = [cells[name] for name in used if name in PASSAGES and name != "input"]
+    texts = [each.passage if isinstance(each, WithOptions) else str(each) for each in values]
+    passages = [text for text in texts if " " in text.strip() or not text.isascii()]
+    ids = [cells[name] for name in cells if _GROUP_ID.fullmatch(name)]
+    subjects = (*passages, *(str(each) for each in ids if not is_blank(each)))
     return replace(chat, subjects=subjects) if subjects else chat
 
 

@@ -10,11 +10,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import filterfalse
 from pathlib import Path
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import Binary
+from p2pdiloco.data.cells import Binary, column_name
 from p2pdiloco.data.chat.conversations import Cells
 from p2pdiloco.data.file_sample import FileSample, FileSampler, RowKind
 from p2pdiloco.data.formats.arrow_values import BINARY
@@ -53,6 +54,8 @@ class TableSample:
     """Whether the names of the columns come from a line that could also be a row of data."""
     error: str = ""
     """The first fault that ended the reading of a file, such as a column that it has twice."""
+    needs_names: bool = False
+    """Whether the reader would take these rows for documents unless their columns are named."""
 
 
 class DataSurvey:
@@ -93,14 +96,17 @@ class DataSurvey:
 
     def table(self) -> TableSample:
         """Returns the kind of row that makes up most of the data, whatever its columns are."""
-        return _main_table(map(self._samples, self._by_ending))
+        groups = map(self._samples, self._by_ending)
+        return _main_table(list(filterfalse(self._is_other_table, files)) for files in groups)
 
-    def table_beside_chats(self) -> TableSample:
-        """Returns the rows of unusual columns, even if most of the data has a usual shape."""
-        if not self.data.has_rules_of_0_7:
-            return TableSample()
-        files = [file for group in self._by_ending for file in self._samples(group)]
-        return as_table([each for each in files if each.kind is RowKind.OTHER], RowKind.OTHER)
+    def unusual_tables(self) -> list[list[FileSample]]:
+        """Returns the files of unusual rows, grouped by their columns, from the largest on."""
+        tables = defaultdict[frozenset[str], list[FileSample]](list)
+        for sources in self._by_ending:
+            for file in self._samples(sources):
+                if file.kind is RowKind.OTHER:
+                    tables[file.columns].append(file)
+        return list(tables.values())
 
     def first_rows(self) -> TableSample:
         """Is like `table`, but reads only the starts of the largest files, as 0.5.0 did."""
@@ -131,6 +137,10 @@ class DataSurvey:
             if num_found == num_files:
                 break
         return as_table(files, RowKind.USUAL, RowKind.OTHER)
+
+    def _is_other_table(self, file: FileSample) -> bool:
+        tables = (set(map(column_name, names)) for names in self.data.other_tables)
+        return file.kind is RowKind.OTHER and any(names <= file.columns for names in tables)
 
     def _samples(self, sources: list[Source]) -> list[FileSample]:
         return [self._sample(source) for source in as_sample(sources)]
@@ -183,11 +193,14 @@ class DataSurvey:
 def as_table(files: Sequence[FileSample], *kinds: RowKind | None) -> TableSample:
     """Joins the rows of these kinds into one table of text."""
     rows = [row for file in files for row in file.rows if row.kind in kinds]
-    shapes = Counter(row.usual_shape for row in rows)
+    first_rows = (file.rows[0] for file in files if file.rows and file.kind in kinds)
+    to_name = [row for row in first_rows if row.needs_names and row.kind in kinds]
+    shapes = Counter(row.usual_shape for row in to_name or rows)
     return TableSample(
         rows=[_without_bytes(row.cells) for row in rows if row.kind is not RowKind.NO_TABLE],
         usual_shape=max(shapes, key=shapes.__getitem__, default=()),
         has_header_line=any(file.has_header_line for file in files),
+        needs_names=bool(to_name),
         error=next((file.error for file in files if file.error), ""),
     )
 

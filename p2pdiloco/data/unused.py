@@ -56,6 +56,7 @@ _JUDGING = re.compile(
 _NEGATIVE = re.compile(
     r"not|masked|ignored?|skip(ped)?|excluded?|drop(ped)?|discard(ed)?|deleted|removed|rejected"
     r"|bad|wrong|incorrect|invalid|negative|toxic|unsafe|harmful|flagged|spam|duplicate|test"
+    r"|impossible|unanswerable|truncated"
 )
 _PROVENANCE = re.compile(r"original_.*|(.*_)?(ids?|uuid|hash|source|title|license|signature)")
 _HARMLESS = {"eot", "ipython", "is_error", "redacted", "parallel_tool_calls", "tool_plan"}

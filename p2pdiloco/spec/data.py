@@ -18,6 +18,9 @@ TOKENS_MAX = 32_000_000_000
 """The largest value of `max_tokens`. It keeps a shard, which is assembled in memory, within about
 128 MB."""
 
+OTHER_TABLES_MAX = 32
+"""The most entries of `other_tables`. Each costs a trial reading of the start of a file."""
+
 IMAGE_KEYS = ("image_column", "label_column", "classes", "image_size", "augment")
 """The keys of [data] that the task `vision` reads, and that text-only tasks do not."""
 TEXT_KEYS = (
@@ -36,6 +39,7 @@ TEXT_KEYS = (
     "eval_paths",
     "system",
     "labelled",
+    "other_tables",
     "class_names",
     "chosen_column",
     "rejected_column",
@@ -48,6 +52,7 @@ Augmentation = Literal["none", "shift", "shift-and-flip"]
 _ClassName = Annotated[
     str, Field(min_length=1), AfterValidator(lambda name: normalize("NFC", name))
 ]
+_TableColumns = Annotated[tuple[str, ...], Field(min_length=2)]
 
 
 class DataSpec(Section):
@@ -89,6 +94,9 @@ class DataSpec(Section):
     it must begin with the prompt."""
     rejected_column: str | None = added(None)
     """The column of the pair's worse answer, with chosen_column."""
+    other_tables: tuple[_TableColumns, ...] = added((), max_length=OTHER_TABLES_MAX)
+    """The columns of files that have neither the named nor the usual ones: for each kind of table,
+    its inputs and then its answer, as in [["review", "stars"]]."""
     labelled: bool = added(False)
     """With prompt_column: lists and objects are learnt as JSON instead of skipped, and a column
     `label` beside a column of classes does not mark rows as undesirable."""

@@ -14,6 +14,8 @@ from p2pdiloco.data.columns import (
     Keys,
     as_flags,
     choose_columns,
+    choose_other_tables,
+    exchange,
     names_in,
     names_under,
 )
@@ -116,6 +118,20 @@ def settled_columns(
     if not names_in(keys):
         return keys, []
     return keys, [Detail(f"{_meaning(keys)} ({as_flags(keys)})")]
+
+
+def with_other_tables(
+    data: DataSpec, base: Path, named: Keys, cache: SampleCache
+) -> tuple[DataSpec, list[str]]:
+    """Returns `data` with the columns of its further tables, and a note on each."""
+    if "other_tables" in data.model_fields_set:
+        return data, []
+    tables = choose_other_tables(DataSurvey(data, base, cache), named)
+    notes = [
+        f"from a further table, {_meaning(exchange(inputs, answer))} (data.other_tables)"
+        for *inputs, answer in tables
+    ]
+    return data.model_copy(update={"other_tables": tuple(tables)}), notes
 
 
 def _distinct_names(named: Keys) -> list[str]:

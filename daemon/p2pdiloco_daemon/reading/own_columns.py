@@ -15,15 +15,15 @@ from p2pdiloco.data.fallback_columns import with_keys
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport
 from p2pdiloco.data.rows import BAD_ROWS_MAX
-from p2pdiloco.data.survey import DataSurvey
+from p2pdiloco.data.survey import DataSurvey, SampleCache
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 from p2pdiloco_daemon.reading.column_questions import listing
-from p2pdiloco_daemon.reading.columns import settled_columns
+from p2pdiloco_daemon.reading.columns import settled_columns, with_other_tables
 from p2pdiloco_daemon.reading.own_settings import COLUMN_KEYS
 
-_TABLE_KEYS = {*COLUMN_KEYS, "header", "labelled"}
+_TABLE_KEYS = {*COLUMN_KEYS, "header", "labelled", "other_tables"}
 """The keys of a run that describe its owner's table."""
 _HERE = Path()
 """The base of a member's paths, which are absolute."""
@@ -50,8 +50,14 @@ def own_data_spec(
     if task.traits.takes_pictures:
         return _with_picture_columns(data, named), []
     wants_pairs = task.rows == "pairs"
-    keys, notes = settled_columns(data, _HERE, named, wants_pairs=wants_pairs, must_settle=True)
-    return _validated(dict(with_keys(data, keys))), notes
+    cache = SampleCache()
+    table_notes: list[str] = []
+    if task.traits.imitates_answers:
+        data, table_notes = with_other_tables(data, _HERE, named, cache)
+    keys, notes = settled_columns(
+        data, _HERE, named, wants_pairs=wants_pairs, must_settle=True, cache=cache
+    )
+    return _validated(dict(with_keys(data, keys))), notes + table_notes
 
 
 def _parsed(settings: Sequence[str]) -> tuple[Keys, dict[str, str]]:

@@ -86,6 +86,13 @@ def read_export(row: dict[str, JsonValue]) -> ExportedChat | None:
     return ExportedChat(messages, remarks) if said else None
 
 
+def is_export(row: dict[str, JsonValue]) -> bool:
+    try:
+        return read_export(row) is not None
+    except RowError:
+        return True
+
+
 def _said(row: Any, remarks: list[str]) -> Iterator[Said]:
     """Yields the role and text of each message, or nothing if the row is not a known export."""
     match row:

@@ -25,8 +25,8 @@ WINDOWS_MIN = 3
 EXCERPT_ROWS = 10_000
 """The most rows in the excerpts of all files, which take a fraction of a second to parse."""
 
-SKIPPED_BYTES_MAX = 1 << 29
-"""The most bytes that are unpacked to get past them. That takes gzip a few seconds."""
+SKIPPED_BYTES_MAX = 1 << 28
+"""The most bytes that are unpacked to get past them. That takes gzip about two seconds."""
 
 _ARRAY_START = re.compile(r'[\xef\xbb\xbf\s]*(\{[^\[\]{}]*"data"\s*:\s*)?\[\s*(?=\{)')
 _NEXT_OBJECT = re.compile(r',\s*(?=\{\s*")')

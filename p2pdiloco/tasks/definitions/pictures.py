@@ -22,8 +22,8 @@ PICTURES = TaskDefinition(
         reader="data.pictures.encoder:PictureReader",
         encoder="data.pictures.encoder:PictureEncoder",
         marks_answers=True,
-        # These keys of [data] belong to preference pairs, so this task refuses them.
-        foreign_data_keys=("chosen_column", "rejected_column"),
+        # These keys of [data] belong to pairs or tables of text, so this task refuses them.
+        foreign_data_keys=("chosen_column", "rejected_column", "other_tables"),
         pipeline_tag="image-text-to-text",
     ),
     own_keys=("data.image_column", "data.image_size", "data.question"),

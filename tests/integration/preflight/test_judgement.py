@@ -248,3 +248,17 @@ def test_new_fits_the_length_to_the_end_of_the_data_too(monkeypatch: pytest.Monk
     monkeypatch.setattr(TaskReader, "rows_surveyed", 200)
     write([SHORT] * 500 + [SHORT | {"answer": LONG}] * 100)
     assert new().data.sequence_length == 2048
+
+
+@pytest.mark.parametrize("num_chats", [1, 100])
+def test_each_file_may_have_its_own_columns(num_chats: int) -> None:
+    write([SHORT] * num_chats)
+    lines = "".join(f"Parcel number {number},{'xy'[number % 2]}\n" for number in range(20))
+    Path("a.csv").write_text(f"ticket,team\n{lines}")
+    Path("b.csv").write_text(f"review,stars\n{lines}")
+    options = ["--model", "base", "--data", "chats.jsonl", "a.csv", "b.csv"]
+    file = spec_file_for(train_options(["train", *options]))
+    assert spec_file_for(train_options(["train", *options])) == file
+    inputs = Inputs(with_defaults(read_spec_file(file)), Path())
+    assert build_run(inputs, Path("first"), is_kept=False).data.num_examples == num_chats + 40
+    assert not inputs.warnings

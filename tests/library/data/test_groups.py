@@ -23,6 +23,7 @@ SHARED: dict[str, Columns] = {
     "passage": lambda group: {"context": f"Bay {group}", "system": LONG},
     "passage in a message": lambda group: {"system": f"{LONG}{group}"},
     "wrapped passage": lambda group: {"system": f"Bay {group} is wide.\n" * 16},
+    "passage with options": lambda group: {"story": f"Bay {group}", "options": ["Yes", "No"]},
     "id": lambda group: {"conversation_id": group},
     "opening": lambda group: {"history": [["Which bay?", f"Bay {group}"]]},
 }

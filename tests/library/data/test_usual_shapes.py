@@ -8,7 +8,7 @@ import pyarrow.parquet
 import pytest
 from PIL import Image
 
-from p2pdiloco.data.columns import Keys, choose_columns
+from p2pdiloco.data.columns import Keys, choose_columns, choose_other_tables
 from p2pdiloco.data.fallback_columns import with_keys
 from p2pdiloco.data.pictures.detection import find_picture_folder, find_pictures
 from p2pdiloco.data.pictures.reader import read_picture_chats
@@ -46,9 +46,11 @@ def read(data: DataSpec = NEW) -> list[Any]:
 
 
 def drafted() -> list[list[str]]:
-    choice = choose_columns(DataSurvey(NEW, Path()), {}, wants_pairs=False, may_lack_header=True)
+    tables = choose_other_tables(DataSurvey(NEW, Path()), {})
+    data = NEW.model_copy(update={"other_tables": tuple(tables)})
+    choice = choose_columns(DataSurvey(data, Path()), {}, wants_pairs=False, may_lack_header=True)
     assert choice.is_clear
-    chats = read(with_keys(NEW, choice.keys))
+    chats = read(with_keys(data, choice.keys))
     return [[each["content"] for each in chat.messages] for chat in chats]
 
 
@@ -74,6 +76,38 @@ def drafted() -> list[list[str]]:
             {"story": "S", "questions": ["Q", "R"], "answers": {"input_text": ["A", "B"]}},
             ["S\n\nQ", "A", "R", "B"],
         ),
+        (
+            {"passage": "S", "question": "Q", "answers_spans": {"spans": ["A", "B"]}},
+            ["Q\n\nS", "A, B"],
+        ),
+        (
+            {"article": "S", "question": "Q", "options": ["x", "y"], "answer": "B"},
+            ["Q\n\nS\n\nA. x\nB. y", "B"],
+        ),
+        (
+            {"article": "S", "questions": ["Q"], "options": [["x", "y"]], "answers": ["B"]},
+            ["Q\n\nS\n\nA. x\nB. y", "B"],
+        ),
+        (
+            {"question": "Q", "choices": {"text": ["x"], "label": ["1"]}, "answerKey": "1"},
+            ["Q\n\n1. x", "1"],
+        ),
+        (
+            {"query": "Q", "passages": {"passage_text": ["S"], "url": ["u"]}, "answers": ["A"]},
+            ["Q\n\nS", "A"],
+        ),
+        (
+            {"question": "Q", "context": {"title": ["T"], "sentences": [["S"]]}, "answer": "A"},
+            ["Q\n\nT\nS", "A"],
+        ),
+        (
+            {"text": "S", "qa_pairs": [{"question": "Q", "answer": "A"}]},
+            ["context: S\nquestion: Q", "A"],
+        ),
+        ({"description": "S", "faq": [{"q": "Q", "a": "A"}]}, ["Q\n\nS", "A"]),
+        ({"context": "S", "qas": {"question": ["Q"], "answer": ["A"]}}, ["Q\n\nS", "A"]),
+        ({"inputs": {"question": "Q"}, "outputs": {"answer": "A"}}, ["Q", "A"]),
+        ({"conversation": [{"input": "Q", "output": "A"}] * 2}, ["Q", "A", "Q", "A"]),
         ({"texts": [{"user": "Q", "assistant": "A"}] * 2}, ["Q", "A", "Q", "A"]),
     ],
 )
@@ -205,3 +239,14 @@ def test_chats_may_be_the_validation_data_of_a_table() -> None:
     write([{"messages": CHAT}])
     keys: Keys = {"prompt_column": "text", "completion_column": "label", "eval_paths": ["data"]}
     assert Validation(with_keys(NEW, keys), Path()).leaves_out(read()[0], DataReport())
+
+
+def test_a_document_with_questions_stays_a_document_unless_they_are_named() -> None:
+    write([{"text": "S", "qa_pairs": [{"question": "Q", "answer": "A"}]}])
+    assert [each.text for each in read()] == ["S"]
+
+
+def test_questions_that_are_the_output_for_a_text_are_learnt_as_json() -> None:
+    questions = [{"question": "Q", "answer": "A"}]
+    write([{"text": "S", "output": questions}])
+    assert drafted() == [["S", json.dumps(questions)]]

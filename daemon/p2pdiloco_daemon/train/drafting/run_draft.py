@@ -25,7 +25,7 @@ from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, EndSpec, RunSpec
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.task import checked_data_task
 from p2pdiloco.spec.traits import task_traits
-from p2pdiloco_daemon.reading.columns import settled_columns
+from p2pdiloco_daemon.reading.columns import settled_columns, with_other_tables
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail
@@ -174,14 +174,20 @@ def _with_columns(
         with suppress(OSError):  # `write_draft` reports a folder that cannot be made.
             base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to it.
         wants_pairs = draft.task_definition.rows == "pairs"
-        keys, notes = settled_columns(
-            with_defaults(draft).data,
+        data = with_defaults(draft).data
+        if not wants_pairs:
+            data, notes = with_other_tables(data, base, keys, cache)
+        if data.other_tables:
+            draft = with_settings(draft, {"data.other_tables": list(map(list, data.other_tables))})
+        keys, main_notes = settled_columns(
+            data,
             base,
             keys,
             wants_pairs=wants_pairs,
             must_settle=must_settle,
             cache=cache,
         )
+        notes = main_notes + notes
     chosen: dict[str, object] = {f"data.{key}": value for key, value in keys.items()}
     if "prompt_column" in keys:
         chosen["data.labelled"] = options.settings.get("data.labelled", True)

@@ -1,0 +1,125 @@
+"""Finds the texts in the lists and objects that datasets have for answers, passages and options.
+
+Each function returns None for a value that holds something else, which then stays as it is.
+"""
+
+import re
+from string import ascii_uppercase
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import ClassNumber, as_text, column_name
+from p2pdiloco.data.chat.conversations import Cells
+
+_TEXT_KEYS = ("text", "texts", "input_text", "value", "answer", "raw")
+_ANNOTATION = re.compile(r"answer_(starts?|confidence)|turn_id|tokens|(normalized_)?aliases")
+"""Matches the keys with which datasets annotate a text. Other objects may be meant as JSON."""
+_PLACE = re.compile(r"(.*_)?(start|end|offset)s?(_.*)?|provenance")
+"""Matches the keys that say where in a passage an answer is."""
+_BODY = re.compile(r"(.*_)?(text|content|context|sentence|passage|paragraph|body|snippet)s?")
+_REFERENCE = re.compile(r"(?=\S*[\d_/])[!-~]+|.{1,200}\.(pdf|docx?|txt|md|html?)")
+"""Matches an id, an address or a file's name, which only refers to a passage."""
+_LETTER = re.compile(r"\(?[A-Z][.)]?")
+_LABELLED = re.compile(r"\(?[A-Za-z\d] ?(\)|[.:] )")
+
+
+def as_cells(value: Cells) -> Cells:
+    return {column_name(name): item for name, item in value.items()}
+
+
+def objects_in(value: JsonValue) -> list[Cells]:
+    """Returns a list's objects, or none if it has other items.
+
+    `datasets` stores such a list as an object of equally long lists. Any other object is one item.
+    """
+    if isinstance(value, dict):
+        lists = [item for item in value.values() if isinstance(item, list)]
+        if len(lists) < len(value) or len(set(map(len, lists))) != 1:
+            return [as_cells(value)]
+        return [as_cells(dict(zip(value, row, strict=True))) for row in zip(*lists, strict=True)]
+    items = value if isinstance(value, list) else []
+    objects = [as_cells(item) for item in items if isinstance(item, dict)]
+    return objects if len(objects) == len(items) else []
+
+
+def is_annotated(value: JsonValue) -> bool:
+    first = value[0] if value and isinstance(value, list) else value
+    return isinstance(first, dict) and any(map(_ANNOTATION.fullmatch, as_cells(first)))
+
+
+def texts_in(value: JsonValue) -> list[str] | None:
+    """Returns the alternative texts of a question or an answer."""
+    if isinstance(value, str):
+        return [value]
+    if isinstance(value, dict):
+        return _texts_of_object(as_cells(value))
+    if not isinstance(value, list):
+        return None
+    inner = [texts_in(item) for item in value]
+    return None if None in inner else [text for texts in inner for text in texts or ()]
+
+
+def passage_in(value: JsonValue) -> str | None:
+    """Returns one or more passages as text, each below its title."""
+    if isinstance(value, str):
+        return _one_passage(value)
+    items = objects_in(value) or value
+    if not isinstance(items, list):
+        return None
+    passages = [_one_passage(item) for item in items]
+    return None if None in passages else "\n\n".join(filter(None, passages))
+
+
+def options_in(value: JsonValue, answer: JsonValue) -> str | None:
+    """Returns a line for each option, with its label, or a letter if the answer is one."""
+    if isinstance(value, dict) and all(isinstance(item, str) for item in value.values()):
+        lines = [f"{label}. {text}" for label, text in value.items()]
+        return "\n".join(lines) if all(len(label) == 1 for label in value) else None
+    objects = objects_in(value)
+    items = [each.get("text") for each in objects] or value
+    if not (isinstance(items, list) and all(isinstance(each, str | int | float) for each in items)):
+        return None
+    texts = [as_text(item, "an option") for item in items]
+    if all(map(_LABELLED.match, texts)):
+        return "\n".join(texts)
+    labels = [str(each.get("label")) for each in objects]
+    name = answer.name if isinstance(answer, ClassNumber) else answer
+    # Other labels, such as 0 and 1, may say which option is right.
+    if not (name in labels and len(set(labels)) == len(labels)):
+        labels = list(ascii_uppercase) if _LETTER.fullmatch(str(name)) else []
+    if len(labels) < len(texts):
+        return "\n".join(f"- {text}" for text in texts)
+    return "\n".join(f"{label}. {text}" for label, text in zip(labels, texts, strict=False))
+
+
+def _texts_of_object(cells: Cells) -> list[str] | None:
+    spans = texts_in(cells.get("spans"))
+    if spans is not None:  # Together, these make one answer, as in DROP.
+        date = cells.get("date")
+        day = " ".join(map(str, filter(None, date.values()))) if isinstance(date, dict) else ""
+        return [", ".join(dict.fromkeys(spans)) or day or str(cells.get("number", ""))]
+    is_columnar = all(isinstance(item, list) for item in cells.values())
+    num_contents = sum(not _PLACE.fullmatch(key) for key in cells)
+    if num_contents == 1 or is_columnar or is_annotated(cells):
+        return texts_in(next((cells[key] for key in _TEXT_KEYS if key in cells), None))
+    return None
+
+
+def _one_passage(value: JsonValue) -> str | None:
+    match value:
+        case str():
+            return None if _REFERENCE.fullmatch(value) else value
+        case [str(title), list(body)]:
+            return _below_title(title, body)
+        case dict():
+            bodies = [item for key, item in value.items() if _BODY.fullmatch(key)]
+            return _below_title(value.get("title"), bodies[0]) if len(bodies) == 1 else None
+    return _below_title(None, value)
+
+
+def _below_title(title: JsonValue, body: JsonValue) -> str | None:
+    sentences = texts_in(body)
+    if sentences is None:
+        return None
+    text = " ".join(map(str.strip, sentences))
+    return f"{title}\n{text}" if title and isinstance(title, str) else text
