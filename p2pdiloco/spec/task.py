@@ -25,6 +25,9 @@ RowShape: TypeAlias = Literal["documents", "chats", "pairs", "pictures", "images
 """What one row of a task's data holds. "pairs" have a chosen and a rejected answer, "pictures" are
 chats about pictures, and "images" have a class."""
 
+Builder: TypeAlias = Literal["language model", "vision-language model", "image classifier"]
+"""Names the code that builds a run's first weights and files, by the model that it builds."""
+
 _RunSpec: TypeAlias = Any
 """Stands for `RunSpec`, whose module imports this one."""
 
@@ -144,6 +147,13 @@ class TaskDefinition:
         for key, field in self.options.model_fields.items():
             if field.is_required():
                 raise ValueError(f"task_options.{key} needs a default")
+
+    @property
+    def builder(self) -> Builder:
+        """The builder of the task's runs. It follows from the model's use, which the traits say."""
+        if self.traits.classifies_images:
+            return "image classifier"
+        return "vision-language model" if self.traits.takes_pictures else "language model"
 
     @property
     def foreign_keys(self) -> list[str]:

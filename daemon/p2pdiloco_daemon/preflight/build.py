@@ -24,9 +24,8 @@ from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.classes import classes_among
 from p2pdiloco.data.images.folders import look_like_images
 from p2pdiloco.data.judgement import Judge
-from p2pdiloco.data.losses import Trainable, unlearnt_labels, with_length_advice
+from p2pdiloco.data.losses import Trainable, with_length_advice
 from p2pdiloco.data.pictures.detection import find_pictures
-from p2pdiloco.data.pictures.reader import DEFAULT_QUESTION
 from p2pdiloco.data.preparation import Preparation
 from p2pdiloco.data.records import Answers, Example
 from p2pdiloco.data.shards import ShardSummary, shard_writer_for
@@ -37,16 +36,14 @@ from p2pdiloco.features import features_of
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import adapts_an_end, add_adapter
 from p2pdiloco.models.capacity import with_length
-from p2pdiloco.models.checkpoint import checkpoint_folder, load_checkpoint, loading
+from p2pdiloco.models.checkpoint import checkpoint_folder, loading
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.fit import BF16_MIN_PARAMETERS
 from p2pdiloco.models.four_bit import is_4bit
 from p2pdiloco.models.frozen_experts import num_packable_values
 from p2pdiloco.models.pass_memory import bytes_per_token, measure_passes
-from p2pdiloco.models.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.run_model import save_untrained
-from p2pdiloco.models.skeleton import load_skeleton, meta_model
-from p2pdiloco.models.towers import dropped_towers
+from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.models.untrained_tokens import (
     embedding_target,
     targets_with_head,
@@ -57,8 +54,10 @@ from p2pdiloco.models.untrained_tokens import (
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import AdapterSpec, Footprint, GenesisSpec, Manifest
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.task import Builder
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.preflight.model_kinds import LanguageModel, VisionLanguageModel
 from p2pdiloco_daemon.preflight.report import DataFacts
 from p2pdiloco_daemon.preflight.run_writing import (
     Built,
@@ -88,15 +87,18 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
     `is_kept` says that the directory is kept to serve the run from, and not thrown away after a
     check. It must then hold the base's weights itself, instead of symbolic links to the owner's.
     """
-    draft = inputs.draft
-    if draft.traits.classifies_images:
-        return build_vision_run(inputs, directory, is_kept)
+    builders: dict[Builder, Callable[[Inputs, Path, bool], Built]] = {
+        "language model": partial(_build_language_run, LanguageModel()),
+        "vision-language model": partial(_build_language_run, VisionLanguageModel()),
+        "image classifier": build_vision_run,
+    }
+    build = builders[inputs.draft.task_definition.builder]
     advice = _advice_on_pictures(inputs)
     if advice is None:
-        return _build_language_run(inputs, directory, is_kept)
+        return build(inputs, directory, is_kept)
     inputs.warnings.append(advice)
     try:
-        return _build_language_run(inputs, directory, is_kept)
+        return build(inputs, directory, is_kept)
     except UserError as error:
         raise UserError(f"{error}\n{advice}") from error
 
@@ -112,7 +114,9 @@ def _advice_on_pictures(inputs: Inputs) -> str | None:
     return _MOSTLY_IMAGES if look_like_images(draft.data.paths, inputs.base) else None
 
 
-def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
+def _build_language_run(
+    kind: LanguageModel, inputs: Inputs, directory: Path, is_kept: bool
+) -> Built:
     """Builds the run of a language model: its first weights, data, tokenizer and manifest."""
     draft = inputs.draft
     files = RunFiles.in_directory(directory)
@@ -125,14 +129,12 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
     # any weights are downloaded.
     data_set = inputs.data if _has_shards(inputs) else None
 
-    model = _original_model(inputs)
+    model = kind.load(inputs)
     class_name = type(model).__name__
     # The logits of the model as it was loaded are kept, to check the built run against them. The
     # base of an adapter is loaded without its weights, so it has none.
     logits = None if draft.adapter else probes.probe_logits(model)
     _require_embeddings_for_tokenizer(inputs, model)
-    if not draft.traits.takes_pictures:
-        inputs.warnings += _unused_tower_warnings(model)
     inputs.warnings += _checkpoint_warnings(model, draft.adapter, is_checkpoint_4bit)
     if draft.adapter:
         add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
@@ -144,13 +146,17 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
     if not draft.needs_manifest:
         return Built(completed(draft, genesis, None), class_name, model.config, logits, None)
 
-    trainable = partial(_trainable_length, inputs, model, genesis, is_checkpoint_4bit)
+    if data_set:
+        inputs.warnings += kind.column_warnings(inputs)
+    trainable = partial(_trainable_length, kind, inputs, model, genesis, is_checkpoint_4bit)
     task, data, example_tokens_max = _write_data(inputs, data_set, files, model, trainable)
     _write_tokenizer(inputs, files)
+    kind.save_processor(inputs, files)
     save_untrained(model, draft, files)  # These are the parts that training never changes.
     footprint = _measure_footprint(
         inputs, model, task, genesis, example_tokens_max, is_checkpoint_4bit
     )
+    footprint = kind.whole_footprint(footprint, model)
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     manifest = inputs.workload.complete_manifest(manifest, model)
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
@@ -158,6 +164,7 @@ def _build_language_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built
 
 
 def _trainable_length(
+    kind: LanguageModel,
     inputs: Inputs,
     model: PreTrainedModel,
     genesis: GenesisSpec,
@@ -172,6 +179,7 @@ def _trainable_length(
     longer = Inputs(with_length(inputs.draft, length), inputs.base)
     num_tokens = length * task_traits(task).num_sequences
     footprint = _measure_footprint(longer, model, task, genesis, num_tokens, is_checkpoint_4bit)
+    footprint = kind.whole_footprint(footprint, model)
     manifest = Manifest(task=task, files=(), footprint=footprint, versions={})
     genesis = genesis.model_copy(update={"manifest": manifest})
     return inputs.machine.length_max(longer.draft.model_copy(update={"genesis": genesis}), length)
@@ -201,9 +209,6 @@ def _measure_footprint(
     stores_passes = allows_new_keys and not is_rl
     if stores_passes or _misleads_short_probe(model):
         footprint = _with_measured_passes(footprint, inputs, model, task, stores_passes)
-
-    if draft.traits.takes_pictures:
-        footprint = tower_of(model).added_to(footprint, model)
     return footprint
 
 
@@ -252,14 +257,6 @@ def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:
         return int(meta_model(config).num_parameters())
 
 
-def _unused_tower_warnings(model: PreTrainedModel) -> Iterator[str]:
-    """Yields a warning if the checkpoint has parts, such as a vision tower, that text ignores."""
-    towers = dropped_towers(model)
-    if towers:
-        names = ", ".join(name.rpartition(".")[2] for name in towers)
-        yield f"only the text model is trained; these parts of the model stay unchanged: {names}"
-
-
 def _checkpoint_warnings(
     model: PreTrainedModel, adapter: AdapterSpec | None, is_checkpoint_4bit: bool
 ) -> Iterator[str]:
@@ -287,27 +284,6 @@ def _checkpoint_warnings(
             "adapter.targets names one of the tied embedding and head, so the merged model stores "
             "them separately and is larger than the checkpoint"
         )
-
-
-def _original_model(inputs: Inputs) -> PreTrainedModel:
-    """Returns the model in float32 on the CPU, so the signed run does not depend on this machine.
-
-    For an adapter, only the base's skeleton is loaded, because nothing that is signed needs the
-    base's values.
-    """
-    source = inputs.model.checkpoint
-    if source and inputs.draft.traits.takes_pictures:
-        # This refuses a text-only model before its weights are fetched.
-        processor = inputs.processor
-        whole = load_skeleton(source, warn=inputs.warnings.append, keeps_towers=True)
-        split_off_tower(whole, processor)
-        return whole
-    if source:
-        loader = load_skeleton if inputs.draft.adapter else load_checkpoint
-        return loader(source, warn=inputs.warnings.append)
-    model = presets.build_model(inputs.model, inputs.draft.seed, inputs.draft.data.sequence_length)
-    probes.require_known_keys(model, inputs.model.config or ())
-    return model
 
 
 def _require_embeddings_for_tokenizer(inputs: Inputs, model: PreTrainedModel) -> None:
@@ -406,8 +382,6 @@ def _warn_about_data(
     """Adds the warnings about the data to `inputs`. The judge must have seen the examples."""
     draft = inputs.draft
     positions = inputs.positions(model.config)
-    if not draft.traits.takes_pictures:
-        inputs.warnings += unlearnt_labels(inputs.survey)
     inputs.warnings += judge.warnings(inputs.report, draft.data, positions, trainable)
     if not trains_head(model):
         inputs.warnings += _untrained_token_warnings(inputs, model, judge.key_tokens())
@@ -498,13 +472,8 @@ def _task_without_data(inputs: Inputs) -> TaskName:
 
 
 def _write_tokenizer(inputs: Inputs, files: RunFiles) -> None:
-    """Saves the tokenizer, with any picture processor and SentencePiece model, to the files."""
+    """Saves the tokenizer, with any SentencePiece model, to the files."""
     save_tokenizer(inputs.tokenizer, files.tokenizer)
-    if inputs.draft.traits.takes_pictures:
-        data = inputs.draft.data
-        has_no_questions = data.completion_column and not data.prompt_column
-        question = (data.question or DEFAULT_QUESTION) if has_no_questions else None
-        inputs.processor.save(files.tokenizer, question)
     try:
         pieces = cached_file(
             inputs.tokenizer.name_or_path, SENTENCEPIECE_FILE, local_files_only=True
