@@ -3,6 +3,7 @@
 Training must not see a held-out row, not even as a copy, and should lose little data.
 """
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 
@@ -61,12 +62,17 @@ class Copies:
         self._tokens_of = tokens_of
         self._index = defaultdict[bytes, list[tuple[bytes, bytes, int]]](list)
         """For each key: the rows that contain it, each with its tokens and the key's position."""
-        for row in rows:
-            tokens = tokens_of(row)
+        tokens_by_row = {row: tokens_of(row) for row in rows}
+        for row, tokens in tokens_by_row.items():
             last_start = max(0, len(tokens) - _KEY_BYTES)
             for start in range(0, last_start + 1, _STRIDE):
                 key = tokens[start : start + _KEY_BYTES]
                 self._index[key].append((row, tokens, start))
+        self._sorted_tokens = tuple(sorted(tokens_by_row.values()))
+        self._opening_keys = {
+            key for key, places in self._index.items() if not any(start for *_, start in places)
+        }
+        """The keys that only begin rows. A chat template gives all rows the same one."""
 
     def repeated_by(self, row: bytes) -> set[bytes]:
         """Returns the indexed rows that `row` repeats.
@@ -79,6 +85,8 @@ class Copies:
         starts = range(last_start + 1)
         for start in {*starts[:_STRIDE], *starts[-_STRIDE:]}:
             key = tokens[start : start + _KEY_BYTES]
+            if key in self._opening_keys and not self._begins_like_a_row(tokens[start:]):
+                continue
             for indexed_row, indexed_tokens, indexed_start in self._index.get(key, ()):
                 # Align the two rows at the key, and compare all that overlaps.
                 before = min(start, indexed_start)
@@ -87,6 +95,12 @@ class Copies:
                 if one.startswith(other) or other.startswith(one):
                     found.add(indexed_row)
         return found
+
+    def _begins_like_a_row(self, tokens: bytes) -> bool:
+        """Returns whether the tokens continue or begin an indexed row, without a loop over them."""
+        index = bisect_left(self._sorted_tokens, tokens)
+        following = self._sorted_tokens[index] if index < len(self._sorted_tokens) else b""
+        return following.startswith(tokens) or tokens.startswith(self._sorted_tokens)
 
 
 def hold_out(
