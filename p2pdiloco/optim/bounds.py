@@ -77,7 +77,7 @@ def size_of(delta: EncodedVector) -> Size:
 def bounds_of(
     counters: Sequence[Claim], sizes: Sequence[Size], weighting: Weighting = "tokens"
 ) -> list[Bound]:
-    """Returns each contribution's bound. The bound of a plausible contribution changes nothing."""
+    """Returns each contribution's bound. A plausible contribution keeps its influence."""
     bounds = []
     weights = weights_of(counters, weighting)
     for part, weight, found in zip(counters, weights, excesses_of(counters, sizes), strict=True):
@@ -85,7 +85,9 @@ def bounds_of(
         scale = LENGTH_SLACK / max(LENGTH_SLACK, excess.length)
         share = STEPS_SLACK / max(STEPS_SLACK, excess.steps)
         bounds.append(Bound(scale, share * weight, max(1, round(share * part.tokens))))
-    return _with_bounded_effects(bounds, counters, sizes) if weighting == "members" else bounds
+    if weighting == "tokens":
+        return bounds
+    return _with_bounded_weights(_with_bounded_effects(bounds, counters, sizes), counters)
 
 
 def excesses_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Excess | None]:
@@ -129,15 +131,38 @@ def _with_bounded_effects(
         bound.scale * size.length * bound.weight / factor
         for bound, size, factor in zip(bounds, sizes, size_factors(counters), strict=True)
     ]
-    references = [j for j, effect in enumerate(effects) if effect > 0]
-    limited = list(bounds)
+    factors = _limiting_factors(effects, LENGTH_SLACK, counters)
+    return [
+        replace(bound, scale=factor * bound.scale)
+        for bound, factor in zip(bounds, factors, strict=True)
+    ]
+
+
+def _with_bounded_weights(bounds: Sequence[Bound], counters: Sequence[Claim]) -> list[Bound]:
+    """Moves the excess of each weight that is far above those of the others into its scale.
+
+    A slow member keeps its influence relative to the others, but a contribution of zeros dilutes
+    the mean no more than it could on shared data.
+    """
+    factors = _limiting_factors([bound.weight for bound in bounds], STEPS_SLACK, counters)
+    return [
+        replace(bound, scale=bound.scale / factor, weight=factor * bound.weight)
+        for bound, factor in zip(bounds, factors, strict=True)
+    ]
+
+
+def _limiting_factors(
+    values: Sequence[float], slack: float, counters: Sequence[Claim]
+) -> list[float]:
+    """Returns the factors that limit each value to `slack` times the median of the others."""
+    references = [j for j, value in enumerate(values) if value > 0]
+    factors = [1.0] * len(values)
     for i in references:
         voices = voices_on(i, references, counters)
         if voices:
-            usual = median_high(median_high(effects[j] for j in voice) for voice in voices)
-            factor = min(1.0, LENGTH_SLACK * usual / effects[i])
-            limited[i] = replace(bounds[i], scale=factor * bounds[i].scale)
-    return limited
+            usual = median_high(median_high(values[j] for j in voice) for voice in voices)
+            factors[i] = min(1.0, slack * usual / values[i])
+    return factors
 
 
 def _excess(

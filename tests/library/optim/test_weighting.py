@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from p2pdiloco.optim.bounds import LENGTH_SLACK, Size, bounds_of
+from p2pdiloco.optim.bounds import LENGTH_SLACK, STEPS_SLACK, Size, bounds_of
 from p2pdiloco.optim.weighting import SIZE_FACTOR_MAX, STEPS_FACTOR_MAX, weights_of
 from p2pdiloco.planning import scaling
 from p2pdiloco.protocol.ids import PeerId
@@ -47,6 +47,15 @@ def test_no_false_claim_buys_more_than_the_bounds_allow(num_honest: int) -> None
         assert effect <= LENGTH_SLACK * SIZE_FACTOR_MAX + 1e-9
         *usual, weight = weights_of(parts, "members")
         assert weight <= STEPS_FACTOR_MAX * SIZE_FACTOR_MAX * usual[0] + 1e-9
+
+
+@pytest.mark.parametrize("num_honest", [2, 3, 20])
+def test_no_key_dilutes_a_merge_more_than_on_shared_data(num_honest: int) -> None:
+    honest = [part(member, 100, 500) for member in range(num_honest)]
+    for steps, examples, norm in product((1, 25, 2**39), (1, EXAMPLES_MAX), (0, 1e-6, 0.25, 1e3)):
+        parts = [*honest, part(num_honest, steps, examples)]
+        *usual, bound = bounds_of(parts, [*[Size(1)] * num_honest, Size(norm)], "members")
+        assert bound.weight <= STEPS_SLACK * usual[0].weight + 1e-9
 
 
 def test_many_keys_of_one_member_do_not_move_the_medians() -> None:
