@@ -276,12 +276,15 @@ class CoreReader:
     def attendance(self) -> views.AttendanceView:
         attendance = self._attendance
         return views.AttendanceView(
-            is_complete=attendance.is_complete,
             absent=tuple(attendance.absent),
             awaited=tuple(attendance.awaited),
             left_behind=tuple(attendance.left_behind),
             why_waiting=self._state.wait.reason,
         )
+
+    def have_all_merged_since(self, state_digests: Collection[str]) -> bool:
+        """Returns whether all who have joined are in the merges after these fragment states."""
+        return self._attendance.have_all_merged_since(state_digests)
 
     def names_of(self, entries: Collection[RosterEntry]) -> str:
         return self._attendance.names(entries)

@@ -169,8 +169,6 @@ class RoundsView:
 class AttendanceView:
     """Which members of the roster are missing, in a run on the members' own data."""
 
-    is_complete: bool
-    """Whether all who have joined are present, and have had work merged since they came."""
     absent: tuple[RosterEntry, ...]
     awaited: tuple[RosterEntry, ...]
     """The absent members for which the learners rest."""

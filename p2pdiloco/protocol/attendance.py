@@ -10,9 +10,11 @@ cannot prolong it.
 
 import math
 from collections.abc import Collection, Mapping
+from itertools import takewhile
 
 from p2pdiloco.protocol.common_start import name_list
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.orders import RosterEntry
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, tag_of_peer
@@ -39,11 +41,10 @@ class Attendance:
         """The expected members that cannot train now, whether or not they are waited for."""
         self.awaited: list[RosterEntry] = []
         """Those of them for whom the learners rest."""
-        self.is_complete = False
-        """Whether all who have joined are present, and have had work merged since they came."""
         self.invite_names: Mapping[str, str] = {}
         """At the bootstrap peer: the name that the owner gave to each invite."""
         self._left_s: dict[str, float] = {}
+        self._joined: set[str] = set()
         self._merged: set[str] = set()
         self._updated_at = node.now
 
@@ -83,6 +84,20 @@ class Attendance:
             if left_s == 0 or left_s < self._left_s[entry.invite] - GAP_MAX_S:
                 self._left_s[entry.invite] = left_s
 
+    def have_all_merged_since(self, state_digests: Collection[str]) -> bool:
+        """Returns whether all who have joined are in the merges after these fragment states."""
+        node = self._node
+        records: list[Record] = []
+        for register in node.registers:
+            newest_first = reversed(register.chain.records if register.chain else [])
+            records += takewhile(lambda r: r.state_digest not in state_digests, newest_first)
+        merged = {
+            node.invite_of(peer)
+            for peer in (node.me, *node.ready_peers)
+            if any(record.tokens_of(peer) for record in records)
+        }
+        return bool(self._joined) and self._joined <= merged
+
     def names(self, entries: Collection[RosterEntry]) -> str:
         """Lists the members by name, and counts those whose names this node does not know."""
         names = [name for name in map(self._name, entries) if name]
@@ -119,8 +134,7 @@ class Attendance:
             if node.config.gossip or any(head.tokens_of(peer) for head in heads):
                 self._merged.add(node.invite_of(peer))
         self._merged &= present
-        joined = {each.invite for each in expected if each.size}
-        self.is_complete = bool(joined) and joined <= self._merged
+        self._joined = {each.invite for each in expected if each.size}
 
     def _decide(self) -> None:
         """Decides whom to wait for, and tells the user when that changes."""

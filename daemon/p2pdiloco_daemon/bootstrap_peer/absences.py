@@ -4,11 +4,11 @@ import asyncio
 import logging
 
 from p2pdiloco.node import Node
-from p2pdiloco_daemon.bootstrap_peer.retention import CheckpointRetention
+from p2pdiloco_daemon.bootstrap_peer.retention import Candidate, CheckpointRetention
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 POLL_S = 0.25
-"""This is far shorter than the time that it takes to notice that a member is gone."""
+"""This is far shorter than a round that waits in vain for a member."""
 
 logger = logging.getLogger(__name__)
 
@@ -20,18 +20,21 @@ class AbsenceWatcher:
         self._read = node.read
         self._retention = retention
         self._export_command = export_command
+        self._held: Candidate | None = None
+        """The last model with all members, until one of them goes."""
+        self._digests: tuple[str, ...] = ()
+        """The state digests of the model that was held last."""
 
     async def run(self) -> None:
         """Keeps the model when a member goes, and says so if the run continues without it."""
-        was_complete = False
         told = ""
         while True:
             await asyncio.sleep(POLL_S)
-            attendance = self._read.attendance()
-            was_complete |= attendance.is_complete
-            has_lost_member = was_complete and any(each.size for each in attendance.absent)
-            if has_lost_member and self._retention.keep_with_all_members():
-                was_complete = False
+            if not any(each.size for each in self._read.attendance().absent):
+                self._hold_model()
+            elif self._held:
+                self._retention.keep_with_all_members(self._held)
+                self._held = None
             advice = self._advice()
             if advice and advice != told:
                 logger.warning("%s", advice)
@@ -55,6 +58,18 @@ class AbsenceWatcher:
             names = self._read.names_of(missing)
             lack = f"the run has ended without {names}, so its model may not know their data"
             logger.warning("%s", "; ".join(filter(None, (lack, self._advice()))))
+
+    def _hold_model(self) -> None:
+        """Holds the current model, if all members have contributed since the last one.
+
+        When an absence is noticed, the model may already have forgotten much of that member's data.
+        """
+        if not self._read.have_all_merged_since(self._digests):
+            return
+        candidate = self._retention.candidate()
+        if candidate:
+            self._held = candidate
+            self._digests = candidate.kept.digests
 
     def _advice(self) -> str:
         kept = self._retention.with_all_members

@@ -142,13 +142,10 @@ class CheckpointRetention:
         elif KEPT not in disk.deferred_writes and disk.try_spend(KEPT):
             disk.save(KEPT, self._write, candidate)
 
-    def keep_with_all_members(self) -> bool:
-        """Keeps the current model as the last with all members, and returns whether it is whole."""
-        candidate = self.candidate()
-        if candidate:
-            kept = candidate.kept.model_copy(update={"has_all_members": True})
-            self._write_within_budget(replace(candidate, kept=kept))
-        return candidate is not None
+    def keep_with_all_members(self, candidate: Candidate) -> None:
+        """Keeps the candidate as the last state in which all members had a part."""
+        kept = candidate.kept.model_copy(update={"has_all_members": True})
+        self._write_within_budget(replace(candidate, kept=kept))
 
     async def run(self) -> None:
         """Offers a state in each period without an evaluation, since evaluation may be slow or
@@ -259,7 +256,7 @@ class CheckpointRetention:
                     or same_version.has_all_members
                     or same_version.version in self._rollback_versions(epoch)
                 ):
-                    if kept.has_all_members:  # The earlier state is less than a period older.
+                    if kept.has_all_members:  # The two are less than a period apart.
                         self._disk.describe(
                             same_version.model_copy(update={"has_all_members": True})
                         )

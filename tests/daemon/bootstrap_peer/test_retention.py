@@ -128,7 +128,9 @@ def test_the_last_state_with_all_members_outlasts_thinning_and_a_restart(
 ) -> None:
     for _ in range(2):
         run.merge(None, None, is_offered=is_kept_already)
-        assert run.retention.keep_with_all_members()
+        candidate = run.retention.candidate()
+        assert candidate
+        run.retention.keep_with_all_members(candidate)
     run.merge(*[None] * 3 * STATES_MAX)
     run.start()
     assert run.retention.with_all_members.version == 4 and run.retention.best is None

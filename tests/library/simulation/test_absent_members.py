@@ -100,13 +100,13 @@ def test_a_late_member_is_waited_for_and_its_data_lengthens_the_run() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_the_run_rests_while_a_synchronizer_is_away_even_without_the_owner(seed: int) -> None:
     friends = Friends(seed)
-    assert friends.observer.node.attendance.is_complete
+    assert friends.observer.node.attendance.have_all_merged_since(())
     state = friends.members[0].node.state
     leader = friends.world.machines[state.synchronizer_of(state.registers[0])[0]]
     friends.world.crash(friends.observer)
     friends.world.crash(leader)
     assert friends.rests()
-    assert not any(each.node.attendance.is_complete for each in friends.world.up)
+    assert not any(each.node.attendance.have_all_merged_since(()) for each in friends.world.up)
     friends.start(leader)
     assert not friends.rests()
     friends.world.start(friends.observer)
