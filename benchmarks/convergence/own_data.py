@@ -5,7 +5,8 @@
 FOLDER has banking77-train.csv, banking77-test.csv and gsm8k-train.jsonl. Honest members train an
 adapter on a Llama of 0.17 M parameters in the virtual swarm, with the spec that `train --own-data`
 drafts. Steps and payloads cost what those of SmolLM2-135M do, and merges take no processor time.
-A run ends after three times the tokens of all files.
+A run ends after three times the tokens of all files. The default learning rate is made for real
+models and is too low for this one, so each cell has a twin CELL-tuned with three times that rate.
 
 Each member is scored on test rows like its own. The *gap* is the largest excess of a member's loss
 over its loss under the *pooled* model, which one machine trains on all files. Times are multiples
@@ -67,16 +68,18 @@ def _measure(
     job: OwnDataJob, name: str, arm: str, seed: int
 ) -> tuple[dict[str, Any], reporting.Settings]:
     cell = CELLS[name]
+    settings = cell.settings(seed)
     if arm == POOLED:
-        return job.pooled(cell.files, seed), {"files": cell.files}
-    spec = job.spec(cell.files, arm, {"seed": seed})
+        return job.pooled(cell.files, settings), {"files": cell.files, **settings}
+    spec = job.spec(cell.files, arm, settings)
     return run_swarm(job, cell, spec), {"cell": cell, "spec": spec}
 
 
 def _key(name: str, arm: str) -> str:
-    """Returns where an arm is stored. Cells with the same files share their pooled runs."""
+    """Returns where an arm is stored. Cells with the same files and rate share pooled runs."""
     if arm == POOLED:
-        name = next(other for other, cell in CELLS.items() if cell.files == CELLS[name].files)
+        wanted = CELLS[name].files, CELLS[name].learning_rate
+        name = next(key for key, c in CELLS.items() if (c.files, c.learning_rate) == wanted)
     return f"{name}/{arm}"
 
 

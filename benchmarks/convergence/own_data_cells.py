@@ -1,6 +1,6 @@
 """The groups of `benchmarks.convergence.own_data`, whose members each keep their own data."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 EPOCHS = 3
@@ -9,6 +9,8 @@ OVERHEAD_S = 0.45
 """The times of an example and of an update at speed 1: those of SmolLM2-135M on one core."""
 USUAL_BATCH_SIZE = 4
 UPLINK_MBIT_S = 20
+TUNED_RATE = 6e-3
+"""The pooled model learns better at this rate than at 2e-3, the default, or at 1.6e-2."""
 
 Topic = Literal["intents", "mixed", "sums", "verses"]
 
@@ -45,6 +47,12 @@ class Cell:
     absences: tuple[Absence, ...] = ()
     num_values: int = 2_440_000
     """The size of the adapter that the links carry."""
+    learning_rate: float | None = None
+    """The rate of the members and of the pooled model, if it is not the default."""
+
+    def settings(self, seed: int) -> dict[str, float]:
+        rate = {"inner.learning_rate": self.learning_rate} if self.learning_rate else {}
+        return {"seed": seed, **rate}
 
     def ideal_s(self, num_examples: int) -> float:
         """Returns the time that the summed throughput needs, for so many examples in all files."""
@@ -78,4 +86,6 @@ CELLS = {
     "large-and-fast": Cell(_split("intents", 600, 270, 270, 60), _UNEQUAL),
     "six": Cell(_split("intents", 150, 300, 100, 250, 200, 200), (1, 1, 0.6, 0.4, 0.3, 0.2)),
     "large-adapter": Cell(_DISJOINT, (1, 0.6, 0.4, 0.25), num_values=20_000_000),
+    "sixteen": Cell(_split("intents", *[75] * 16), (1,) * 16),
 }
+CELLS |= {f"{name}-tuned": replace(cell, learning_rate=TUNED_RATE) for name, cell in CELLS.items()}

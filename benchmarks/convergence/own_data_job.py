@@ -69,9 +69,9 @@ class OwnDataJob:
         stream = ShardStream(self._prepared(*files).data, 1, spec.seed, name)
         return SmallLlamaLoop(self._adapted(spec), stream, spec.inner, fragments_of(spec))
 
-    def pooled(self, files: Sequence[File], seed: int) -> dict[str, Any]:
+    def pooled(self, files: Sequence[File], settings: Mapping[str, Any]) -> dict[str, Any]:
         """Trains one machine on all files, and returns its scores."""
-        spec = self.spec(files, POOLED_DEFAULTS, {"seed": seed})
+        spec = self.spec(files, POOLED_DEFAULTS, settings)
         trainer = self.trainer(spec, "one", *files)
         num_updates = round(EPOCHS * len(self.examples(*files)) / POOLED_BATCH_SIZE)
         peak = rate_factor(POOLED_BATCH_SIZE / spec.inner.batch_size, members=1)
