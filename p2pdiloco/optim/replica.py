@@ -127,7 +127,6 @@ class Replica:
         counts_group_members: bool = False,
         sends_grids: bool = False,
         weighting: scaling.Weighting = "tokens",
-        trend_gain: float = 1.0,
     ) -> None:
         """Creates a replica that holds no state yet.
 
@@ -145,8 +144,7 @@ class Replica:
         `counts_group_members`, a group in a two-stage merge counts as its members, and not as one.
 
         `trend_decay` is the decay of the outer EMA, a moving average of the merged outer gradients
-        that takes the place of the momentum. With 0 there is none. `trend_gain` is a further factor
-        on it in the outer step.
+        that takes the place of the momentum. With 0 there is none.
 
         With `mixes_codecs`, any payload of a sparse run may be dense, and is applied like a sparse
         payload. With `sends_grids`, a sparse payload of a high density is a grid.
@@ -171,7 +169,6 @@ class Replica:
         self._scales_outer_only = scales_outer_only
         self._counts_group_members = counts_group_members
         self._trend_decay = trend_decay
-        self._trend_gain = trend_gain
         self._weighting = weighting
         self.mixes_codecs = mixes_codecs and self.is_sparse
         self._may_be_dense = autoscales or self.mixes_codecs
@@ -536,7 +533,7 @@ class Replica:
         if decay:
             # `rate` includes the outer factor, which must not scale the EMA too. The momentum is a
             # decayed sum, and 1 - decay turns it into the average.
-            share = scaling.trend_gain(members, self._trend_gain) / self._outer_factor(members)
+            share = scaling.trend_gain(members) / self._outer_factor(members)
             return OuterStep(rate, decay, lookahead=share * (1.0 - decay))
         if self._paced_inner_steps is None:
             return OuterStep.usual(rate, momentum)
@@ -630,7 +627,6 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         counts_group_members=spec.features.counts_group_members,
         sends_grids=spec.features.sends_grids,
         weighting=spec.sync.weighting,
-        trend_gain=spec.outer.trend_gain,
     )
 
 

@@ -92,7 +92,7 @@ That applies only if the batch is divided.
 EQUALIZED_RATIO = 16.0
 """If members count equally, the period grows for a learner up to this much slower than the pace.
 
-A false step time can therefore stretch it to eight updates at most.
+A false step time can therefore stretch it to 17 updates at most.
 """
 SLOW_MIN_S = 0.25
 """The shortest step that counts as slow. Waiting for a shorter one is cheaper than snapshots."""
@@ -402,13 +402,10 @@ def scaled(plan: Plan, scale: Scale) -> Plan:
         # An endless run gets no higher rates for being short.
         run_steps = math.inf
     members = scale.effective_members if scale.rates_follow_members else 1.0
-    rate_factor = scaling.rate_factor(batches, members, run_steps)
-    if scale.weighting == "members":
-        rate_factor *= scaling.catch_up_factor(own * scale.own_step_s / plan.period_s)
     return replace(
         plan,
         batch_factor=own,
-        rate_factor=rate_factor,
+        rate_factor=scaling.rate_factor(batches, members, run_steps),
         effective_members=scale.effective_members,
         run_s=scale.run_s,
         lead_steps=max(scale.pace_least_steps, batch_factor(plan.pace_s)),
@@ -494,7 +491,8 @@ def _period_bounds(
             bounds.append((included_s, "lengthened, so that slow learners are in every round"))
     if scale and scale.weighting == "members":
         slow_s = min(max(measured.steps_s), EQUALIZED_RATIO * pace_s)
-        equal_s = scale.pace_least_steps * slow_s / scaling.CATCH_UP_MAX
+        # A round opens one update at the pace early, and the slowest is to be in each.
+        equal_s = scale.pace_least_steps * (slow_s + pace_s)
         bounds.append((equal_s, "lengthened, so that the data of slow members counts equally"))
     if payloads.density and measured.uplinks:
         uplink = _planned_uplink(measured)

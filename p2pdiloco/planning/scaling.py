@@ -26,16 +26,6 @@ SHORTNESS_MAX = 16.0
 BATCH_FACTOR_MAX = 256
 FRESH_PERIODS = 4.0
 """An update that takes longer than this many periods loses weight in proportion."""
-CATCH_UP_MAX = 2.0
-"""The largest factor by which a slow learner raises its rates for the rounds that it misses.
-
-The bounds would cut a longer contribution, and a long step on so stale a gradient is unstable.
-"""
-RAISED_STEP_MAX = 6.0
-"""`outer.trend_gain` lengthens the outer step to at most this multiple of a steady merge.
-
-Twelve members step that far without it, and may diverge with more.
-"""
 MEMBERS_MAX = 64.0
 """More members than this do not enlarge the step."""
 
@@ -100,16 +90,14 @@ def outer_factor(members: float, is_outer_only: bool = False) -> float:
     return fourth * math.sqrt(math.sqrt(fourth))
 
 
-def trend_gain(members: float, factor: float = 1.0) -> float:
+def trend_gain(members: float) -> float:
     """Returns the multiple of the outer EMA (in names: *trend*) that the outer step adds.
 
     Simply taking a longer step would overshoot in the steep directions, in which a learner
     converges within a period. The EMA holds only the flat directions, in which one merge after
-    another goes the same way. `factor` is the spec's `outer.trend_gain`.
+    another goes the same way.
     """
-    root = math.sqrt(members)
-    most = max(root - 1, RAISED_STEP_MAX - root)
-    return min(factor * (root - 1), most)
+    return math.sqrt(members) - 1
 
 
 def lookahead_factor(members: float, has_trend: bool = False) -> float:
@@ -128,14 +116,6 @@ def keep_factor(members: float) -> float:
 def age_factor(periods: float) -> float:
     """Returns the weight of an update that takes this many periods, and so ends stale."""
     return FRESH_PERIODS / max(FRESH_PERIODS, periods)
-
-
-def catch_up_factor(periods: float) -> float:
-    """Returns the factor on the rates of a learner whose update takes this many periods.
-
-    It is in only one of that many merges, and makes up for the others if members count equally.
-    """
-    return round(min(CATCH_UP_MAX, max(1.0, periods)), 1)
 
 
 def batch_factor(period_steps: float, run_steps: float) -> int:

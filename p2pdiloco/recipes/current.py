@@ -84,14 +84,13 @@ TEXT_ADAPTER: Recipe = {
 OWN_DATA: Recipe = {"sync.weighting": "members", "sync.merge": "mean"}
 
 OWN_DATA_TEXT_ADAPTER: Recipe = {
-    # Members with different data drift apart sooner, and their updates partly cancel.
+    # Members with different data drift apart sooner.
     "outer.trend_decay": 0.75,
-    "outer.trend_gain": 4.0,
     "sync.inner_steps": 3,
     "sync.num_fragments": 3,
     "sync.error_lookahead": 0.5,
 }
-"""DPO does not get these, because it is far more sensitive to the length of a step."""
+"""DPO does not get these, because they have not been tried on it."""
 
 IMAGE_ADAPTER: Recipe = {
     "inner.betas": (0.7, 0.95),  # The outer EMA of `outer.trend_decay` already adds momentum.

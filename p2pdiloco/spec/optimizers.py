@@ -110,9 +110,6 @@ class OuterSpec(Section):
     """With inner.autoscale, in place of momentum: the decay of the outer EMA, the exponential
     moving average of the merged outer gradients. Each outer step adds the EMA times a factor that
     grows with the number of members. With 0 the run has no outer EMA."""
-    trend_gain: float = added(1.0, ge=0, le=10)
-    """With trend_decay: a further factor on the outer EMA in the outer step, which makes up for
-    members whose updates partly cancel. It lengthens the step to at most six times the merge."""
 
     @model_validator(mode="after")
     def _one_momentum(self, info: ValidationInfo) -> Self:

@@ -105,7 +105,6 @@ OF_TRAINING = (
     Requirement(10, "`sync.mix2_wait_share`", lambda run: run.sync.tunes_mix2),
     Requirement(11, '`sync.rules = "0.7"`', lambda run: run.sync.rules == "0.7"),
     Requirement(11, '`sync.weighting = "members"`', lambda run: run.sync.weighting == "members"),
-    Requirement(11, "`outer.trend_gain`", lambda run: run.outer.trend_gain != 1),
 )
 """The settings of training and merging. From protocol 4 on, each also makes members take orders."""
 

@@ -56,12 +56,12 @@ def influences(
     return swarm.play(scenario)
 
 
-def test_slow_members_keep_their_influence_unless_they_are_stale(tmp_path: Path) -> None:
+def test_slow_members_keep_their_influence(tmp_path: Path) -> None:
     group = (1, 3, 10), (300, 300, 300)
     assert influences(tmp_path / "old", spec_of("0.6"), *group)[2] < 0.15
-    _, in_every_round, in_every_second = influences(tmp_path / "new", spec_of(), *group)
-    assert in_every_round == pytest.approx(1, rel=0.15)
-    assert 1 / 3 < in_every_second < 1
+    _, slow, slowest = influences(tmp_path / "new", spec_of(), *group)
+    assert slow == pytest.approx(1, rel=0.15)
+    assert 0.5 < slowest < 1  # All of its work is in flight during a merge, and so counts less.
 
 
 @pytest.mark.parametrize("is_robust", [True, False])

@@ -67,8 +67,3 @@ def test_many_keys_of_one_member_do_not_move_the_medians() -> None:
 def test_inflated_steps_are_discounted_as_on_shared_data() -> None:
     parts = [part(0, 1000), part(1, 1), part(2, 1)]
     assert bounds_of(parts, [Size(1)] * 3, "members")[0].tokens == 30
-
-
-def test_a_higher_gain_changes_nothing_for_one_member_or_for_many() -> None:
-    gains = [scaling.trend_gain(members, 4.0) for members in (1, 4, 9, 16, 64)]
-    assert gains == [0, 4, 3, scaling.trend_gain(16), scaling.trend_gain(64)]

@@ -136,10 +136,7 @@ def test_lists_become_tuples() -> None:
         ),
         (
             'name = "a"\n[outer]\nxyzzy = 5',
-            (
-                "run.toml: outer.xyzzy: unknown key; known here: learning_rate, momentum, "
-                "trend_decay, trend_gain"
-            ),
+            "run.toml: outer.xyzzy: unknown key; known here: learning_rate, momentum, trend_decay",
         ),
         (
             'name = "a"\n[sync]\ngrace_factor = 1.0',
