@@ -28,7 +28,7 @@ PACKED_RATIO = 2
 
 LARGE_FILE_BYTES = 1 << 20
 LARGE_FILES_MAX = 128
-SMALL_FILES_MAX = 1024
+SMALL_FILES_MAX = 256
 """The most files above and below that size that a sample opens, which takes a few seconds."""
 
 EQUAL_SHARE = 0.25

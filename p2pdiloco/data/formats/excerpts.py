@@ -19,6 +19,9 @@ NUM_WINDOWS = 128
 WINDOW_BYTES = 1 << 17
 """The places at which the data is read, and their size. Any hundredth of the data includes one."""
 
+WINDOW_BYTES_MAX = 1 << 20
+"""The size to which a window of JSON may grow. It then holds any chat of 128,000 tokens."""
+
 WINDOWS_MIN = 3
 """Even one of very many files is read at its start, its middle and its end."""
 
@@ -76,7 +79,8 @@ def excerpt(stream: io.BufferedReader, ending: str, quota: Quota) -> bytes | Non
 class _Lines:
     """The syntax of a file that has one row in each line."""
 
-    window_bytes = WINDOW_BYTES
+    def window(self, stream: io.BufferedReader, is_first: bool) -> bytes:
+        return stream.read(WINDOW_BYTES) + self.finish_line(stream)
 
     def finish_line(self, stream: io.BufferedReader) -> bytes:
         return stream.readline(ROW_CHARACTERS_MAX)
@@ -114,10 +118,18 @@ class _Array(_Lines):
     """The syntax of a JSON array. Unlike a nested object, a row has most keys of the first row."""
 
     def __init__(self, head: str, opening: str) -> None:
-        first, end = _DECODER.raw_decode(head, len(opening))
-        self.window_bytes = max(WINDOW_BYTES, 4 * end)
+        first, _ = _DECODER.raw_decode(head, len(opening))
         self._opening = opening
         self._keys = set(first)
+
+    def window(self, stream: io.BufferedReader, is_first: bool) -> bytes:
+        """Reads on until the window has a whole row, so that long chats are sampled too."""
+        window = stream.read(WINDOW_BYTES)
+        while len(window) < WINDOW_BYTES_MAX and stream.peek():
+            if self.rows(window.decode("latin-1"), is_first):
+                break
+            window += stream.read(len(window))
+        return window
 
     def finish_line(self, stream: io.BufferedReader) -> bytes:
         return b""  # The whole file may be one line.
@@ -125,7 +137,7 @@ class _Array(_Lines):
     def rows(self, window: str, is_first: bool) -> list[str]:
         if is_first:
             window = "," + window.removeprefix(self._opening)
-        rows = []
+        rows: list[str] = []
         end = 0
         with suppress(ValueError, RecursionError):  # The window ends within an object.
             while comma := _NEXT_OBJECT.search(window, end):
@@ -162,13 +174,13 @@ def _syntax_of(head: str, ending: str) -> _Lines | None:
 
 
 def _windows_by_seeking(stream: io.BufferedReader, syntax: _Lines, quota: Quota) -> Iterator[bytes]:
-    last_start = max(0, stream.seek(0, io.SEEK_END) - syntax.window_bytes)
+    last_start = max(0, stream.seek(0, io.SEEK_END) - WINDOW_BYTES)
     stream.seek(0)
     for start in evenly_spaced(last_start + 1, quota.num_windows):
         if start > stream.tell():
             stream.seek(start)
             syntax.finish_line(stream)
-        yield stream.read(syntax.window_bytes) + syntax.finish_line(stream)
+        yield syntax.window(stream, is_first=start == 0)
 
 
 def _windows_by_skipping(
@@ -180,12 +192,16 @@ def _windows_by_skipping(
     stride = 1
     num_left = quota.num_skipped_bytes
     for index in count():
-        window = stream.read(syntax.window_bytes) + syntax.finish_line(stream)
+        is_kept = index % stride == 0
+        if is_kept:
+            window = syntax.window(stream, is_first=index == 0)
+        else:
+            window = stream.read(WINDOW_BYTES) + syntax.finish_line(stream)
         if not window or num_left < 0:
             break
         num_left -= len(window)
         last = window
-        if index % stride == 0:
+        if is_kept:
             kept.append(window)
         if len(kept) > WINDOWS_MIN and sum(map(len, kept)) > quota.num_bytes:
             kept = kept[::2]

@@ -95,3 +95,9 @@ def test_task_and_columns_are_chosen_from_one_reading(tmp_path: Path) -> None:
     (tmp_path / "a.csv").unlink()
     choice = choose_columns(survey, {}, wants_pairs=False, may_lack_header=True)
     assert choice.keys == {"prompt_column": "text", "completion_column": "label"}
+
+
+def test_rows_that_are_longer_than_a_window_are_sampled(tmp_path: Path) -> None:
+    rows = [{"text": "Short."}] * 10 + [{"text": "Long. " * 25_000}] * 10
+    (tmp_path / "a.json").write_text(json.dumps(rows))
+    assert rows[-1] in survey_of(tmp_path).table().rows
