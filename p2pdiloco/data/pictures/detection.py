@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from p2pdiloco.data.cells import WithOptions
 from p2pdiloco.data.chat.conversations import CONTEXTS
 from p2pdiloco.data.columns import Keys, names_in, names_under
 from p2pdiloco.data.images.folders import is_named_like_image
@@ -134,6 +135,9 @@ def _of_table(table: Table, picture_columns: Sequence[str], named: Keys) -> Pict
         keys["prompt_column"] = question.name
         candidates.remove(question)
         is_clear = len(questions) == 1
+        if all(isinstance(row.get("context"), WithOptions) for row in table.rows):
+            keys["prompt_column"] = list(dict.fromkeys([question.name, "context"]))
+            candidates = [each for each in candidates if each.name != "context"]
     if "completion_column" not in keys:
         if not candidates:
             return PictureChoice(keys, is_clear=False)

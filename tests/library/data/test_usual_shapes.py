@@ -250,3 +250,12 @@ def test_questions_that_are_the_output_for_a_text_are_learnt_as_json() -> None:
     questions = [{"question": "Q", "answer": "A"}]
     write([{"text": "S", "output": questions}])
     assert drafted() == [["S", json.dumps(questions)]]
+
+
+def test_a_question_about_a_picture_keeps_its_options() -> None:
+    Image.new("RGB", (8, 8)).save("data/0.png")
+    write([{"image": "0.png", "question": "Which?", "choices": ["boat", "buoy"], "answer": "B"}])
+    choice = find_pictures(DataSurvey(NEW, Path()))
+    assert choice and choice.is_clear
+    [chat] = read_picture_chats(with_keys(NEW, choice.keys), Path(), DataReport(), side_max=8)
+    assert "A. boat\nB. buoy" in str(chat.messages[0]["content"])
