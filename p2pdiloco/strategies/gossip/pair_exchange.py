@@ -170,6 +170,19 @@ class PairExchanges:
         """Returns the row of the exchanges that count at our end, including one-sided ones."""
         return self._row(lambda end: end.is_mixed_by_us)
 
+    def compensated(self) -> Row:
+        """Returns `received` with twice the weight for each partner that does not mix, as far as
+        our own weight covers that. The pair then ends as close together as if both had moved."""
+        row = self.received()
+        one_sided = row.without(self.delivered()).partners
+        if not one_sided:
+            return row
+        gain = min(1.0, row.own / sum(one_sided.values()))
+        weights = dict(row.partners)
+        for peer, weight in one_sided.items():
+            weights[peer] += gain * weight
+        return Row(1.0 - sum(weights.values()), weights)
+
     def delivered(self) -> Sequence[PeerId]:
         """Returns the partners that mix our vector in."""
         return [peer for peer, end in self._ends.items() if end.is_mixed_by_partner]

@@ -535,11 +535,14 @@ class Gossiper:
         round_.stage = GossipStage.FINISHING
         round_.next_version = self._next_version(register)
         round_.closed_at = self.node.now
+        # Adaptive rounds take half a step. With a whole one, twice the weight would replace our
+        # start by the partner's.
+        starts = round_.starts.compensated() if self.plan.sizes else round_.starts.received()
         action = FinishRound(
             fragment=register.index,
             round=round_.round,
             version=round_.next_version,
-            starts=round_.starts.received(),
+            starts=starts,
             outers=round_.outers.whole() if round_.outers else None,
             outer_learning_rate=rate or self._amended_rate(round_.next_version),
         )

@@ -118,3 +118,16 @@ def test_both_ends_agree_on_who_mixes_after_a_loss(
         assert (peer in ends[me].received().partners) == (me not in missing)
         assert (me in ends[peer].delivered()) == (me not in missing)
         assert bool(ends[me].whole().partners) == (not missing)
+
+
+def test_a_one_sided_mix_gets_twice_the_weight_as_far_as_our_own_covers_it() -> None:
+    def row_after(weight: float, stage_of_c: LinkStage) -> Row:
+        links = PairExchanges(MIX, Row(1 - 2 * weight, {B: weight, C: weight}), 10.0)
+        links.heard(B, said("missed"))
+        links.heard(C, said(stage_of_c))
+        for peer in (B, C):
+            links.fetched(peer, 11.0)
+        return links.compensated()
+
+    assert row_after(0.25, "half") == Row(0.25, {B: 0.5, C: 0.25})
+    assert row_after(0.375, "missed") == Row(0.0, {B: 0.5, C: 0.5})
