@@ -63,21 +63,33 @@ class Need:
 
 
 class PrefixMemory:
-    """An LRU estimate of a replica's prefix cache: group prompts, and each trajectory's suffix."""
+    """An LRU estimate of what a replica has cached.
+
+    The prefix cache holds group prompts, and each trajectory's suffix. Besides, a whole history
+    stays parked in its row until another trajectory needs that row (rollout/parked.py).
+    """
 
     def __init__(self) -> None:
         self._tokens: OrderedDict[tuple[str, int], int] = OrderedDict()
         self._total = 0
+        self._rows: OrderedDict[int, Need] = OrderedDict()
+        """The latest turn of each trajectory that has a row."""
+        self._groups_in_rows: set[int] = set()
 
     def num_cached(self, need: Need) -> int:
         """Returns how many tokens of the turn's prompt are cached."""
         shared = self._tokens.get(("group", need.group), 0)
         # A suffix is of no use without the group's prompt before it.
         own = self._tokens.get(("trajectory", need.trajectory), 0) if shared else 0
-        return min(shared + own, need.num_tokens)
+        return min(max(shared + own, self._num_in_rows(need)), need.num_tokens)
 
-    def keep(self, need: Need, capacity: int) -> None:
-        """Records that the turn's prompt is cached."""
+    def keep(self, need: Need, capacity: int, num_rows: int = 0) -> None:
+        """Records that the turn's prompt is cached. `num_rows` rows keep their histories."""
+        self._rows[need.trajectory] = need
+        self._rows.move_to_end(need.trajectory)
+        while len(self._rows) > num_rows:
+            self._rows.popitem(last=False)
+        self._groups_in_rows = {each.group for each in self._rows.values()}
         self._put(("trajectory", need.trajectory), need.num_tokens - need.group_tokens)
         # The group's prompt is put last, so that it is evicted after the suffixes that need it.
         self._put(("group", need.group), need.group_tokens)
@@ -87,6 +99,13 @@ class PrefixMemory:
     def forget(self, trajectory: int) -> None:
         """Drops the suffix of a trajectory that has ended."""
         self._total -= self._tokens.pop(("trajectory", trajectory), 0)
+        # Its group's prompt stays in the row, until the next trajectory takes that over.
+        self._rows.pop(trajectory, None)
+
+    def _num_in_rows(self, need: Need) -> int:
+        if need.trajectory in self._rows:
+            return self._rows[need.trajectory].num_tokens
+        return need.group_tokens if need.group in self._groups_in_rows else 0
 
     def _put(self, key: tuple[str, int], num_tokens: int) -> None:
         self._total += num_tokens - self._tokens.pop(key, 0)
@@ -214,17 +233,17 @@ class Replica:
         """Records a placement; earlier turns here computed `computed` tokens of its prompt."""
         self._prefilled_at = now + self._prefill_s(need, now)
         self._enter(need, _Active(need, now, computed))
-        self.memory.keep(need, self.load.cache_tokens)
+        self._keep(need)
 
     def adopt(self, need: Need, now: float, *, generating: bool) -> None:
         """Records a trajectory that the worker reports as active."""
         self.left(need.trajectory, now)
         self._enter(need, _Active(need, now, 0, generating))
-        self.memory.keep(need, self.load.cache_tokens)
+        self._keep(need)
 
     def holds(self, need: Need) -> None:
         """Records a history that the worker reports as held."""
-        self.memory.keep(need, self.load.cache_tokens)
+        self._keep(need)
         self.residents.add(need.trajectory)
 
     def finished(self, need: Need, num_reused: int, num_wanted: int) -> None:
@@ -234,7 +253,7 @@ class Replica:
         were computed here before is the hit rate, by which the window adapts.
         """
         active = self._active.get(need.trajectory)
-        self.memory.keep(need, self.load.cache_tokens)
+        self._keep(need)
         if active is None or not active.generating:
             return
         active.generating = False
@@ -270,6 +289,12 @@ class Replica:
         if batch not in self._token_s:
             self._token_s[batch] = _interpolated(self.load.token_s, batch)
         return self._token_s[batch]
+
+    def _keep(self, need: Need) -> None:
+        """Records that the prompt is cached. Only a worker that reports `row_tokens` parks it."""
+        length = max(self._row_length, need.row_length)
+        num_rows = self._num_rows_of(length) if self.load.row_tokens else 0
+        self.memory.keep(need, self.load.cache_tokens, num_rows)
 
     def _enter(self, need: Need, active: _Active) -> None:
         if not self._groups[need.group]:

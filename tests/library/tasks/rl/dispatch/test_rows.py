@@ -1,9 +1,23 @@
 """The dispatcher fills the rows of a worker that keeps histories in them."""
 
 import pytest
-from placement_builders import ALICE, after, finished, load, places, ready, report, step
+from placement_builders import (
+    ALICE,
+    BOB,
+    PROMPT,
+    after,
+    finished,
+    load,
+    places,
+    ready,
+    report,
+    step,
+    turn,
+)
 
 from p2pdiloco.tasks.rl.dispatch.placement import Placement, Rules
+from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
+from p2pdiloco.tasks.rl.dispatch.turns import Step, TurnFinished, TurnReady
 
 NO_PREFIXES = 1
 """The capacity of the prefix cache of a worker whose rows take all of its memory."""
@@ -41,3 +55,43 @@ def test_short_trajectories_get_more_rows_once_their_growth_is_known(
     for trajectory in sorted(begun):
         begun |= set(places(after(placement, finished(ALICE, trajectory), ready(trajectory, 1))))
     assert len(begun) == num_active
+
+
+def need(trajectory: int, group: int = 0, num_tokens: int = 900) -> Need:
+    return Need(trajectory, group, PROMPT, num_tokens, new_tokens=20, turns_left=1)
+
+
+def replica_after(*needs: Need, row_tokens: int = 2 * 1000) -> Replica:
+    """Returns a replica with two rows and no prefixes, which has generated these turns."""
+    replica = Replica(ALICE, load(rows=2, cache=NO_PREFIXES, row_tokens=row_tokens), 0.01)
+    for each in needs:
+        replica.place(each, 0, 0.0)
+        replica.left(each.trajectory, 0.0)
+    return replica
+
+
+@pytest.mark.parametrize(("row_tokens", "num_cached"), [(0, 0), (2 * 1000, 900)])
+def test_a_parked_history_counts_as_cached(row_tokens: int, num_cached: int) -> None:
+    memory = replica_after(need(0), row_tokens=row_tokens).memory
+    assert memory.num_cached(need(0, num_tokens=950)) == num_cached
+
+
+def test_a_parked_history_has_the_prompt_of_its_group_only() -> None:
+    memory = replica_after(need(0)).memory
+    assert memory.num_cached(need(1)) == PROMPT
+    assert memory.num_cached(need(4, group=1)) == 0
+
+
+def test_a_newcomer_takes_the_row_that_was_parked_longest() -> None:
+    needs = [need(index, group=index) for index in range(3)]
+    memory = replica_after(needs[0], needs[1], needs[0], needs[2]).memory
+    assert [memory.num_cached(each) for each in needs] == [900, 0, 900]
+
+
+def test_a_trajectory_does_not_leave_its_parked_history_for_a_somewhat_faster_worker() -> None:
+    long = Step(number=7, prompt_tokens=(5000,), group_size=1)
+    placement = Placement(long, Rules(), 0.0)
+    of_alice = load(rows=1, cache=NO_PREFIXES, row_tokens=6000)
+    after(placement, report(ALICE, of_alice), report(BOB, load(speed=2.0)), now=0.0)
+    events = TurnFinished(ALICE, turn(0), 5020, 0), TurnReady(turn(0, 1), 5030)
+    assert places(after(placement, *events, now=6.0)) == {0: ALICE}
