@@ -5,12 +5,20 @@ import os
 from pathlib import Path
 from typing import Any
 
+from benchmarks.rl.arms import Schedule
+
 PATH = "BENCHMARK_JOURNAL"
 """The environment variable that passes the file on from a node to its worker."""
 CACHED = "BENCHMARK_CACHED_TRAJECTORIES"
 """The one that passes on the size of the worker's cache."""
+SCHEDULE = "BENCHMARK_SCHEDULE"
+"""The one that passes on the number of arms and the first block, as in "2,0"."""
 
 Entry = dict[str, Any]
+
+
+def schedule() -> Schedule:
+    return Schedule(*map(int, os.environ[SCHEDULE].split(",")))
 
 
 def note(kind: str, step: int, **figures: float) -> None:

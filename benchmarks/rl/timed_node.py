@@ -1,6 +1,6 @@
 """A node that places turns as each step's arm says, and notes when the rollouts begin and end.
 
-    python -m benchmarks.rl.timed_node JOURNAL CACHED PYTHON -P -m p2pdiloco_daemon.cli.main ...
+    python -m benchmarks.rl.timed_node JOURNAL CACHED ARMS,FIRST_BLOCK PYTHON -P -m MODULE ...
 
 Its worker's cache holds CACHED trajectories of the greatest length.
 """
@@ -15,8 +15,8 @@ from unittest.mock import patch
 
 from benchmarks.harness.daemons import PATIENCE_S
 from benchmarks.placement.world import BASELINE, POLICIES
-from benchmarks.rl import journal
-from benchmarks.rl.arms import arm_of, repeat_tasks_within_blocks
+from benchmarks.rl import agent_environment, journal
+from benchmarks.rl.arms import repeat_tasks_within_blocks
 from benchmarks.rl.two_nodes import NODES
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.rl.dispatch.step_rollout import POLL_S, StepRollout
@@ -30,7 +30,7 @@ async def timed_run(self: StepRollout) -> None:
     step = self.step.number
     if step == 0:
         await _until_all_workers_serve(self)
-    if not arm_of(step).places:
+    if not journal.schedule().arm_of(step).places:
         sticky = POLICIES[BASELINE]
         # Its turns queue at the workers, and must not be withdrawn as overdue for that.
         self._rules = replace(
@@ -42,14 +42,14 @@ async def timed_run(self: StepRollout) -> None:
 
 
 async def _until_all_workers_serve(rollout: StepRollout) -> None:
-    """The first arm would otherwise begin with one worker, while the other still loads."""
+    """The first arm would otherwise begin while a worker or a learner still loads."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             loads = []
             for worker in rollout._swarm.workers():
                 with suppress(*Expected):
                     loads.append(await rollout._worker_of(worker).load())
-            if len(loads) == len(NODES):
+            if len(loads) == len(rollout._swarm.learners()) == len(NODES):
                 return
             await asyncio.sleep(POLL_S)
 
@@ -57,7 +57,9 @@ async def _until_all_workers_serve(rollout: StepRollout) -> None:
 if __name__ == "__main__":
     os.environ[journal.PATH] = sys.argv[1]
     os.environ[journal.CACHED] = sys.argv[2]
-    repeat_tasks_within_blocks()
+    os.environ[journal.SCHEDULE] = sys.argv[3]
+    repeat_tasks_within_blocks(journal.schedule())
+    agent_environment.register()
     patch.object(StepRollout, "run", timed_run).start()
     patch.object(Rollouts, "module", "benchmarks.rl.timed_worker").start()
-    sys.exit(main(sys.argv[7:]))
+    sys.exit(main(sys.argv[8:]))

@@ -1,7 +1,7 @@
 """The rollout worker of `timed_node`, which drafts as each step's arm says, and notes its passes.
 
-Each arm has its own drafter and statistics. A shared drafter would already know the answers, since
-the arms of a block generate the same text.
+Each step begins with an empty drafter. A shared one would already know the answers, since the arms
+of a block generate the same text. A block is thus also the same whether or not others ran before.
 """
 
 import os
@@ -9,23 +9,23 @@ import runpy
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import cache
 from unittest.mock import patch
 
 from torch import Tensor
 
-from benchmarks.rl import journal
-from benchmarks.rl.arms import Arm, arm_of, repeat_tasks_within_blocks
+from benchmarks.rl import agent_environment, journal
+from benchmarks.rl.arms import repeat_tasks_within_blocks
 from p2pdiloco.models.fit import Device, Preferences
 from p2pdiloco.rollout.costs import Reliability, Searching
 from p2pdiloco.rollout.engine import Engine
-from p2pdiloco.rollout.request import Progress
+from p2pdiloco.rollout.request import Progress, Request
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits import worker_needs
 
 _plan_worker = worker_needs.plan_worker
 _swap = Engine.swap
+_submit = Engine.submit
 _step = Engine.step
 
 
@@ -39,12 +39,14 @@ def plan_with_small_cache(
 
 def swap_with_arm(self: Engine, weights: Mapping[str, Tensor], version: int) -> None:
     _swap(self, weights, version)
-    self._drafter, self.reliability, self._searching = _drafting_of(arm_of(version))
+    self._drafter = SuffixDrafter() if journal.schedule().arm_of(version).drafts else None
+    self.reliability = Reliability()
+    self._searching = Searching()
 
 
-@cache
-def _drafting_of(arm: Arm) -> tuple[SuffixDrafter | None, Reliability, Searching]:
-    return SuffixDrafter() if arm.drafts else None, Reliability(), Searching()
+def noted_submit(self: Engine, request: Request) -> None:
+    _submit(self, request)
+    journal.note("turn", self.version, prompted=len(request.prompt))
 
 
 def timed_step(self: Engine) -> list[Progress]:
@@ -57,6 +59,7 @@ def timed_step(self: Engine) -> list[Progress]:
         at_s=time.monotonic(),
         cpu_s=time.process_time() - began_s,
         generated=sum(len(each.tokens) for each in progress),
+        sequences=sum(bool(each.tokens) for each in progress),
         drafted=self.num_drafted - num_drafted,
         reused=sum(each.num_reused for each in progress if each.finish is not None),
     )
@@ -64,8 +67,10 @@ def timed_step(self: Engine) -> list[Progress]:
 
 
 if __name__ == "__main__":
-    repeat_tasks_within_blocks()
+    repeat_tasks_within_blocks(journal.schedule())
+    agent_environment.register()
     patch.object(worker_needs, "plan_worker", plan_with_small_cache).start()
     patch.object(Engine, "swap", swap_with_arm).start()
+    patch.object(Engine, "submit", noted_submit).start()
     patch.object(Engine, "step", timed_step).start()
     runpy.run_module("p2pdiloco_daemon.rl.worker.process", run_name="__main__")

@@ -28,6 +28,7 @@ from p2pdiloco.spec import AdapterSpec
 ADAPTER = AdapterSpec(rank=16)
 STEPS = 24
 PRACTICE = Renames(("colorsys", "difflib", "gettext", "inspect", "locale", "operator", "pydoc"), 2)
+CACHE = Path.home() / ".cache" / "p2pdiloco-benchmarks" / "coding-agent"
 
 
 def load_agent(source: str, adapter_file: Path) -> tuple[PreTrainedModel, Prompter]:
@@ -39,6 +40,17 @@ def load_agent(source: str, adapter_file: Path) -> tuple[PreTrainedModel, Prompt
         save_file({k: v.detach() for k, v in trained_parameters(model).items()}, adapter_file)
     overwrite(model, load_file(adapter_file))
     return model, prompter
+
+
+def cached_adapter(source: str) -> Path:
+    """Returns a folder with the adapter in peft's format. The first call trains it."""
+    folder = CACHE / Path(source).name
+    if not folder.exists():
+        model, prompter = load(source)
+        adapted = add_adapter(model, ADAPTER, seed=0)
+        _practise(model, source, prompter)
+        adapted.save_pretrained(str(folder), save_embedding_layers=False)
+    return folder
 
 
 def _practise(model: PreTrainedModel, source: str, prompter: Prompter) -> None:

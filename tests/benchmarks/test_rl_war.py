@@ -1,6 +1,7 @@
 """The benchmark of drafts and placement compares like with like."""
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -10,7 +11,8 @@ import pytest
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.rl import war
-from benchmarks.rl.arms import ARMS, arm_of, repeat_tasks_within_blocks
+from benchmarks.rl.arms import ARMS, BASELINE, Arm, Schedule, repeat_tasks_within_blocks
+from benchmarks.rl.war_workloads import WORKLOADS, Prose, ToolResults, Workload
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
 
 
@@ -23,10 +25,15 @@ def figures(arm: str, generated: list[int], seconds: float = 10.0) -> war.StepFi
 EVEN = [figures(arm.name, [50, 50]) for arm in ARMS]
 
 
-def test_each_arm_has_each_place_of_a_block_once_and_follows_each_other_arm_once() -> None:
-    blocks = [[arm_of(4 * block + place) for place in range(4)] for block in range(war.NUM_BLOCKS)]
+@pytest.mark.parametrize("wanted", [ARMS, (BASELINE, ARMS[-1])])
+def test_each_arm_has_each_place_of_a_block_once_and_follows_each_other_arm_once(
+    wanted: tuple[Arm, ...],
+) -> None:
+    size = len(wanted)
+    arm_of = Schedule(size).arm_of
+    blocks = [[arm_of(size * block + place) for place in range(size)] for block in range(size)]
     for arms in (*blocks, *zip(*blocks, strict=True)):
-        assert set(arms) == set(ARMS)
+        assert set(arms) == set(wanted)
     assert set(Counter(pair for block in blocks for pair in pairwise(block)).values()) == {1}
 
 
@@ -38,7 +45,7 @@ def test_the_steps_of_a_block_share_their_tasks_and_no_two_blocks_do(num_calls: 
 
     try:
         for _ in range(num_calls):
-            repeat_tasks_within_blocks()
+            repeat_tasks_within_blocks(Schedule(4))
         blocks = [
             {task_and_noise(4 * block + place) for place in range(4)}
             for block in range(war.NUM_BLOCKS)
@@ -67,21 +74,61 @@ def test_a_gain_is_that_of_the_throughput() -> None:
     assert "| low | both | 1.60 | 1.60 | 0.80 | 50% |" in war.report({"low": steps})
 
 
+def test_the_report_has_the_hit_rate_and_the_tokens_per_pass_where_they_were_counted() -> None:
+    counted = replace(EVEN[-1], reused=300, prompted=400, sequence_passes=40)
+    report = war.report({"agent": [EVEN[0], counted]})
+    assert "| 50% | 0.75 | 2.50 |" in report
+    assert "| 50% | not counted | not counted |" in report
+
+
+def test_a_resumed_swarm_continues_the_schedule() -> None:
+    whole = Schedule(2)
+    resumed = Schedule(2, first_block=1)
+    for step in range(4):
+        assert resumed.block_of(step) == whole.block_of(step + 2)
+        assert resumed.arm_of(step) == whole.arm_of(step + 2)
+
+
+def test_a_stored_block_outlasts_an_interruption_and_is_not_repeated(tmp_path: Path) -> None:
+    asked = []
+
+    def measure(_workload: Workload, blocks: range) -> Iterator[list[war.StepFigures]]:
+        asked.append(blocks)
+        yield [EVEN[0], EVEN[-1]]
+        if len(blocks) > 1:
+            raise InterruptedError
+
+    arguments = (tmp_path / "result", "tools", WORKLOADS["tools"], 2)
+    with patch.object(war, "measure", measure):
+        with pytest.raises(InterruptedError):
+            war.add_blocks(*arguments)
+        assert len(war.add_blocks(*arguments)) == 4
+        assert len(war.add_blocks(*arguments)) == 4
+    assert asked == [range(2), range(1, 2)]
+
+
+SMALL = {
+    "low": Prose(num_groups=1, file_chars=20, function_chars_max=10),
+    "high": Prose(num_groups=3, file_chars=20, function_chars_max=10),
+    "tools": ToolResults(prompt_tokens=(20, 30), result_tokens=(10, 20)),
+}
+
+
 @pytest.mark.loopback
 @pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("load", war.NUM_GROUPS)
+@pytest.mark.parametrize("load", SMALL)
 def test_two_real_daemons_generate_the_same_tokens_in_all_arms(load: str, tmp_path: Path) -> None:
-    workload = war.Workload(
+    workload = replace(
+        SMALL[load],
         model=str(write_checkpoint(tmp_path / "model")),
-        file_chars=20,
-        function_chars_max=10,
         num_turns=2,
         answer_tokens_max=16,
         sequence_length=256,
     )
-    steps = war.measure(workload, war.NUM_GROUPS[load], num_blocks=1)
+    [steps] = war.measure(workload, range(1))
+    arm_of = Schedule(workload.num_arms).arm_of
     assert len({sum(step.generated) for step in steps}) == 1
     assert all(len(step.generated) == 2 for step in steps)
     assert not any(step.drafted for number, step in enumerate(steps) if not arm_of(number).drafts)

@@ -1,0 +1,153 @@
+"""The workloads of `benchmarks.rl.war`. Only the test of that benchmark changes their sizes."""
+
+import json
+import random
+import shutil
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import JsonValue
+
+from benchmarks.placement import pretrained
+from benchmarks.rl import agent_environment, review_code, tool_code
+from benchmarks.rollouts import agent_policy
+from benchmarks.rollouts.review import LIMITS, MODEL, MODULES, REQUESTS, functions_of, source_text
+from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.recipes import fine_tuning, for_rl
+from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+
+GROUP_SIZE = 4
+NUM_ROWS = 64
+SEED = 0
+CODE_FILE = "environment.py"
+PROMPTS_FILE = "prompts.jsonl"
+NUM_RESULTS = 16
+"""The tool results of one task, among which the calls select."""
+TOKEN_CHARS_MAX = 8
+"""Source code has far fewer characters per token."""
+
+Row = dict[str, JsonValue]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload(ABC):
+    """The model, and the sizes of a step."""
+
+    model: str = MODEL
+    num_arms: int = 2
+    num_groups: int
+    num_turns: int
+    answer_tokens_max: int
+    sequence_length: int
+    num_cached: int = 4
+    """A worker's cache holds so many trajectories of `sequence_length`."""
+
+    @abstractmethod
+    def prepare(self, root: Path) -> RunSpec:
+        """Returns the run's draft, and writes the files that it names."""
+
+    def _draft(self, adapter: AdapterSpec, **task_keys: str) -> RunSpec:
+        tuning = fine_tuning("war", self.model, DataSpec(), adapter, self.sequence_length)
+        draft = for_rl(
+            tuning,
+            num_groups=self.num_groups,
+            group_size=GROUP_SIZE,
+            turns_max=self.num_turns,
+            answer_tokens_max=self.answer_tokens_max,
+            replayed_share=0.0,
+            **task_keys,
+        )
+        return draft.model_copy(update={"seed": SEED})
+
+    def _prepare_code(self, root: Path, code: str, row: Callable[[random.Random], Row]) -> RunSpec:
+        shutil.copyfile(code, root / CODE_FILE)
+        rng = random.Random(SEED)
+        rows = (json.dumps(row(rng)) for _ in range(NUM_ROWS))
+        (root / PROMPTS_FILE).write_text("\n".join(rows) + "\n")
+        return self._draft(AdapterSpec(), code=CODE_FILE, prompts=PROMPTS_FILE)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Prose(Workload):
+    """The model reads a file, and then explains or rewrites one function in each turn."""
+
+    num_arms: int = 4
+    num_turns: int = 5
+    answer_tokens_max: int = 96
+    sequence_length: int = 2048
+    file_chars: int = 2400
+    function_chars_max: int = 450
+
+    def prepare(self, root: Path) -> RunSpec:
+        return self._prepare_code(root, review_code.__file__, self._row)
+
+    def _row(self, rng: random.Random) -> Row:
+        file = source_text(rng, self.file_chars)[: self.file_chars]
+        functions = rng.sample(functions_of(MODULES), self.num_turns)
+        first, *later = (
+            f"{source[: self.function_chars_max]}\n\n{REQUESTS[turn % len(REQUESTS)]}"
+            for turn, source in enumerate(functions)
+        )
+        opening = f"Help me to review this file.\n\n{file}\n\n{first}"
+        return {"prompt": [{"role": "user", "content": opening}], "requests": [*later]}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CodingAgent(Workload):
+    """The agent of `benchmarks.rollouts.drafts`, with its task, adapter and limits."""
+
+    num_groups: int = 1
+    num_turns: int = LIMITS.turns_max
+    answer_tokens_max: int = LIMITS.answer_tokens_max
+    sequence_length: int = LIMITS.tokens_max
+
+    def prepare(self, root: Path) -> RunSpec:
+        start = agent_policy.cached_adapter(self.model)
+        adapter = agent_policy.ADAPTER.model_copy(update={"start": str(start)})
+        return self._draft(adapter, environment=agent_environment.NAME, format="chat")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ToolResults(Workload):
+    """Short calls and long results, with the sizes of `benchmarks.placement.pretrained`.
+
+    A run has one limit for all answers, so a call has that benchmark's mean length. The tool
+    answers at once, since a worker generates nothing while its environment acts.
+    """
+
+    num_groups: int = 3
+    num_turns: int = pretrained.NUM_TURNS
+    answer_tokens_max: int = sum(pretrained.ANSWER_TOKENS) // 2
+    sequence_length: int = pretrained.LENGTH_MAX
+    num_cached: int = pretrained.CACHED_TRAJECTORIES
+    prompt_tokens: tuple[int, int] = pretrained.PROMPT_TOKENS
+    result_tokens: tuple[int, int] = pretrained.RESULT_TOKENS
+    """The ranges of the lengths, without the tokens of the chat template."""
+
+    def prepare(self, root: Path) -> RunSpec:
+        tokenizer = load_tokenizer(self.model)
+
+        def source(rng: random.Random, lengths: tuple[int, int]) -> str:
+            num_tokens = rng.randint(*lengths)
+            text = source_text(rng, TOKEN_CHARS_MAX * num_tokens)
+            tokens = tokenizer.encode(text, add_special_tokens=False)
+            return str(tokenizer.decode(tokens[:num_tokens]))
+
+        def row(rng: random.Random) -> Row:
+            opening = f"Review:\n{source(rng, self.prompt_tokens)}"
+            return {
+                "prompt": [{"role": "user", "content": opening}],
+                "results": [source(rng, self.result_tokens) for _ in range(NUM_RESULTS)],
+            }
+
+        return self._prepare_code(root, tool_code.__file__, row)
+
+
+WORKLOADS: dict[str, Workload] = {
+    "agent": CodingAgent(),
+    "tools": ToolResults(),
+    "low": Prose(num_groups=1),
+    "high": Prose(num_groups=3),
+}
