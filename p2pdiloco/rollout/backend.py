@@ -79,7 +79,7 @@ class Backend(Protocol):
 
     @property
     def busy_s(self) -> float:
-        """Time spent in steps, by the backend's clock."""
+        """Time spent in steps and calibration, by the backend's clock."""
 
     @property
     def pace(self) -> Pace: ...

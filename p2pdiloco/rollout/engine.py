@@ -347,6 +347,7 @@ class Engine:
         Before calibration, every draft is tried whole. The engine must be idle.
         """
         assert not self.has_work, "calibrate an idle engine"
+        started = self._clock()
         num_fitting = max(1, self.cache.num_slots_allowed // _CALIBRATION_SLOTS)
         num_rows_max = min(self.scheduler.num_rows_max, num_fitting)
         batches = [1 << power for power in range(num_rows_max.bit_length())]
@@ -355,6 +356,7 @@ class Engine:
         num_prompt_tokens = min(self._chunk_tokens, CALIBRATION_TOKENS, num_positions(self.model))
         self.pace.prefilled(num_prompt_tokens, self._prompt_seconds(num_prompt_tokens))
         self.cache.clear()
+        self.busy_s += self._clock() - started
 
     @property
     def _chunk_tokens(self) -> int:

@@ -33,6 +33,13 @@ class Pace:
         self._prefill_s = 0.0
         """Moving averages of prefilled tokens and their time."""
 
+    def forget(self) -> None:
+        """Drops all averages, so that the next calibration alone gives the speeds."""
+        self._ratios.clear()
+        self._token_s.clear()
+        self._prefilled = 0.0
+        self._prefill_s = 0.0
+
     def prefilled(self, num_tokens: int, seconds: float) -> None:
         """Records a step that only prefilled."""
         self._prefilled += _SMOOTHING * (num_tokens - self._prefilled)

@@ -91,6 +91,8 @@ SPEEDS_PERIOD_S = 1.0
 IDLE_S = 1.0
 """An idle worker checks this often whether its backend has work. A backend reports the death of its
 server as work."""
+RECALIBRATION_S = 60.0
+"""The shortest time between two calibrations, each of which takes a few seconds."""
 NO_VERSION = -1
 """The policy version before the first weights."""
 
@@ -169,6 +171,11 @@ class RolloutProcess:
         self._load_at = clock()
         self._speeds_at = self._load_at
         self._last_load: EngineLoad | None = None
+        self._calibrated_at = self._load_at
+        self._has_generated = False
+        """Whether the engine has had a request since the last install."""
+        self._are_speeds_stale = False
+        """Whether a whole step of an RL run has passed since the speeds were last measured."""
         self._stopping = False
 
     def run(self) -> None:
@@ -188,8 +195,12 @@ class RolloutProcess:
         """
         self._report_load()
         has_checks = self._turns is not None and self._turns.has_checks
-        for command in self._control.commands(wait=not (self._engine.has_work or has_checks)):
+        is_idle = not (self._engine.has_work or has_checks)
+        commands = self._control.commands(wait=is_idle)
+        for command in commands:
             self._handle(command)
+        if is_idle and not commands:
+            self._recalibrate_if_due()
         if self._engine.has_work:
             self._step()
         if self._turns is not None and self._turns.has_checks:
@@ -249,12 +260,36 @@ class RolloutProcess:
         swap_s = self._clock() - started  # The daemon derives its pause between swaps from this.
         if is_first:
             self._with_room(self._engine.calibrate)
+            self._calibrated_at = self._clock()
         if self._turns is not None:
+            self._are_speeds_stale = not (is_first or self._has_generated)
+            self._has_generated = False
             self._turns.policy_changed()
         self._report_speeds()
         self._control.post(Installed(command.version, swap_s))
 
+    def _recalibrate_if_due(self) -> None:
+        """Measures the speeds anew if the dispatcher keeps passing this worker over.
+
+        Only work corrects the speeds, so a worker that was once slow might never get turns again.
+        """
+        engine = self._engine
+        started = self._clock()
+        is_due = self._are_speeds_stale and started >= self._calibrated_at + RECALIBRATION_S
+        if not is_due or engine.has_work:
+            return
+        engine_s = engine.busy_s
+        engine.pace.forget()
+        self._with_room(engine.calibrate)
+        self._calibrated_at = self._clock()
+        self._are_speeds_stale = False
+        self._wall_ratio = WallClockRatio()
+        self._wall_ratio.observe(self._calibrated_at - started, engine.busy_s - engine_s)
+        self._report_speeds()
+
     def _step(self) -> None:
+        self._has_generated = True
+        self._are_speeds_stale = False
         started = self._clock()
         engine_s = self._engine.busy_s
         for progress in self._with_room(self._engine.step):

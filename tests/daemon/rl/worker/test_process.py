@@ -34,7 +34,12 @@ from p2pdiloco_daemon.rl.worker.messages import (
     Stop,
     Submit,
 )
-from p2pdiloco_daemon.rl.worker.process import NO_VERSION, RolloutProcess, WorkerSocket
+from p2pdiloco_daemon.rl.worker.process import (
+    NO_VERSION,
+    RECALIBRATION_S,
+    RolloutProcess,
+    WorkerSocket,
+)
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX, MessageReader, pack
 from p2pdiloco_daemon.system.processes.shared_memory import (
     SharedTensors,
@@ -382,3 +387,63 @@ def test_the_calibration_does_not_count_as_the_time_of_an_install(
     monkeypatch.setattr(stage._process, "_clock", lambda: sum(spent_s, 0.0))
     monkeypatch.setattr(stage.engine, "calibrate", lambda: (calibrate(), spent_s.append(30.0)))
     assert stage.play(stage.weights()) == [Installed(7, 0.0)] and spent_s
+
+
+class Machine:
+    """The clocks of an RL run's worker, on a machine whose speed and load can change."""
+
+    def __init__(self, stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.tick_s = 0.001
+        self.core_share = 1.0
+        self.wall_s = 0.0
+        self._cpu_s = 0.0
+        monkeypatch.setattr(f"{RolloutProcess.__module__}.IDLE_S", 0.0)
+        monkeypatch.setattr(stage.engine, "_clock", self._tick)
+        monkeypatch.setattr(stage._process, "_clock", lambda: self.wall_s)
+        monkeypatch.setattr(stage._process, "_turns", Mock(has_checks=False))
+
+    def _tick(self) -> float:
+        self._cpu_s += self.tick_s
+        self.wall_s += self.tick_s / self.core_share
+        return self._cpu_s
+
+
+def speeds_when_idle(stage: Stage) -> list[Speeds]:
+    return [message for message in stage.told() if isinstance(message, Speeds)]
+
+
+@pytest.mark.parametrize("core_share", [1.0, 0.25])
+def test_a_worker_without_turns_corrects_its_speeds(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, core_share: float
+) -> None:
+    machine = Machine(stage, monkeypatch)
+    machine.tick_s = 0.01
+    machine.core_share = 0.1
+    stage.play(stage.weights(8), submit())
+    stage.play(stage.weights(9))
+    machine.tick_s = 0.001
+    machine.core_share = core_share
+    machine.wall_s += RECALIBRATION_S
+    slow = speeds_with_a_policy(stage.told(stage.weights(10)))
+    assert array("f", slow.token_s)[0] > 0.05
+    [speeds] = speeds_when_idle(stage)
+    assert array("f", speeds.token_s)[0] == pytest.approx(0.001 / core_share, rel=0.05)
+    assert speeds.prefill_tokens_per_s == pytest.approx(256_000 * core_share, rel=0.05)
+
+
+def test_a_worker_calibrates_again_only_after_a_step_without_turns_and_a_pause(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = Machine(stage, monkeypatch)
+    stage.play(stage.weights(8), submit())
+    stage.play(stage.weights(9))
+    machine.wall_s += RECALIBRATION_S
+    assert not speeds_when_idle(stage)
+    stage.play(stage.weights(10))
+    assert speeds_when_idle(stage)
+    stage.play(stage.weights(11))
+    assert not speeds_when_idle(stage)
+    machine.wall_s += RECALIBRATION_S
+    assert speeds_when_idle(stage)
+    machine.wall_s += RECALIBRATION_S
+    assert not speeds_when_idle(stage)
