@@ -3,14 +3,15 @@
     progress = node.read.progress()
 
 Reading changes nothing that the core will do, so its events alone determine its actions. Each
-method returns a view of `views.py` or a plain value. Only `members`, `peers`, `rounds`, `activity`
-and `next_roster` take longer in a larger swarm.
+method returns a view of `views.py` or a plain value. Only `members`, `peers`, `rounds`, `activity`,
+`pause_allowance` and `next_roster` take longer in a larger swarm.
 """
 
 from collections.abc import Collection, Iterable
 from types import MappingProxyType
 
 from p2pdiloco import views
+from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol.attendance import Attendance
 from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ending import Ending
@@ -60,6 +61,10 @@ class CoreReader:
             awaits_partners=bool(self._ending.awaited),
             end_explanation=self._ending.explanation,
         )
+
+    def pause_allowance(self) -> PauseAllowance | None:
+        """Returns how long this node's merges may pause for other work, if at all."""
+        return self._strategy.pause_allowance()
 
     def orders(self) -> views.OrdersView | None:
         """Returns None in a run that takes no orders."""

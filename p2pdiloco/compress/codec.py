@@ -34,6 +34,7 @@ from p2pdiloco.compress.sparse import (
     Totals,
     bytes_per_value,
 )
+from p2pdiloco.compress.yield_points import yield_point
 from p2pdiloco.errors import PayloadError
 
 PIECE_VALUES = 1 << 17
@@ -79,6 +80,7 @@ def payload_of(packed_pieces: Iterable[Bytes], num_values: int, wire: WireFormat
     payload = io.BytesIO()
     payload.write(_HEADER.pack(_MAGIC, _codec(wire).code, num_values))
     for packed in packed_pieces:
+        yield_point()
         frame = compressor.compress(packed.data)
         payload.writelines([_LENGTH.pack(len(frame)), frame])
     return payload.getvalue()
@@ -162,11 +164,13 @@ class EncodedVector:
     def decode_piece(self, index: int) -> Vector:
         """Works like `piece`, without its cache."""
         if not self.is_sparse:
+            yield_point()
             return self._quantizer.unpack(*self._packed(index))
         return self.measured_entries(index).dense()
 
     def entries(self, index: int) -> SparsePiece:
         """Returns the nonzero entries of one piece of a sparse payload."""
+        yield_point()
         if index in self._kept:
             return self._kept[index]
         entries = SPARSE_CODECS[self.wire].entries(*self._packed(index))

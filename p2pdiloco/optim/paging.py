@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.compress.codec import PIECE_VALUES
+from p2pdiloco.compress.yield_points import yield_point
 
 T = TypeVar("T", bound=np.generic)
 Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -74,6 +75,7 @@ def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
     size = _PIECE_BYTES // values.itemsize
     releases = is_paged(values)
     for start in range(0, values.size, size):
+        yield_point()
         yield values[start : start + size]
         if releases:  # A block may lie across two pieces.
             release(values[max(0, start - size) : start + size])

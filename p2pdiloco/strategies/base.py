@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
+from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.heartbeats import Heartbeats
 from p2pdiloco.protocol.ids import PeerId
@@ -92,6 +93,10 @@ class Strategy(ABC):
     def share_left(self, tokens: float) -> float:
         """Returns how many more tokens this learner must train for the swarm to reach `tokens`."""
         return tokens - self.tokens_merged
+
+    def pause_allowance(self) -> PauseAllowance | None:
+        """Returns how long this node's merges may pause for other work, if at all."""
+        return None
 
     @property
     def merges_when_resting(self) -> bool:

@@ -15,7 +15,7 @@ plain training.
 import asyncio
 import logging
 from collections.abc import Awaitable, Coroutine
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -68,6 +68,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.workload.member import MemberParts, Resources, Workload
 
 T = TypeVar("T")
@@ -202,7 +203,7 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
         awake = keeping_awake("Training a model", context.status.has_work, told=control.state)
         await stack.enter_async_context(awake)
         unmap_whole_vectors()
-        worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
+        worker = stack.enter_context(YieldingThread())
         directory = context.node_dir.directory
         writes = control.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))

@@ -1,7 +1,7 @@
 """The workload of a node that generates text with the model in training."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -9,6 +9,7 @@ from functools import partial
 from aiohttp import web
 
 from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.limits.sensors import usable_cores
 from p2pdiloco_daemon.rl.openai.routes import Completions
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.rl.worker.worker import (
@@ -18,6 +19,7 @@ from p2pdiloco_daemon.rl.worker.worker import (
     Rollouts,
     running_rollouts,
 )
+from p2pdiloco_daemon.rl.yielding import Yielding, are_cores_scarce
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.pressure import Serves
 from p2pdiloco_daemon.status import view
@@ -38,6 +40,7 @@ class ServingWorkload(Workload):
         self._parts = parts
         self._completions = completions
         self._rollouts: Rollouts | None = None
+        self._yielding: Yielding | None = None
 
     def add_routes(self, server: web.Application) -> None:
         if self._parts.options.rollouts:
@@ -50,15 +53,22 @@ class ServingWorkload(Workload):
         report = RolloutReport()
         options = self._worker_options(shell.storage, resources)
         on_event = partial(self._on_worker, report)
+        should_yield = await self._should_merges_yield(resources.threads)
         async with running_rollouts(options, on_event, resources.executor) as rollouts:
             self.worker_report = report
             self._rollouts = rollouts
+            if should_yield:
+                allowance = shell.node.read.pause_allowance
+                self._yielding = Yielding(resources.executor, rollouts.is_answering, allowance)
             self._completions.model = self._parts.signed.spec.name
             self._completions.rollouts = rollouts
             try:
                 yield
             finally:
                 self._completions.rollouts = None
+
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        return {"yielding": self._yielding.run()} if self._yielding else {}
 
     def serving_load(self) -> Serves | None:
         return self.worker_report
@@ -68,12 +78,25 @@ class ServingWorkload(Workload):
             await self._rollouts.stop()
 
     def add_sections(self, status: view.Status, now: float) -> view.Status:
-        report = self.worker_report
-        return replace(status, rollouts=report.status(now)) if report else status
+        if self.worker_report is None:
+            return status
+        rollouts = self.worker_report.status(now)
+        if self._yielding:
+            rollouts = self._yielding.add_to(rollouts)
+        return replace(status, rollouts=rollouts)
 
     def add_facts(self, facts: Facts) -> Facts:
         report = self.worker_report
         return replace(facts, rollouts_death=report.death) if report else facts
+
+    async def _should_merges_yield(self, threads: int) -> bool:
+        if self._parts.signed.spec.traits.rolls_out:  # The whole swarm waits for each merge.
+            return False
+        options = self._parts.options
+        num_learners = 1 + len(options.more_devices)
+        num_processes = num_learners + self.num_processes
+        num_cores = await asyncio.to_thread(usable_cores)
+        return are_cores_scarce(options.device, threads, num_processes, num_cores)
 
     def _on_worker(self, report: RolloutReport, event: RolloutEvent) -> None:
         report.take(event, asyncio.get_running_loop().time())

@@ -242,6 +242,14 @@ class Rollouts:
         Metric("rollout_policy_version", "Merges in the policy."),
         Figure("Policy version", "count", "rollouts", "merges in its weights"),
     ] = None
+    is_merge_paused: bool = False
+    """Whether a merge is waiting for answers to finish."""
+    merges_paused_s: Annotated[
+        float | None,
+        Metric("merges_paused_seconds_total", "Time that merges have waited for answers."),
+        Figure("Merges paused", "duration", "rollouts", "in all, for answers", optional=True),
+    ] = None
+    """The time that merges have waited for answers. It is unset if a core is free, and in RL."""
     restarts: Annotated[int, Metric("rollout_restarts_total", "Restarts of a dead worker.")] = 0
     last_error: str | None = None
 

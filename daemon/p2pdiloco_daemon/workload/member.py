@@ -1,7 +1,6 @@
 """A member's workload: what its node does besides training and merging."""
 
 from collections.abc import AsyncIterator, Coroutine
-from concurrent.futures import Executor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +17,7 @@ from p2pdiloco_daemon.provision.provisioner import Fetch
 from p2pdiloco_daemon.provision.report import ProvisionReport
 from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.shell.pressure import Serves
+from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.workload.report import WorkloadReport
 
 
@@ -42,8 +42,8 @@ class Resources:
     """The threads of each process."""
     budget_bytes: int
     """The host memory that they share with the learner."""
-    executor: Executor
-    """The daemon's worker thread, which copies tensors to them."""
+    executor: YieldingThread
+    """The daemon's worker thread, which merges, and copies tensors to them."""
 
 
 class Workload(WorkloadReport):

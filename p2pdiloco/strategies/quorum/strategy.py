@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.pacing.policies import Moment
 from p2pdiloco.protocol import events, learner
 from p2pdiloco.protocol.ids import PeerId
@@ -31,7 +32,7 @@ from p2pdiloco.protocol.wire import (
     RoundOpened,
 )
 from p2pdiloco.strategies.base import Strategy
-from p2pdiloco.strategies.quorum import aggregator, contributor, shares, speed_limit
+from p2pdiloco.strategies.quorum import aggregator, contributor, shares, spare_time, speed_limit
 from p2pdiloco.strategies.quorum.follower import Follower
 from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES, QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
@@ -96,6 +97,11 @@ class QuorumStrategy(Strategy):
 
     def share_left(self, tokens: float) -> float:
         return min(shares.share_left(self.state, tokens), speed_limit.tokens_left(self.state))
+
+    def pause_allowance(self) -> PauseAllowance | None:
+        if self._early_invitations:  # A round is waiting for us to apply the merge before it.
+            return None
+        return spare_time.pause_allowance(self.state)
 
     @property
     def merges_when_resting(self) -> bool:

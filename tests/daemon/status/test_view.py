@@ -80,7 +80,7 @@ progress[].total_bytes progress[].what progress[].words
 refusals.old_term reward_curve[]
 rollouts.draft_acceptance rollouts.last_error rollouts.policy_version rollouts.refused
 rollouts.restarts rollouts.running rollouts.served rollouts.state rollouts.tokens
-rollouts.tokens_per_s rollouts.waiting
+rollouts.tokens_per_s rollouts.waiting rollouts.is_merge_paused rollouts.merges_paused_s
 rounds[].attempt rounds[].contributors[] rounds[].duration_s rounds[].fragment rounds[].outcome
 rounds[].reason rounds[].seconds_ago rounds[].synchronizer rounds[].term rounds[].version
 run.id run.name run.scored_on run.task run.unit run.accuracy_name run.accuracy_meaning run.loss_per
@@ -237,6 +237,7 @@ def status(name: str = "birch") -> view.Status:
             running=2,
             waiting=1,
             policy_version=40,
+            merges_paused_s=2.5,
             restarts=1,
             last_error="the rollout worker ended: killed by SIGKILL",
         ),

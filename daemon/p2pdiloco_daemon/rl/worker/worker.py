@@ -16,10 +16,9 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import get_args
 
-import numpy as np
-
 from p2pdiloco.models.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.optim.paging import pieces
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.messages import UNLIMITED
 from p2pdiloco_daemon.limits.backends import TORCH, VLLM
@@ -45,7 +44,7 @@ from p2pdiloco_daemon.rl.worker.trajectories import ROWS_MAX, TURNS_MAX, LocalWo
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
-from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector, fill
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
 from p2pdiloco_daemon.system.processes.watchdog import LONG_DEADLINE_S, Activity
 
@@ -189,6 +188,10 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         if self._child:
             self._give_up(self._child, reason)
 
+    def is_answering(self) -> bool:
+        """Returns whether any completion is unfinished. Any thread may call it."""
+        return bool(self._answers)
+
     @contextmanager
     def answering(self, question: Question) -> Iterator[Answer]:
         """Streams a completion, or raises RolloutsBusy. Leaving the block cancels it."""
@@ -314,4 +317,4 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
 
     def _copy(self, policy: Policy) -> None:
         for target, source in zip(self._memory.incoming, policy.values, strict=True):
-            np.copyto(target, source)
+            fill(target, pieces(source))
