@@ -71,6 +71,7 @@ class Question:
     at: float
     prompt: list[int]
     max_tokens: int
+    seed: int = 0
 
 
 def questions(schedule: Schedule) -> Iterator[Question]:
@@ -83,7 +84,10 @@ def questions(schedule: Schedule) -> Iterator[Question]:
 
 
 async def ask_all(
-    blocks: Sequence[Block], started: float, on_block: Callable[[Block, Answers], None]
+    blocks: Sequence[Block],
+    started: float,
+    on_block: Callable[[Block, Answers], None],
+    questions_of: Callable[[Block], Iterator[Question]] = lambda block: questions(block.load),
 ) -> None:
     """Sends each request when it is due, and calls `on_block` in a thread as each block ends."""
     async with (
@@ -96,10 +100,7 @@ async def ask_all(
         asyncio.TaskGroup() as tasks,
     ):
         asked = [
-            [
-                tasks.create_task(_ask(session, q, started + b.start + q.at))
-                for q in questions(b.load)
-            ]
+            [tasks.create_task(_ask(session, q, started + b.start + q.at)) for q in questions_of(b)]
             for b in blocks
         ]
         for block, answers in zip(blocks, asked, strict=True):
@@ -109,7 +110,7 @@ async def ask_all(
 
 async def _ask(session: aiohttp.ClientSession, question: Question, due: float) -> float | None:
     await asyncio.sleep(due - time.monotonic())
-    body = {"prompt": question.prompt, "max_tokens": question.max_tokens, "seed": 0}
+    body = {"prompt": question.prompt, "max_tokens": question.max_tokens, "seed": question.seed}
     try:
         async with session.post(COMPLETIONS_PATH, json=body) as response:
             usage = (await response.json())["usage"]
@@ -144,11 +145,11 @@ def measure(spec: RunSpec, options: argparse.Namespace, path: Path) -> None:
         swarm.give_weights(hosts)
         server = await swarm.join(hosts[0], STEP_S, flags=("--rollouts",))
         await swarm.join(hosts[1], STEP_S)
-        if not await swarm.until(lambda: _is_serving(server), READY_S):
+        if not await swarm.until(lambda: is_serving(server), READY_S):
             raise RuntimeError(f"the node does not serve after {READY_S:.0f} s")
         await swarm.release()
-        _pin(server.host.process_ids(), cores[:1])
-        _pin([os.getpid(), *hosts[1].process_ids(), *first.process_ids()], cores[1:])
+        pin(server.host.process_ids(), cores[:1])
+        pin([os.getpid(), *hosts[1].process_ids(), *first.process_ids()], cores[1:])
         await asyncio.to_thread(
             server.host.call, lambda: asyncio.run(ask_all(blocks, swarm.started, on_block))
         )
@@ -161,14 +162,14 @@ def measure(spec: RunSpec, options: argparse.Namespace, path: Path) -> None:
         run_swarm(spec, first, directory, script, INTERLEAVED)
 
 
-async def _is_serving(member: Member) -> bool:
+async def is_serving(member: Member) -> bool:
     if not member.probe.events("ready"):
         return False
     rollouts = (await member.status())["rollouts"]
     return bool(rollouts and rollouts["state"] == "serving")
 
 
-def _pin(process_ids: Sequence[int], cores: Sequence[int]) -> None:
+def pin(process_ids: Sequence[int], cores: Sequence[int]) -> None:
     for process_id in process_ids:
         for thread in psutil.Process(process_id).threads():
             with suppress(ProcessLookupError):  # it has just ended
@@ -253,7 +254,7 @@ def main() -> None:
     options = _parser().parse_args()
     path = options.output / "pacing" / "serving"
     if options.rounds:
-        _require_lab()
+        require_lab()
         model = ModelSpec(preset=options.preset)
         draft = RunSpec(name="serving", defaults=DEFAULTS, model=model, inner=INNER, sync=SYNC)
         measure(noise_run(draft, ["security.by_invite=false", *options.set]), options, path)
@@ -263,7 +264,7 @@ def main() -> None:
     write_report(path, report(stored))
 
 
-def _require_lab() -> None:
+def require_lab() -> None:
     if reason := why_not():
         raise SystemExit(reason)
     if len(os.sched_getaffinity(0)) < 2:

@@ -1,0 +1,10 @@
+"""The learner of `benchmarks.links.learner`, at the low priority that a real one has."""
+
+import sys
+
+from benchmarks.links.learner import main
+from p2pdiloco_daemon.system.processes.priority import work_in_background
+
+if __name__ == "__main__":
+    work_in_background()
+    main(int(sys.argv[1]), int(sys.argv[2]))
