@@ -1,4 +1,4 @@
-"""A plain PyTorch loop as a learner: a CNN reads scikit-learn's digits.
+"""A plain PyTorch loop as a learner: a CNN reads tilted digits.
 
 python examples/plain_loop.py            # starts a run, and prints its invite
 python examples/plain_loop.py INVITE     # joins it, here or on another machine
@@ -6,8 +6,9 @@ python examples/plain_loop.py INVITE     # joins it, here or on another machine
 
 import argparse
 
+import numpy as np
 import torch
-from sklearn.datasets import load_digits
+from PIL import Image, ImageDraw
 from torch import nn
 
 import p2pdiloco
@@ -17,9 +18,17 @@ parser.add_argument("invite", nargs="?")
 parser.add_argument("--steps", type=int, default=20_000)
 arguments = parser.parse_args()
 
-digits = load_digits()
-images = torch.tensor(digits.images, dtype=torch.float32)[:, None] / 16
-labels = torch.tensor(digits.target)
+
+def draw(digit: int) -> torch.Tensor:
+    """Returns the digit at a random angle, in 8 by 8 pixels."""
+    image = Image.new("L", (32, 32))
+    ImageDraw.Draw(image).text((16, 16), str(digit), "white", anchor="mm", font_size=36)
+    tilted = image.rotate(30 * torch.randn(1).item())
+    return torch.tensor(np.array(tilted.reduce(4)))[None] / 255
+
+
+labels = torch.arange(1800) % 10
+images = torch.stack([draw(digit) for digit in labels.tolist()])
 num_held_out = 300
 
 model = nn.Sequential(

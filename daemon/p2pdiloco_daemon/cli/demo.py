@@ -129,7 +129,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--task",
         choices=("text", "chat", "vision", "rl", "agent"),
         help="what a new demo learns: text; chat, which fine-tunes a pretrained model with LoRA; "
-        "vision, to read handwritten digits; rl, which teaches a pretrained model from rewards to "
+        "vision, to read printed digits; rl, which teaches a pretrained model from rewards to "
         "answer questions about a text; or agent, which teaches it to chain tool calls, from a few "
         "demonstrations and then from rewards (default: text)",
     )

@@ -1,24 +1,34 @@
-"""The data of `demo --task vision`: 1,797 handwritten digits, 8 by 8 pixels.
+"""The data of `demo --task vision`: digits of 8 by 8 pixels, drawn in Pillow's own font.
 
-They are the test set of "Optical Recognition of Handwritten Digits" (E. Alpaydin and C. Kaynak,
-1998, UCI Machine Learning Repository), as scikit-learn ships it.
+Each has a random weight, slant and place.
 """
 
+import random
 from pathlib import Path
 
-import numpy as np
-from PIL import Image
+from PIL import Image, ImageDraw, ImageFont
 
-_DARKEST = 16
-"""The highest pixel value. Each pixel counts the inked cells in a block of 4 by 4."""
+NUM_IMAGES = 1800
+SIDE = 8
+_DRAWN_SIDE = 32
+"""A digit is drawn at this size, and then scaled down."""
 
 
 def write_digits(folder: Path) -> None:
     """Writes one folder of PNG files per digit, dark on white."""
-    from sklearn.datasets import load_digits  # imported late: it takes a second
+    rng = random.Random(0)
+    for number in range(NUM_IMAGES):
+        digit = str(number % 10)
+        (folder / digit).mkdir(parents=True, exist_ok=True)
+        _draw(digit, rng).save(folder / digit / f"{number:04d}.png")
 
-    digits = load_digits()
-    for number, (ink, label) in enumerate(zip(digits.images, digits.target, strict=True)):
-        (folder / str(label)).mkdir(parents=True, exist_ok=True)
-        pixels = np.rint(255 * (1 - ink / _DARKEST)).astype(np.uint8)
-        Image.fromarray(pixels).save(folder / str(label) / f"{number:04d}.png")
+
+def _draw(digit: str, rng: random.Random) -> Image.Image:
+    image = Image.new("L", (_DRAWN_SIDE, _DRAWN_SIDE), "white")
+    font = ImageFont.load_default(size=rng.randint(30, 38))
+    x = _DRAWN_SIDE / 2 + rng.uniform(-2, 2)
+    y = _DRAWN_SIDE / 2 + rng.uniform(-2, 2)
+    weight = rng.uniform(0.5, 1.5)
+    ImageDraw.Draw(image).text((x, y), digit, "black", font, anchor="mm", stroke_width=weight)
+    slanted = image.rotate(rng.uniform(-15, 15), Image.Resampling.BILINEAR, fillcolor="white")
+    return slanted.reduce(_DRAWN_SIDE // SIDE)

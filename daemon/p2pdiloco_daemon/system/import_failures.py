@@ -25,7 +25,6 @@ _OURS = {"__main__", "p2pdiloco", "p2pdiloco_bootstrap", "p2pdiloco_daemon"}
 _DISTRIBUTIONS = {
     "google": "protobuf",
     "PIL": "pillow",
-    "sklearn": "scikit_learn",
     "yaml": "pyyaml",
 }
 """The distributions whose names differ from those of their packages."""
