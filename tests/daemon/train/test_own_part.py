@@ -27,7 +27,7 @@ def test_the_final_model_is_promised_while_it_is_served_and_only_then(
         lines: asyncio.Queue[str] = asyncio.Queue()
         peer = Mock(options=Mock(say=lines.put_nowait))
         observer = Mock(concluded=Mock(wait=lambda: asyncio.sleep(0)))
-        observer.shell.node.state.membership.alive.return_value = []
+        observer.shell.node.read.members.return_value = []
         part = OwnPart(
             JoinOptions(dir=tmp_path),
             None,
