@@ -3,8 +3,6 @@
 import asyncio
 from pathlib import Path
 
-import pytest
-
 from benchmarks.convergence.own_data_owner import Owner
 from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER
 from benchmarks.harness.drifting_trainer import DriftingTrainer, drifting_swarm
@@ -18,8 +16,7 @@ from p2pdiloco.spec import DEFAULTS, DataSpec, RunSpec
 NAMES = ("anna", "ben", "carl")
 
 
-@pytest.mark.parametrize("leaver", NAMES[1:])
-def test_merges_before_an_absence_is_noticed_are_not_kept(tmp_path: Path, leaver: str) -> None:
+def test_merges_before_an_absence_is_noticed_are_not_kept(tmp_path: Path) -> None:
     spec = with_defaults(RunSpec(name="a", defaults=DEFAULTS, data=DataSpec(source="own")))
     tables = {name: getattr(spec, name) for name in ("inner", "outer", "security", "data")}
     swarm = drifting_swarm(tmp_path, dict(spec.sync) | {"num_fragments": 1}, **tables)
@@ -34,11 +31,13 @@ def test_merges_before_an_absence_is_noticed_are_not_kept(tmp_path: Path, leaver
             trainer = DriftingTrainer(fragments_of(swarm.spec), name)
             swarm.start(Member(name, trainer, 0.5, lambda shell: shell.post(counted)))
         await swarm.train(15)
-        before = swarm.digests(BOOTSTRAP_PEER)
-        while swarm.digests(BOOTSTRAP_PEER) == before:
+        swarm.nodes["carl"].learner.step_s = 1000
+        chain = swarm.nodes[BOOTSTRAP_PEER].node.state.registers[0].chain
+        while chain and chain.head and chain.head.tokens_of(swarm.peer("carl")):
+            expected = swarm.anchors(BOOTSTRAP_PEER)[0].copy()
             await swarm.train(0.1)
-        expected = swarm.anchors(BOOTSTRAP_PEER)[0].copy()
-        await swarm.kill(leaver)
+        await swarm.train(1)
+        await swarm.kill("carl")
         await swarm.train(30)
         kept = owner.kept_model()
         assert kept and (kept[0] == expected).all()
