@@ -18,7 +18,8 @@ which the nodes may ask for again. Seeds 1 to 6 are reported. A run that is stor
                     the members; there is no last mix
 
 DiLoCo may use every codec of `factored`. It is tuned first, on seed 0 and without failures, one
-setting after the other. `factored` is not tuned.
+setting after the other. The settings of `factored` are not tuned, but its answer to a lost vector
+was chosen among three on seed 0.
 
 The trade-off holds if the means of utilization and disagreement both fall with each larger share.
 An arm beats DiLoCo if its loss is lower on every seed. It is more robust if failures raise its loss
