@@ -427,6 +427,8 @@ class ModelCheck:
             self._end()
             return
         rise = max(0.0, self._rise + (after - before) / max(before, LOSS_FLOOR))
+        if math.isfinite(after) and self._has_owner_continued_alone:
+            rise = self._rise
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
         if rise <= (RISE_MAX if self.node.config.shares_data else RISE_MAX_OWN_DATA):
             self._rise = rise
@@ -442,6 +444,19 @@ class ModelCheck:
         else:
             self._refuse(losses)
             self._begin_revert("unwitnessed work has failed its check")
+
+    @property
+    def _has_owner_continued_alone(self) -> bool:
+        """Whether the work is the owner's, on its own data, and we have no other partner.
+
+        Such a model has forgotten our data. If we refused it, it could never learn that again.
+        """
+        node = self.node
+        if not (node.orders and node.orders.roster.entries):
+            return False
+        owners = {each.invite for each in node.credentials.values() if each.is_owners}
+        partners = node.training_invites() - {node.invite_of(node.me)}
+        return {*self._progress.makers, *partners} <= owners
 
     def _begin_revert(self, reason: str) -> None:
         self.stage = Stage.RETURNING

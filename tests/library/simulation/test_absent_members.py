@@ -156,6 +156,38 @@ def test_the_owner_ends_a_wait_while_the_bootstrap_peer_is_down() -> None:
     assert not friends.rests()
 
 
+@pytest.mark.parametrize("is_owners", [True, False])
+def test_a_lone_partner_may_forget_our_data_only_if_it_is_the_owner(
+    monkeypatch: pytest.MonkeyPatch, is_owners: bool
+) -> None:
+    friends = Friends(num_present=0)
+    world = friends.world
+    anna, bert, _ = friends.members
+    anna.is_owners = is_owners
+    friends.invited.pop()
+    friends.start(anna, 10 * TOKENS)
+    friends.start(bert)
+    friends.run(40)
+    world.crash(bert)
+    friends.run(10)
+    world.owner.issue(Start())
+    friends.run(60)
+    forgotten = {head.digest for head in anna.node.state.heads}
+    evaluate = world.model_checks._evaluate
+
+    def on_own_data(machine: Machine) -> events.ModelEvaluated:
+        world.model_checks.ruined = forgotten if machine is bert else set()
+        evaluation = evaluate(machine)
+        world.model_checks.ruined = set()
+        return evaluation
+
+    monkeypatch.setattr(world.model_checks, "_evaluate", on_own_data)
+    friends.start(bert)
+    friends.run(60)
+    assert bool(bert.node.state.trial.refusal) != is_owners
+    assert bool(anna.node.state.registers[0].chain.head.tokens_of(bert.name)) == is_owners
+
+
 def test_a_member_that_keeps_leaving_gets_no_new_wait() -> None:
     friends = Friends(num_present=2)
     carl = friends.members[2]
