@@ -91,6 +91,8 @@ class MemberResults:
             return result
         if entry.stage in _AWAITED:
             return f"no result yet: it is {entry.stage}"
+        if entry.has_final_model and entry.result:
+            return "no result: its scores are of another model than the final one"
         if entry.has_final_model:
             return "has not shared a result"
         return "no result: it was absent at the end, so the model may have forgotten its data"
