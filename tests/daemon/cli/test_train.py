@@ -72,6 +72,11 @@ def test_naming_the_epochs_does_not_resume_a_run_without_an_end(job: str) -> Non
     assert spec_file(f"{job} --own-data") != spec_file(f"{job} --own-data --epochs 3")
 
 
+def test_gossip_gets_no_end_that_could_come_before_an_invited_friend() -> None:
+    file = spec_file(f"{JOB} --own-data --invite a --strategy gossip")
+    assert read_spec_file(Path(file)).end.epochs is None
+
+
 def test_private_data_names_the_file_but_not_the_run() -> None:
     job = f"{JOB} --own-data"
     files = [spec_file(line) for line in (job, job, "chats.toml --seed 1")]

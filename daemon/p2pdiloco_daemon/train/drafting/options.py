@@ -32,13 +32,17 @@ class DraftOptions:
     needs_text_model: bool = field(default=False, compare=False)
     """Whether `train` has `--gguf` or `--rollouts`, which take no pictures."""
     expects_friends: bool = field(default=False, compare=False)
-    """Whether `train` names friends with `--invite`, or waits for some with `--wait-for`."""
+    """Whether `train` will wait for friends, because of `--invite` or `--wait-for`."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The keys of the spec that `--set` and the flags of `settings.py` set, as `table.key`."""
 
     @classmethod
     def parsed(cls, values: Mapping[str, Any]) -> Self:
         """Reads the values of a parser. Raises UserError for flags that contradict each other."""
+        settings = settings_in(values)
+        # Gossip does not count members by invite, so it cannot wait for one that is unused.
+        is_gossip = settings.get("sync.strategy") in ("gossip", "factored")
+        awaits_invites = bool(values.get("invite")) and not is_gossip
         return cls(
             model=values["model"],
             preset=values["preset"],
@@ -53,8 +57,8 @@ class DraftOptions:
             end_tokens=values["end_tokens"],
             epochs=values["epochs"],
             needs_text_model=any(values.get(name) for name in ("gguf", "rollouts")),
-            expects_friends=bool(values.get("invite")) or (values.get("wait_for") or 0) > 1,
-            settings=MappingProxyType(settings_in(values)),
+            expects_friends=awaits_invites or (values.get("wait_for") or 0) > 1,
+            settings=MappingProxyType(settings),
         )
 
     @property

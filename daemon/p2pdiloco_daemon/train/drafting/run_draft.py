@@ -151,7 +151,7 @@ def _default_end_note(epochs: float) -> str:
 
 def _own_data_note(epochs: float, expects_friends: bool) -> str:
     unit = "epoch" if epochs == 1 else "epochs"
-    advice = "" if expects_friends else "; with `train --invite NAME`, it waits for that friend"
+    advice = "" if expects_friends else "; with --wait-for N, it waits for N machines"
     return f"the run lasts {epochs:g} {unit} of the data of all who have joined{advice}"
 
 
