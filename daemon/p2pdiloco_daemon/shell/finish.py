@@ -118,7 +118,7 @@ async def final_model_saved(shell: NodeShell) -> None:
             return
         if num_tries == 1:
             logger.warning(
-                "the final model is only in memory, so this node stays until it can be written: %s",
+                "the final model is only in memory, so this node stays until it can be written. %s",
                 storage.disk.error,
             )
         if num_tries:
