@@ -41,6 +41,7 @@ _ANSWERS = ("answers", "answer")
 _ANSWER = re.compile(r"((correct|gold|golden|long|reference)_)?answers?(_?(spans?|texts?|key))?")
 _QUESTIONS = ("q", "stem", "question_text", "question_stem")
 _OPTIONS = ("choices", "options")
+_CAPTIONS = ("caption", "captions")
 _PASSAGE = re.compile(rf"({'|'.join(PASSAGES)}|ctx|doc)s?")
 _ABOUT = re.compile(r"(.*_)?(text|content|description|summary|review)")
 """Matches what nested questions are about, if their row has neither a passage nor a picture."""
@@ -118,7 +119,7 @@ class _Flattener:
     def _flat(self, cells: Cells) -> list[Cells]:
         cells = self._without_annotations(cells)
         if self._shapes.matching_named(cells):
-            return _one_per_caption(cells)
+            return _one_per_caption(cells) if any(map(self._is_named, _CAPTIONS)) else [cells]
         rows = self._of_parallel_lists(cells)
         if rows:
             return rows
@@ -291,7 +292,7 @@ def _one_per_caption(cells: Cells) -> list[Cells]:
     has_several = any(isinstance(value, list) and len(value) > 1 for value in pictures)
     if not pictures or has_several or _is_exchange(cells):
         return [cells]
-    for name in ("caption", "captions"):
+    for name in _CAPTIONS:
         captions = texts_in(cells.get(name))
         if captions:
             return [cells | {name: caption} for caption in captions]

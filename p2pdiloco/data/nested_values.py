@@ -4,6 +4,7 @@ Each function returns None for a value that holds something else, which then sta
 """
 
 import re
+from itertools import pairwise
 from string import ascii_uppercase
 
 from pydantic import JsonValue
@@ -20,7 +21,8 @@ _BODY = re.compile(r"(.*_)?(text|content|context|sentence|passage|paragraph|body
 _REFERENCE = re.compile(r"(?=\S*[\d_/])[!-~]+|.{1,200}\.(pdf|docx?|txt|md|html?)")
 """Matches an id, an address or a file's name, which only refers to a passage."""
 _LETTER = re.compile(r"\(?[A-Z][.)]?")
-_LABELLED = re.compile(r"\(?[A-Za-z\d] ?(\)|[.:] )")
+_LABELLED = re.compile(r"\(?([A-Za-z]|\d\d?) ?(\)|[.:] )")
+_VERDICT = re.compile(r"(is_?)?(correct|right|gold)|labels?")
 
 
 def as_cells(value: Cells) -> Cells:
@@ -80,7 +82,7 @@ def options_in(value: JsonValue, answer: JsonValue) -> str | None:
     if not (isinstance(items, list) and all(isinstance(each, str | int | float) for each in items)):
         return None
     texts = [as_text(item, "an option") for item in items]
-    if all(map(_LABELLED.match, texts)):
+    if _have_labels(texts):
         return "\n".join(texts)
     labels = [str(each.get("label")) for each in objects]
     name = answer.name if isinstance(answer, ClassNumber) else answer
@@ -92,6 +94,13 @@ def options_in(value: JsonValue, answer: JsonValue) -> str | None:
     return "\n".join(f"{label}. {text}" for label, text in zip(labels, texts, strict=False))
 
 
+def _have_labels(options: list[str]) -> bool:
+    """Labels are consecutive, unlike the initials of "E. coli" and "S. aureus"."""
+    labels = [match[1] for match in map(_LABELLED.match, options) if match]
+    ranks = sorted(int(each) if each.isdigit() else ord(each.upper()) for each in labels)
+    return len(labels) == len(options) and all(b == a + 1 for a, b in pairwise(ranks))
+
+
 def _texts_of_object(cells: Cells) -> list[str] | None:
     spans = texts_in(cells.get("spans"))
     if spans is not None:  # Together, these make one answer, as in DROP.
@@ -99,6 +108,8 @@ def _texts_of_object(cells: Cells) -> list[str] | None:
         day = " ".join(map(str, filter(None, date.values()))) if isinstance(date, dict) else ""
         return [", ".join(dict.fromkeys(spans)) or day or str(cells.get("number", ""))]
     is_columnar = all(isinstance(item, list) for item in cells.values())
+    if is_columnar and any(map(_VERDICT.fullmatch, cells)):
+        return None  # Some of the texts may be wrong options.
     num_contents = sum(not _PLACE.fullmatch(key) for key in cells)
     if num_contents == 1 or is_columnar or is_annotated(cells):
         return texts_in(next((cells[key] for key in _TEXT_KEYS if key in cells), None))

@@ -150,6 +150,7 @@ def test_a_missing_answer_skips_only_a_row_that_learns_it(keys: Keys, num_record
     "options",
     [
         {"answers": ["A", "B"], "gold": 1},
+        {"answers": {"text": ["A", "B"], "correct": [0, 1]}},
         {"options": [{"answer": "A", "right": False}, {"answer": "B", "right": True}]},
         {"answers": [{"answer_id": 1, "text": "A", "score": -1}]},
     ],
@@ -259,3 +260,17 @@ def test_a_question_about_a_picture_keeps_its_options() -> None:
     assert choice and choice.is_clear
     [chat] = read_picture_chats(with_keys(NEW, choice.keys), Path(), DataReport(), side_max=8)
     assert "A. boat\nB. buoy" in str(chat.messages[0]["content"])
+
+
+@pytest.mark.parametrize(
+    ("options", "lines"),
+    [(["E. coli", "S. aureus"], "A. E. coli\nB. S. aureus"), (["A) x", "B) y"], "A) x\nB) y")],
+)
+def test_initials_are_not_taken_for_labels(options: list[str], lines: str) -> None:
+    write([{"question": "Q", "options": options, "answer": "B"}])
+    assert drafted() == [[f"Q\n\n{lines}", "B"]]
+
+
+def test_captions_that_are_not_learnt_do_not_repeat_their_row() -> None:
+    write([{"body": "S", "image": "0.png", "captions": ["x", "y"]}])
+    assert len(read(with_keys(NEW, {"text_column": "body"}))) == 1
