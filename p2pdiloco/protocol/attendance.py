@@ -155,7 +155,8 @@ class Attendance:
         node = self._node
         left_s = {each.invite: math.ceil(self._left_s[each.invite]) for each in missed}
         own_invite = node.invite_of(node.me)
-        if node.cannot_help and own_invite in self._left_s:
+        # Where all keys share one wait, this would end it for every absent member.
+        if node.cannot_help and node.config.by_invite and own_invite in self._left_s:
             left_s[own_invite] = 0
         return tuple((tag_of_peer(invite), seconds) for invite, seconds in left_s.items())
 

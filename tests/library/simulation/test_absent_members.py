@@ -227,6 +227,17 @@ def test_nobody_waits_for_a_member_whose_uplink_is_too_slow(
     assert [each.invite for each in friends.observer.node.attendance.left_behind] == [carl.invite]
 
 
+def test_a_slow_uplink_does_not_end_the_wait_that_all_keys_share(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    friends = Friends(by_invite=False)
+    _, bert, carl = friends.members
+    monkeypatch.setattr(type(carl.node.state), "_review_help", lambda *_: None)
+    carl.node.state.cannot_help = True
+    friends.world.leave(bert)
+    assert friends.rests()
+
+
 def test_a_new_key_brings_no_new_wait_where_invites_are_not_counted() -> None:
     friends = Friends(num_present=2, by_invite=False)
     _, bert, carl = friends.members
