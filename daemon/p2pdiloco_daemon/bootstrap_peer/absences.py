@@ -24,12 +24,14 @@ class AbsenceWatcher:
         """The last model with all members, until one of them goes."""
         self._digests: tuple[str, ...] = ()
         """The state digests of the model that was held last."""
+        self._epoch = 0
 
     async def run(self) -> None:
         """Keeps the model when a member goes, and says so if the run continues without it."""
         told = ""
         while True:
             await asyncio.sleep(POLL_S)
+            self._forget_after_rollback()
             if not any(each.size for each in self._read.attendance().absent):
                 self._hold_model()
             elif self._held:
@@ -58,6 +60,14 @@ class AbsenceWatcher:
             names = self._read.names_of(missing)
             lack = f"the run has ended without {names}, so its model may not know their data"
             logger.warning("%s", "; ".join(filter(None, (lack, self._advice()))))
+
+    def _forget_after_rollback(self) -> None:
+        """Drops the held model if the owner has discarded its lineage."""
+        epoch = self._read.progress().epoch
+        if epoch != self._epoch:
+            self._epoch = epoch
+            self._held = None
+            self._digests = ()
 
     def _hold_model(self) -> None:
         """Holds the current model, if all members have contributed since the last one.
