@@ -21,12 +21,12 @@ from typing import Protocol, TypeVar
 
 from benchmarks.harness import no_public_relays  # noqa: F401
 from p2pdiloco_daemon.system.processes.command import cli_command
-from p2pdiloco_daemon.system.processes.forked_command import written_order
+from p2pdiloco_daemon.system.processes.forked_command import invocation_file
 from p2pdiloco_daemon.system.processes.forkserver import (
+    ForkRequest,
     Forkserver,
     adopt_orphans,
-    order,
-    order_sockets,
+    request_sockets,
 )
 
 T = TypeVar("T")
@@ -137,15 +137,15 @@ class Forked:
     def start(
         self, arguments: Sequence[str], machine: Machine, log_fd: int, env: Mapping[str, str]
     ) -> ForkedDaemon:
-        with written_order(arguments, machine.network, env) as asked:
-            fds = [log_fd, asked.fileno(), log_fd, supervisor_pipe()]
+        with invocation_file(arguments, machine.network, env) as invocation:
+            fds = [log_fd, invocation.fileno(), log_fd, supervisor_pipe()]
             return self.fork("p2pdiloco_daemon.cli.forked", fds)
 
     def fork(self, module: str, fds: Sequence[int]) -> ForkedDaemon:
         """Runs the module. The first of `fds` is its stderr, and the others are its arguments."""
         told, pid_fd = os.pipe()
         with open(told, "rb") as answer:
-            order(_server(self)[1], module, [pid_fd, *fds])
+            ForkRequest(module, pid_fd, fds[0], fds[1:]).send(_server(self)[1])
             os.close(pid_fd)
             readable, _, _ = select.select([answer], [], [], FORK_S)
             assert readable, f"{module} was not forked within {FORK_S:.0f} s"
@@ -161,8 +161,8 @@ def shared_forkserver() -> Forkserver | None:
     """Returns the forkserver of `FORKED`, or None where nothing is forked."""
     if sys.platform != "linux":
         return None
-    server, orders = _server(Forked())
-    return Forkserver(orders, server.pid)
+    server, requests = _server(Forked())
+    return Forkserver(requests, server.pid)
 
 
 @functools.cache
@@ -170,7 +170,7 @@ def _server(launcher: Forked) -> tuple["subprocess.Popen[bytes]", socket.socket]
     """Starts a forkserver, which lives as long as the thread that first asks for it."""
     assert threading.current_thread() is threading.main_thread()
     adopt_orphans()
-    ours, theirs = order_sockets()
+    ours, theirs = request_sockets()
     fd = theirs.fileno()
     command = [sys.executable, "-P", "-c", _SERVER, str(fd), str(os.getpid())]
     command += [launcher.within, *launcher.preloaded]

@@ -1,7 +1,7 @@
 """The entry point of a command that the forkserver starts, such as the `join` of `train`.
 
-Its arguments are the file descriptors ORDER_FD OUTPUT_FD [SUPERVISOR_FD]. It reads the actual
-command line from ORDER_FD, and writes its output to OUTPUT_FD.
+Its arguments are the file descriptors INVOCATION_FD OUTPUT_FD [SUPERVISOR_FD]. It reads the actual
+command line from INVOCATION_FD, and writes its output to OUTPUT_FD.
 """
 
 import sys
@@ -10,10 +10,10 @@ from setproctitle import setproctitle
 
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.system.output import finish_output
-from p2pdiloco_daemon.system.processes.forked_command import receive_order
+from p2pdiloco_daemon.system.processes.forked_command import receive_invocation
 
 if __name__ == "__main__":
-    arguments = receive_order(*map(int, sys.argv[1:]))
+    arguments = receive_invocation(*map(int, sys.argv[1:]))
     setproctitle(" ".join([sys.executable, "-m", main.__module__, *arguments]))
     try:
         sys.exit(main(arguments))

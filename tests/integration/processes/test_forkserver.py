@@ -155,7 +155,7 @@ def test_without_the_forkserver_children_are_executed(tmp_path: Path) -> None:
 
 def test_one_that_hangs_is_asked_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forkserver, "FORK_S", 0.01)
-    ours, theirs = forkserver.order_sockets()
+    ours, theirs = forkserver.request_sockets()
 
     async def main() -> None:
         with ours, theirs:

@@ -1,8 +1,7 @@
 """Starts a `p2pdiloco` command as a child process.
 
 If possible the command is forked from the forkserver, which saves it all of its imports. It then
-runs `cli.forked`, and reads its arguments, environment and network namespace from a file. That file
-is called an *order* here, and has nothing to do with the owner's orders.
+runs `cli.forked`, and reads its arguments, environment and network namespace from a file.
 """
 
 import asyncio
@@ -48,8 +47,8 @@ async def start_command(
     environment = environment_with(invite)
     if forkserver:
         try:
-            with written_order(arguments, network, environment) as order:
-                fds = (order.fileno(), stdout_fd, *supervisor_fds)
+            with invocation_file(arguments, network, environment) as invocation:
+                fds = (invocation.fileno(), stdout_fd, *supervisor_fds)
                 return await forkserver.fork(_FORKED_MODULE, stderr_fd, fds)
         except OSError as error:
             logger.warning("%s is executed, since it cannot be forked: %s", arguments[0], error)
@@ -65,17 +64,18 @@ async def start_command(
     )
 
 
-def written_order(
+def invocation_file(
     arguments: Sequence[str], network: Path | None, environment: Mapping[str, str]
 ) -> IO[str]:
-    """Returns the file that `receive_order` reads. `network` is a namespace to enter, or None."""
-    order = {
+    """Returns the file that `receive_invocation` reads. `network` is a namespace to enter, or
+    None."""
+    invocation = {
         "arguments": arguments,
         "environment": dict(environment),
         "network": str(network) if network else None,
     }
     file = open(open_memory_file(0), "w+")  # noqa: SIM115  # the caller closes it
-    json.dump(order, file)
+    json.dump(invocation, file)
     file.seek(0)
     return file
 
@@ -92,21 +92,23 @@ def enter_network(namespace: Path) -> None:
             raise OSError(error, os.strerror(error), str(namespace))
 
 
-def receive_order(order_fd: int, output_fd: int, supervisor_fd: int | None = None) -> list[str]:
-    """Sets this process up as `written_order` describes, and returns the command's arguments."""
+def receive_invocation(
+    invocation_fd: int, output_fd: int, supervisor_fd: int | None = None
+) -> list[str]:
+    """Sets this process up as `invocation_file` describes, and returns the command's arguments."""
     if supervisor_fd is not None:
         unbind()  # The command shuts down cleanly when the supervisor's pipe closes.
-    with open(order_fd) as file:
-        order = json.load(file)
+    with open(invocation_fd) as file:
+        invocation = json.load(file)
     os.dup2(output_fd, 1)
     os.close(output_fd)
     # A command that is forked from this one replaces the stream, which must not close its output.
     sys.stdout = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115  # until the process ends
     os.environ.clear()
-    os.environ.update(order["environment"])
-    if order["network"]:
-        enter_network(Path(order["network"]))
-    return _supervised(order["arguments"], supervisor_fd)
+    os.environ.update(invocation["environment"])
+    if invocation["network"]:
+        enter_network(Path(invocation["network"]))
+    return _supervised(invocation["arguments"], supervisor_fd)
 
 
 def _supervised(arguments: Sequence[str], supervisor_fd: int | None) -> list[str]:

@@ -2,10 +2,9 @@
 
 Importing torch and transformers takes 5 s or more of CPU time, which each child would otherwise
 pay. The forkserver is forked from the daemon before the daemon has an event loop or sockets, and
-imports what the daemon has not. A request to fork is called an *order* here, and has nothing to do
-with the owner's orders. It names a module, and carries the child's file descriptors.
+imports what the daemon has not.
 
-For each child it forks twice. Linux then reparents the orphan to the daemon, which is a *subreaper*
+For each child it forks twice. Linux then reparents the orphan to the daemon, which is a subreaper
 and waits for it as for any child. `child.py` uses exec instead on other systems, and once the
 forkserver has died or any child has hung.
 
@@ -24,6 +23,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import cache, partial
 from typing import NoReturn
 
@@ -53,9 +53,37 @@ COMMANDS = (
 
 _PR_SET_CHILD_SUBREAPER = 36
 """The option of `prctl`, from <linux/prctl.h>."""
-_ORDER_BYTES = 256
+_MODULE_BYTES_MAX = 256
 _PID_BYTES = 16
 _FDS_MAX = 8
+
+
+@dataclass(frozen=True, slots=True)
+class ForkRequest:
+    """Asks the forkserver for a child that runs `python -m MODULE FDS...`."""
+
+    module: str
+    pid_fd: int
+    """The socket or pipe on which the child reports its pid."""
+    stderr_fd: int
+    fds: Sequence[int]
+
+    @property
+    def all_fds(self) -> list[int]:
+        return [self.pid_fd, self.stderr_fd, *self.fds]
+
+    def send(self, requests: socket.socket) -> None:
+        assert len(self.module) <= _MODULE_BYTES_MAX and len(self.all_fds) <= _FDS_MAX
+        socket.send_fds(requests, [self.module.encode()], self.all_fds)
+
+    @staticmethod
+    def receive(requests: socket.socket) -> "ForkRequest | None":
+        """Waits for the next request. Returns None if the other end has closed."""
+        module, all_fds, _flags, _address = socket.recv_fds(requests, _MODULE_BYTES_MAX, _FDS_MAX)
+        if not module:
+            return None
+        pid_fd, stderr_fd, *fds = all_fds
+        return ForkRequest(module.decode(), pid_fd, stderr_fd, fds)
 
 
 class ForkedProcess:
@@ -95,10 +123,10 @@ class ForkedProcess:
 class Forkserver:
     """The daemon's handle on a forkserver, which `running_forkserver` starts."""
 
-    def __init__(self, orders: socket.socket, pid: int) -> None:
+    def __init__(self, requests: socket.socket, pid: int) -> None:
         self.pid = pid
         self.is_retired = False
-        self._orders = orders
+        self._requests = requests
 
     def retire(self) -> None:
         """Makes all later children start by exec.
@@ -116,13 +144,13 @@ class Forkserver:
         reply, pid_end = socket.socketpair()
         with reply:
             with pid_end:
-                order(self._orders, module, [pid_end.fileno(), stderr_fd, *fds])
+                ForkRequest(module, pid_end.fileno(), stderr_fd, fds).send(self._requests)
             reply.setblocking(False)
             try:
                 async with asyncio.timeout(FORK_S):
                     pid = await asyncio.get_running_loop().sock_recv(reply, _PID_BYTES)
             except TimeoutError:
-                self._orders.close()  # Each further request would wait just as long.
+                self._requests.close()  # Each further request would wait just as long.
                 raise TimeoutError(f"not done within {FORK_S:.0f} s") from None
         if not pid:
             raise ConnectionError("the forkserver has ended")
@@ -145,16 +173,6 @@ async def reading(source: socket.socket) -> asyncio.StreamReader:
     return reader
 
 
-def order(orders: socket.socket, module: str, fds: Sequence[int]) -> None:
-    """Asks the forkserver's `serve` for a child.
-
-    `fds` are a socket on which the child reports its pid, the child's stderr, and then the
-    descriptors that are its arguments.
-    """
-    assert len(module) <= _ORDER_BYTES and len(fds) <= _FDS_MAX
-    socket.send_fds(orders, [module.encode()], fds)
-
-
 @contextmanager
 def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkserver | None]:
     """Yields a forkserver, or None if this system cannot have one.
@@ -168,7 +186,7 @@ def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkser
     adopt_orphans()
     me = os.getpid()
     sys.stdout.flush()  # Otherwise each child would write the buffered text again.
-    ours, theirs = order_sockets()
+    ours, theirs = request_sockets()
     with ours:
         with theirs:
             pid = _fork_if_possible()
@@ -219,12 +237,12 @@ def adopt_orphans() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def order_sockets() -> tuple[socket.socket, socket.socket]:
+def request_sockets() -> tuple[socket.socket, socket.socket]:
     """Returns a socket pair that keeps message boundaries."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
-def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
+def serve(requests: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
     """Runs the forkserver, which forks children until `parent` exits or closes the socket.
 
     A failed import leaves a partly imported package behind, which a second import may accept. The
@@ -240,19 +258,18 @@ def serve(orders: socket.socket, parent: int, preloaded: Sequence[str]) -> None:
     setproctitle("p2pdiloco forkserver")
     error = _import(preloaded)
     while True:
-        message, fds, _flags, _address = socket.recv_fds(orders, _ORDER_BYTES, _FDS_MAX)
-        if not message:
+        request = ForkRequest.receive(requests)
+        if request is None:
             return
-        module = message.decode()
-        error = error or _import([module])
+        error = error or _import([request.module])
         gc.freeze()  # The children's collector skips frozen objects, so their pages stay shared.
         if os.fork() == 0:
-            orders.close()
-            _fork_for_adoption(partial(_run_child, parent, os.getpid(), module, error, *fds))
+            requests.close()
+            _fork_for_adoption(partial(_run_child, parent, os.getpid(), request, error))
         os.wait()  # This waits for the middle process, not for the child.
         if error:
             return
-        for fd in fds:
+        for fd in request.all_fds:
             os.close(fd)
 
 
@@ -273,15 +290,7 @@ def _fork_for_adoption(run: Callable[[], None]) -> NoReturn:
     os._exit(0)
 
 
-def _run_child(
-    parent: int,
-    middle: int,
-    module: str,
-    error: Exception | None,
-    pid_fd: int,
-    stderr_fd: int,
-    *fds: int,
-) -> None:
+def _run_child(parent: int, middle: int, request: ForkRequest, error: Exception | None) -> None:
     """Runs the module as `python -m` does, once `parent` has adopted this process.
 
     `parent` is the daemon, and `middle` is the process between the two forks, whose exit causes the
@@ -291,15 +300,15 @@ def _run_child(
     _until_ended(middle)
     if not bind_to(parent):
         return
-    os.dup2(stderr_fd, 2)
-    os.close(stderr_fd)
-    sys.argv = [module, *map(str, fds)]
+    os.dup2(request.stderr_fd, 2)
+    os.close(request.stderr_fd)
+    sys.argv = [request.module, *map(str, request.fds)]
     setproctitle(" ".join([sys.executable, "-m", *sys.argv]))
-    os.write(pid_fd, str(os.getpid()).encode())
-    os.close(pid_fd)
+    os.write(request.pid_fd, str(os.getpid()).encode())
+    os.close(request.pid_fd)
     # The forkserver has imported it, but it must now run as `__main__`.
-    sys.modules.pop(module, None)
-    run_child_module(module, error)
+    sys.modules.pop(request.module, None)
+    run_child_module(request.module, error)
 
 
 def _until_ended(pid: int) -> None:
