@@ -18,7 +18,7 @@ class _Signal(IntEnum):
 class Group:
     """The ranks of a script, led by rank 0.
 
-    Every rank must make the same calls of `lead` and `shared`, in the same order.
+    Every rank must make the same calls of `lead` and `broadcast`, in the same order.
     """
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Group:
         ranks.send(_Signal.DONE, answer)
         return answer
 
-    def shared(self, data: bytes) -> bytes:
+    def broadcast(self, data: bytes) -> bytes:
         """Returns, on every rank, the bytes that rank 0 has passed."""
         return self._ranks.shared_bytes(data) if self._ranks else data
 

@@ -1,9 +1,7 @@
 """Joins a run and loads its weights into a script's model, and later leaves the run.
 
-Rank 0 finds or starts the node, and for the run's owner also the bootstrap peer. It shares with all
-ranks the spec, the *layout* (the names and shapes of the run's tensors) and the *fixed* tensors,
-which are not trained. Each rank checks its model against that layout, and the node then sends the
-weights.
+Rank 0 finds or starts the node, and for the run's owner also the bootstrap peer. It broadcasts the
+run's description, against which each rank checks its model. The node then sends the weights.
 
 `group.lead(work)` runs `work` on rank 0 alone, and gives its result or error to every rank.
 
@@ -21,13 +19,14 @@ import safetensors.torch
 from torch import nn
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.fragment_tensors import FragmentTensors, is_sharded
+from p2pdiloco.models.fragment_tensors import FragmentAccess, FragmentTensors, is_sharded
 from p2pdiloco.models.module_file import FIXED_FILE, ModuleLayout, describe
 from p2pdiloco.models.module_match import MatchedState, layout_of
 from p2pdiloco.models.module_state import ModuleState
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.attach.daemons import OwnDaemon
@@ -70,6 +69,24 @@ class AttachRequest:
         return is_interactive and is_same_run and self.join_options == earlier.join_options
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _RunDescription:
+    """What each rank needs to know of the run, as bytes that rank 0 can broadcast."""
+
+    spec: bytes = b""
+    layout: bytes = b""
+    """The names and shapes of the run's tensors, as the JSON of a `ModuleLayout`."""
+    untrained_tensors: bytes = b""
+    """A safetensors file, or nothing if the run trains every tensor."""
+
+    @staticmethod
+    def read(signed: SignedSpec, files: RunFiles) -> "_RunDescription":
+        has_untrained = listed(signed.spec, f"model/{FIXED_FILE}")
+        untrained = (files.model / FIXED_FILE).read_bytes() if has_untrained else b""
+        layout = layout_of(signed.spec, files).model_dump_json().encode()
+        return _RunDescription(spec=signed.spec_bytes, layout=layout, untrained_tensors=untrained)
+
+
 class Membership:
     """A script's membership in a run, which `join` sets up.
 
@@ -99,38 +116,17 @@ class Membership:
 
         If the request's `start` file does not exist, a new run is first written from the model.
         """
-        group = self._group
         start = self._request.start
         before = fingerprints(ModuleState(model).values())
-        is_new = bool(start and not group.lead(start.exists))
-        if start and is_new:
-            layout, values = describe(model)
-            group.lead(lambda: write_run(start, layout, values))
-            values.clear()  # This frees a copy of the model's weights.
-        # `lead` passes on only a number, so rank 0 keeps the bytes here and then shares them.
-        found: list[bytes] = []
-        group.lead(lambda: found.extend(self._find_run()))
-        spec, wanted, fixed = map(group.shared, found or (b"", b"", b""))
-        self.spec = RunSpec.model_validate_json(spec)
-        try:
-            self.state = MatchedState(model, self.spec, ModuleLayout.model_validate_json(wanted))
-        except UserError as error:
-            afresh = f"\n{start} describes that run; for a new one, name another file in start"
-            raise UserError(f"{error}{afresh if start else ''}") from None
-        self.state.set_fixed(safetensors.torch.load(fixed) if fixed else {})
+        is_resumed = bool(start and self._group.lead(start.exists))
+        if start and not is_resumed:
+            self._write_new_run(start, model)
+        self._match_model(model, self._describe_run_to_all_ranks())
         self.tensors = FragmentTensors(self.state, fragments_of(self.spec))
-        spread = group.spread(self.tensors)
-
-        def receive_weights() -> None:
-            assert self.link and self._attachment
-            self.leader = Leader(self.link, spread, self._device(), self._request.say)
-            self.leader.adopt(self._attachment)
-            self._attachment = None
-            self._wait(self._has_weights, lambda: "copying the weights from the node")
-
-        group.lead(receive_weights)
+        tensors_of_all_ranks = self._group.spread(self.tensors)
+        self._group.lead(lambda: self._receive_weights(tensors_of_all_ranks))
         self.has_overwritten = before != fingerprints(ModuleState(model).values())
-        if start and not is_new and self.has_overwritten and self.leader:
+        if is_resumed and self.has_overwritten and self.leader:
             self._request.say(
                 f"resuming the run in {start} after {self.leader.num_merges} merges: its "
                 "weights have replaced those that the model had. To start a new run from those, "
@@ -138,20 +134,12 @@ class Membership:
             )
 
     def await_start(self) -> None:
-        """Returns once the run has started. It waits in short turns, or other ranks
-        would time out."""
-        while self.spec.sync.wait_for and self._group.lead(self._is_held):
-            pass
+        """Returns once the run has started.
 
-    def _is_held(self) -> bool:
-        """Serves the node briefly if the run has not started yet, and returns whether
-        that is so."""
-        leader = self.leader
-        assert leader
-        leader.is_held = not (leader.counts_steps or leader.is_finished)
-        if leader.is_held:
-            leader.wait(POLL_S)
-        return leader.is_held
+        Rank 0 waits only briefly in each call of `lead`, or the other ranks would time out.
+        """
+        while self.spec.sync.wait_for and self._group.lead(self._is_waiting_for_start):
+            pass
 
     @property
     def daemons(self) -> list[OwnDaemon]:
@@ -193,8 +181,28 @@ class Membership:
         finally:
             self.release()
 
-    def _find_run(self) -> tuple[bytes, bytes, bytes]:
-        """Connects to the node, and returns the spec, the layout and the fixed tensors as bytes.
+    def _write_new_run(self, path: Path, model: nn.Module) -> None:
+        layout, values = describe(model)
+        self._group.lead(lambda: write_run(path, layout, values))
+        values.clear()  # This frees a copy of the model's weights.
+
+    def _describe_run_to_all_ranks(self) -> _RunDescription:
+        """Finds the run on rank 0, and returns its description on every rank."""
+        run = _RunDescription()
+
+        def find_run() -> None:
+            nonlocal run  # `lead` can pass on only a number.
+            run = self._find_run()
+
+        self._group.lead(find_run)
+        return _RunDescription(
+            spec=self._group.broadcast(run.spec),
+            layout=self._group.broadcast(run.layout),
+            untrained_tensors=self._group.broadcast(run.untrained_tensors),
+        )
+
+    def _find_run(self) -> _RunDescription:
+        """Connects to the node, and reads the run's description from its directory.
 
         It starts the node if none runs. With `start`, it first finds or starts the bootstrap peer,
         and shows that peer's invite.
@@ -213,11 +221,32 @@ class Membership:
         assert signed, "a node that holds the model has its spec"
         if self.invite and signed.run_id != read_invite(self.invite).run_id:
             raise UserError(f"the node in {link.directory} is in another run than the invite's")
-        spec = signed.spec
-        run_files = RunFiles.in_directory(link.directory)
-        has_fixed = listed(spec, f"model/{FIXED_FILE}")
-        fixed = (run_files.model / FIXED_FILE).read_bytes() if has_fixed else b""
-        return signed.spec_bytes, layout_of(spec, run_files).model_dump_json().encode(), fixed
+        return _RunDescription.read(signed, RunFiles.in_directory(link.directory))
+
+    def _match_model(self, model: nn.Module, run: _RunDescription) -> None:
+        """Checks the model against the run's layout, and gives it the run's untrained tensors."""
+        self.spec = RunSpec.model_validate_json(run.spec)
+        layout = ModuleLayout.model_validate_json(run.layout)
+        try:
+            self.state = MatchedState(model, self.spec, layout)
+        except UserError as error:
+            message = str(error)
+            start = self._request.start
+            if start:
+                message += (
+                    f"\n{start} describes that run; for a new one, name another file in start"
+                )
+            raise UserError(message) from None
+        untrained = safetensors.torch.load(run.untrained_tensors) if run.untrained_tensors else {}
+        self.state.set_fixed(untrained)
+
+    def _receive_weights(self, tensors: FragmentAccess) -> None:
+        """Hands the connection to a new `Leader`, and waits until the node has sent the weights."""
+        assert self.link and self._attachment
+        self.leader = Leader(self.link, tensors, self._device(), self._request.say)
+        self.leader.adopt(self._attachment)
+        self._attachment = None
+        self._wait(self._has_weights, lambda: "copying the weights from the node")
 
     def _own_node(self) -> str | None:
         """Returns the peer id of the script's node, or None if it has no key yet."""
@@ -230,9 +259,17 @@ class Membership:
         self.leader.wait(POLL_S)
         return self.leader.has_model
 
+    def _is_waiting_for_start(self) -> bool:
+        """Serves the node briefly if the run has yet to start, and returns whether that is so."""
+        leader = self.leader
+        assert leader
+        leader.is_held = not (leader.counts_steps or leader.is_finished)
+        if leader.is_held:
+            leader.wait(POLL_S)
+        return leader.is_held
+
     def _wait(self, result: Callable[[], T | None], reason: Callable[[], str]) -> T:
-        """Polls `result` until it returns a value. `reason` tells the user what is
-        being awaited."""
+        """Polls `result` until it returns a value. `reason` tells the user what is awaited."""
         told = None
         while not (value := result()):
             now = time.monotonic()
