@@ -180,8 +180,10 @@ def test_a_limited_node_stops_relaying_and_relays_again_when_the_limit_is_lifted
             network, relay = member.network, member.host.peer_id
             addresses = await member.host.addresses()
 
-            async def ask_for_slot() -> bool:
-                while not await is_direct(guest, member.host):  # a relayed guest gets no slot
+            async def ask_for_reservation() -> bool:
+                while not await is_direct(
+                    guest, member.host
+                ):  # a relayed guest gets no reservation
                     await guest._control.disconnect(relay)
                     with suppress(ConnectionError):  # p2pd backs off after a dial during a restart
                         await guest.connect(relay, addresses)
@@ -189,7 +191,7 @@ def test_a_limited_node_stops_relaying_and_relays_again_when_the_limit_is_lifted
                 return (await reserve(guest._control, relay)).is_good
 
             async def until_it_relays() -> None:
-                while not await ask_for_slot():  # noqa: ASYNC110 (p2pd tells nobody)
+                while not await ask_for_reservation():  # noqa: ASYNC110 (p2pd tells nobody)
                     await asyncio.sleep(1.0)
 
             await until_it_relays()
@@ -201,7 +203,7 @@ def test_a_limited_node_stops_relaying_and_relays_again_when_the_limit_is_lifted
                 limit()
                 await until(lambda old=old: member.serves_on is not old)
                 with pytest.raises(ConnectionError, match="not supported"):
-                    await ask_for_slot()
+                    await ask_for_reservation()
                 old = member.host
                 network.cap_upload(None)
                 network.set_traffic_limited(False)

@@ -103,7 +103,7 @@ def path(host: Host, other: Host) -> str | None:
 
 def remote_address(host: Host, other: Host) -> str | None:
     assert host.tunnel
-    newest = list(host.tunnel.legs.values())[::-1]
+    newest = list(host.tunnel.paths_by_address.values())[::-1]
     return next((each.remote_address for each in newest if each.peer == other.peer_id), None)
 
 

@@ -134,11 +134,11 @@ class Dialer:
 
         async def by_tunnel() -> None:
             try:
-                entrance = await tunnel.dial(peer)
+                local_address = await tunnel.dial(peer)
                 path = tunnel.path_to(peer)
                 if prefers_circuits and (path is None or path.relay is not None):
                     await p2pd_has_failed.wait()
-                await self._dial_patiently(peer, [entrance])
+                await self._dial_patiently(peer, [local_address])
             except ConnectionError as error:
                 reason = str(error).partition("\n")[0]
                 raise DialError(f"  * [{TUNNEL}] {reason}", {TUNNEL: reason}) from error

@@ -1,12 +1,11 @@
 """Finds a run's members through signed, expiring DHT records.
 
-Each member keeps one record under one of the run's `NUM_SHARDS` keys (its *shard*, chosen by its
-peer id), and renews it at half its lifetime. A record (see `member_records`) says how to reach a
-peer; liveness comes from heartbeats.
+Each member keeps one record under one of the run's `NUM_SHARDS` keys, which its peer id selects,
+and renews it at half its lifetime. A record (see `member_records`) says how to reach a peer;
+liveness comes from heartbeats.
 
 A record also names the member's relays and uplink, from which readers learn each relay's load, and
-its *session*, a random token of the process that wrote it. Sessions reveal a *twin*, a second
-process that uses the same key; see `key_use`.
+the process that wrote it, from which `key_use` detects a second process with the same key.
 
 Records expire by the wall clock, so this module also compares our clock with those of the peers.
 """

@@ -2,8 +2,8 @@
 
 The side that first needs to know the other opens the stream, and both then follow the same steps. A
 peer that has restarted therefore asks its callers again, without their having to notice the
-restart. p2pd itself accepts anybody, so a stranger can hold a connection, and a relay slot with it,
-until a sweep closes it.
+restart. p2pd itself accepts anybody, so a stranger can hold a connection, and a relay reservation
+with it, until a sweep closes it.
 """
 
 import asyncio

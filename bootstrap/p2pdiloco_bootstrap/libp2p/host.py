@@ -1,18 +1,17 @@
 """A libp2p host: p2pd, its tunnel, the DHT, and HTTP over libp2p streams.
 
 `open_host` starts all of it and stops it on exit. Callers send requests with `host.session()`, and
-answer them with `host.serving(app)`. Background tasks redial lost peers, find relays, and renew our
-*record*, the DHT entry that tells others our addresses.
+answer them with `host.serving(app)`. Background tasks redial lost peers, find relays, and renew the
+DHT record that tells others our addresses.
 
-p2pd is the libp2p daemon, a child process. Peers that cannot dial each other connect in one of two
-ways. A *circuit* passes through another peer of the run, at which the receiver holds a *slot*; a
-*dedicated* relay is a peer that does nothing else. The *tunnel* is a second child process, which
-carries p2pd's connections over QUIC. Tunnels meet at iroh relays, such as the *free* ones that a
-third party runs.
+Peers that cannot dial each other connect in one of two ways. A libp2p circuit passes through
+another peer of the run, at which the receiver has a reservation. Or the tunnel, a child process
+like p2pd, carries p2pd's connections over QUIC. Tunnels meet at iroh relays, such as the free ones
+that a third party runs.
 
 A host opens even if no bootstrap peer answers: it keeps trying, and `host.bootstraps()` gives the
-reason for each address. With a *gate*, which checks certificates, it calls and serves members only.
-The exception is a *visitor*, who holds an invite and only tests the connection; see `visits`.
+reason for each address. With a `Gate`, it calls and serves members only. The exception is a peer
+that holds an invite and only tests the connection; see `visits`.
 """
 
 import asyncio
@@ -200,8 +199,9 @@ class Host:
     async def entry_addresses(self) -> list[str]:
         """Returns our addresses for an invite.
 
-        They include a circuit through each dedicated relay that answers, even if we have no slot
-        there. A newcomer can then find the members through that relay while we are away.
+        They include a circuit through each dedicated relay that answers, even if we have no
+        reservation there. A newcomer can then find the members through that relay while we are
+        away.
         """
         ours = await self.addresses()
         for relay in self.connected_relays():

@@ -35,7 +35,7 @@ class HostOptions:
     bootstraps: tuple[str, ...] = ()
     """The multiaddrs of the peers to start from, with `/p2p/PEER`.
 
-    A host behind a NAT asks them for a relay slot before it asks other members.
+    A host behind a NAT asks them for a relay reservation before it asks other members.
     """
     contacts: tuple[Contact, ...] = ()
     """The members to dial while no other peer is connected."""
@@ -69,8 +69,9 @@ class HostOptions:
 def may_need_relays(options: HostOptions) -> bool:
     """Whether the host may have to be reached through relays.
 
-    It need not if it announces where it is dialed, or if all peers are on this machine. Relay slots
-    would tell others that we cannot be dialed, so only explicit `relays` overrule an announcement.
+    It need not if it announces where it is dialed, or if all peers are on this machine. Relay
+    reservations would tell others that we cannot be dialed, so only explicit `relays` overrule an
+    announcement.
     """
     if options.relays or options.reachability == "private":
         return True

@@ -1,4 +1,4 @@
-"""Limits on a host's connections, relay slots and circuits."""
+"""Limits on a host's connections, relay reservations and circuits."""
 
 import resource
 from contextlib import suppress
@@ -16,7 +16,8 @@ class HostLimits:
     """The limits that p2pd is started with."""
 
     reservations: int
-    """The most new relay slots in 30 minutes. A peer that leaves does not give its slot back."""
+    """The most new relay reservations in 30 minutes. A peer that leaves does not give its
+    reservation back."""
     circuits_per_peer: int
     """The most relayed connections from and to one peer, counted together."""
     connections: int

@@ -1,8 +1,8 @@
 """Lets the tunnels of a run meet on its own machines, without a third party.
 
-A *meeting point* is a dedicated relay, or else the bootstrap peer. It serves an iroh relay on
-libp2p streams, so it needs no second TCP port, and the gate keeps strangers out. Each member
-forwards a port on loopback to it, and gives that port to its tunnel as the relay's URL.
+They meet at a dedicated relay, or else at the bootstrap peer. Such a meeting point serves an iroh
+relay on libp2p streams, so it needs no second TCP port, and the gate keeps strangers out. Each
+member forwards a port on loopback to it, and gives that port to its tunnel as the relay's URL.
 """
 
 import asyncio

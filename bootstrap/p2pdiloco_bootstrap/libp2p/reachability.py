@@ -1,20 +1,19 @@
-"""NAT traversal: reachability checks, relay slots and hole punching.
+"""NAT traversal: reachability checks, relay reservations and hole punching.
 
-A host asks its peers whether they can dial it. Until one can, it keeps *slots*: reservations at
-relays, which pass connections on to it. It also tries to replace such relayed connections with
-direct ones. p2pd is the libp2p daemon, and a *dedicated* relay is a peer that only relays.
+A host asks its peers whether they can dial it. Until one can, it keeps reservations at relays,
+which pass connections on to it. It also tries to replace such relayed connections with direct ones.
 
-Relay slots: a host that nobody can dial keeps a slot at each of the run's dedicated relays. If
-there are too few, it adds bootstrap peers, and then any connected peer whose relay has high enough
-limits, which is every member that can be dialed. A relay that dies is replaced within seconds. p2pd
-could do this only with relays that are named when it starts.
+Relay reservations: a host that nobody can dial keeps a reservation at each of the run's dedicated
+relays. If there are too few, it adds bootstrap peers, and then any connected peer whose relay has
+high enough limits, which is every member that can be dialed. A relay that dies is replaced within
+seconds. p2pd could do this only with relays that are named when it starts.
 
 Reachability: peers test whether we can be dialed by dialing back (AutoNAT, in the libp2p specs).
 Their answer also reveals the outer address of a forwarded port, which p2pd would believe only after
 hearing it from four peers.
 
 Hole punching: two hosts can connect directly if each NAT gives all of its host's connections the
-same port. p2pd punches a hole for each *new* relayed connection (DCUtR, in the libp2p specs), but
+same port. p2pd punches a hole for each new relayed connection (DCUtR, in the libp2p specs), but
 only once it knows its outer address from four peers, and that nobody can dial it there. We
 therefore close relayed connections that are older than that knowledge. We repeat that at growing
 intervals, since one host may learn its address later than the other, and a punch needs luck.
@@ -41,13 +40,16 @@ from p2pdiloco_bootstrap.membership.identity import base58_decode
 log = logging.getLogger(__name__)
 
 RELAYS = 2
-"""The fewest slots that a host seeks. If one relay dies, everybody already knows the other."""
+"""The fewest relays that a host seeks. If one dies, everybody already knows the other."""
 
 POLL_S = 2.0
 """The interval between polls, each two queries to p2pd that take 2 ms."""
 
 RENEW_S = 30.0
-"""How often a slot is renewed. It lasts an hour, but is silently lost if its relay restarts."""
+"""How often a reservation is renewed.
+
+It lasts an hour, but is silently lost if its relay restarts.
+"""
 
 REFUSAL_S = (20.0, 640.0)
 """The first and the longest delay before a relay that refused is asked again.
@@ -56,7 +58,7 @@ A member learns about 15 s after its start whether it can relay, and most never 
 """
 
 RELAYS_ASKED = 4
-"""The most relays asked for a slot per poll."""
+"""The most relays asked for a reservation per poll."""
 
 ASK_S = (10.0, 300.0)
 """The first and the longest delay between requests for a dial-back. The delay doubles."""
@@ -86,8 +88,8 @@ _NOT_DIALED = 100
 
 
 @dataclass(frozen=True, slots=True)
-class HeldSlot:
-    """A slot that a relay keeps for us."""
+class HeldReservation:
+    """A reservation that a relay keeps for us."""
 
     addresses: tuple[str, ...]
     """Our addresses through the relay, without our peer id."""
@@ -95,7 +97,7 @@ class HeldSlot:
 
 
 class Reachability:
-    """Finds out whether a host can be dialed, and keeps relay slots while it cannot."""
+    """Finds out whether a host can be dialed, and keeps relay reservations while it cannot."""
 
     def __init__(
         self,
@@ -109,7 +111,7 @@ class Reachability:
         """Prepares the checks for the host whose id is `peer`.
 
         Without `asks`, no peer is asked to dial us back, so `dialable` stays None and the host
-        keeps its slots.
+        keeps its reservations.
         """
         self.dialable: bool | None = None
         """Whether a peer could dial us back, or None while no peer has tried."""
@@ -118,14 +120,14 @@ class Reachability:
         self.relays: tuple[str, ...] = ()
         """The dedicated relays."""
         self.assumes_public = False
-        """Whether the host takes slots only at dedicated relays, until a dial-back has failed."""
+        """Whether the host uses only dedicated relays, until a dial-back has failed."""
         self._control = control
         self._peer = peer
         self._bootstraps = tuple(bootstraps)
         self._asks = asks
         self._round_trips = round_trips
         self._is_member = is_member
-        self._slots: dict[str, HeldSlot] = {}
+        self._reservations: dict[str, HeldReservation] = {}
         self._refusals = Backoff(*REFUSAL_S)
         self._own_addresses: tuple[str, ...] = ()
         self._punches: Backoff | None = None
@@ -142,7 +144,7 @@ class Reachability:
 
     def relayed_addresses(self) -> list[str]:
         """Returns our addresses through relays, without our peer id."""
-        return [address for slot in self._slots.values() for address in slot.addresses]
+        return [address for held in self._reservations.values() for address in held.addresses]
 
     def sentence(self) -> str:
         """Describes the reachability for the log and the status page."""
@@ -153,8 +155,8 @@ class Reachability:
             False: "nobody can dial this node",
             None: Reach.UNTESTED.value,
         }[self.dialable]
-        if self._slots:
-            relays = " and ".join(short_id(relay) for relay in self._slots)
+        if self._reservations:
+            relays = " and ".join(short_id(relay) for relay in self._reservations)
             known = "if nobody can dial" if self.dialable is None else known
             return f"{known}, {Reach.RELAYED} {relays}"
         outcome = f": {Reach.OUTBOUND_ONLY}" if self.dialable is False else ""
@@ -162,15 +164,15 @@ class Reachability:
 
     async def maintain(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._keep_slots(), name="relay slots")
+            tasks.create_task(self._keep_reservations(), name="relay reservations")
             if self._asks:
                 tasks.create_task(self._keep_asking(), name="can we be dialed")
 
     async def poll(self) -> None:
         """Checks our addresses and connections once.
 
-        While we need relays, it also renews and reserves slots, and closes the relayed connections
-        that are due for a hole punch. Otherwise it forgets all slots.
+        While we need relays, it also renews and makes reservations, and closes the relayed
+        connections that are due for a hole punch. Otherwise it forgets all reservations.
         """
         connected = await self._control.connections()
         direct = {peer: found for peer, found in connected.items() if _direct(found)}
@@ -181,11 +183,11 @@ class Reachability:
         self._has_contact = bool(direct)
         if self._own_addresses != own_before or is_first_contact:
             self._recheck.set()
-        for relay in [relay for relay in self._slots if relay not in direct]:
+        for relay in [relay for relay in self._reservations if relay not in direct]:
             log.info("the relay %s is gone", short_id(relay))
-            del self._slots[relay]
+            del self._reservations[relay]
         if not self.needs_relays:
-            self._slots.clear()
+            self._reservations.clear()
         else:
             await self._renew(direct)
             await self._fill(direct)
@@ -213,7 +215,7 @@ class Reachability:
                 log.info("closing the relayed connection to %s for a direct one", short_id(peer))
                 await self._control.disconnect(peer)
 
-    async def _keep_slots(self) -> None:
+    async def _keep_reservations(self) -> None:
         while True:
             try:
                 await self.poll()
@@ -222,28 +224,28 @@ class Reachability:
             await asyncio.sleep(POLL_S)
 
     async def _renew(self, direct: Mapping[str, tuple[str, ...]]) -> None:
-        """Renews the slots that are due, and forgets those that their relay refuses."""
+        """Renews the reservations that are due, and forgets those that their relay refuses."""
         now = asyncio.get_running_loop().time()
-        for relay, slot in list(self._slots.items()):
-            if now < slot.renewed_at + RENEW_S:
+        for relay, reservation in list(self._reservations.items()):
+            if now < reservation.renewed_at + RENEW_S:
                 continue
-            self._slots[relay] = HeldSlot(slot.addresses, now)
-            # Only a refusal loses the slot, since silence may just be a full queue.
+            self._reservations[relay] = HeldReservation(reservation.addresses, now)
+            # Only a refusal loses the reservation, since silence may just be a full queue.
             if await self._reserve(relay, direct[relay]) is False:
                 log.info("the relay %s has no slot for this node any more", short_id(relay))
-                del self._slots[relay]
+                del self._reservations[relay]
 
     async def _fill(self, direct: Mapping[str, tuple[str, ...]]) -> None:
-        """Asks for slots at all dedicated relays, and at other peers until there are enough."""
+        """Makes reservations at all dedicated relays, and at other peers until there are enough."""
         now = asyncio.get_running_loop().time()
         candidates = (
             peer
-            for peer in self._by_preference(direct.keys() - self._slots.keys())
+            for peer in self._by_preference(direct.keys() - self._reservations.keys())
             if self._is_member(peer) and self._refusals.over(PeerId(peer), now)
         )
         for relay in islice(candidates, RELAYS_ASKED):
             seems_public = self.assumes_public and self.dialable is None
-            has_enough = len(self._slots) >= RELAYS or seems_public
+            has_enough = len(self._reservations) >= RELAYS or seems_public
             if has_enough and relay not in self.relays:
                 # The dedicated relays come first, so no later candidate is one.
                 break
@@ -263,18 +265,19 @@ class Reachability:
         return sorted(peers, key=rank)
 
     async def _reserve(self, relay: str, found_at: tuple[str, ...]) -> bool | None:
-        """Reserves or renews a slot. Returns whether it is usable, or None without an answer."""
+        """Makes or renews a reservation. Returns whether it is usable, or None if unanswered."""
         try:
             timeout_s = self._round_trips.timeout_s(relay, CONTROL_TIMEOUT_S)
-            slot = await reserve(self._control, relay, timeout_s)
+            reservation = await reserve(self._control, relay, timeout_s)
         except ConnectionError as error:
             log.debug("no slot at %s: %s", relay, error)
             return None
         dialed_at = tuple(multiaddrs.through(address, relay) for address in _direct(found_at))
-        if slot.is_good:
+        if reservation.is_good:
             now = asyncio.get_running_loop().time()
-            self._slots[relay] = HeldSlot(one_per_family(slot.addresses or dialed_at), now)
-        return slot.is_good
+            addresses = one_per_family(reservation.addresses or dialed_at)
+            self._reservations[relay] = HeldReservation(addresses, now)
+        return reservation.is_good
 
     async def _keep_asking(self) -> None:
         """Asks for dial-backs with backoff, and at once when our addresses have changed."""

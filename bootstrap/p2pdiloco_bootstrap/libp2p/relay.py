@@ -1,14 +1,14 @@
-"""Starts a circuit relay with high limits, and reserves slots at other relays.
+"""Starts a circuit relay with high limits, and makes reservations at other relays.
 
 p2pd has two relay services (circuit relay v2, in the libp2p specs). One has go-libp2p's default
 limits of 128 KiB and 2 minutes per connection, and always runs. The other has the limits of p2pd's
 flags, 4 GiB and 30 minutes, and starts once p2pd knows that it can be dialed. Either may answer a
-reservation, so whoever wants a slot must read the limit that it is granted.
+reservation, so whoever wants one must read the limit that it is granted.
 
 In a host that is public from the start, the service that registers last wins. That is the right one
 unless p2pd's main goroutine yields in between, which it often does with several threads or with
-`-dhtServer`. We avoid both. We also let a second p2pd ask for a slot, and start again if its limit
-is too small.
+`-dhtServer`. We avoid both. We also let a second p2pd ask for a reservation, and start again if its
+limit is too small.
 """
 
 import asyncio
@@ -51,8 +51,8 @@ _LIMIT_BYTES_FIELD = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Slot:
-    """A relay's response to a reservation."""
+class Reservation:
+    """A relay's response to a request for a reservation."""
 
     bytes_max: int
     """The limit per relayed connection in each direction, or 0 if the relay refuses."""
@@ -64,19 +64,22 @@ class Slot:
         return self.bytes_max >= GRANTED_BYTES_MIN
 
 
-async def reserve(control: P2pdClient, relay: str, timeout_s: float = CONTROL_TIMEOUT_S) -> Slot:
-    """Reserves a slot at a relay that our p2pd can reach. Raises ConnectionError without an answer.
+async def reserve(
+    control: P2pdClient, relay: str, timeout_s: float = CONTROL_TIMEOUT_S
+) -> Reservation:
+    """Makes a reservation at a relay that our p2pd can reach.
 
-    The slot is ours for an hour, and as long as we stay connected.
+    The reservation is ours for an hour, and as long as we stay connected. Raises ConnectionError
+    without an answer.
     """
     try:
         async with control.calling(relay, HOP_PROTOCOL, _RESERVE, timeout_s) as reply:
-            return slot_in(await protobuf.read_delimited(reply))
+            return reservation_in(await protobuf.read_delimited(reply))
     except (TimeoutError, EOFError) as error:
         raise ConnectionError(f"the relay {relay} does not answer") from error
 
 
-def slot_in(answer: bytes) -> Slot:
+def reservation_in(answer: bytes) -> Reservation:
     """Parses a HopMessage."""
     fields = protobuf.unpack(answer)
     limit = protobuf.unpack(protobuf.bytes_in(fields, _LIMIT_FIELD))
@@ -88,7 +91,7 @@ def slot_in(answer: bytes) -> Slot:
         if isinstance(each, bytes) and len(each) <= ADDRESS_BYTES_MAX
     )
     addresses = islice((text for text in found if text), ADDRESSES_MAX)
-    return Slot(protobuf.number_in(limit, _LIMIT_BYTES_FIELD), tuple(addresses))
+    return Reservation(protobuf.number_in(limit, _LIMIT_BYTES_FIELD), tuple(addresses))
 
 
 async def stop_relaying(p2p: Any) -> None:
@@ -134,7 +137,7 @@ async def running_relay(
 async def _granted_bytes(
     probe: P2pdClient, relay: str, relay_socket: str, local: str | None
 ) -> int:
-    """Returns the byte limit of one connection through `relay`; 0 if it grants no slot."""
+    """Returns the byte limit of one connection through `relay`; 0 if it grants no reservation."""
     try:
         async with asyncio.timeout(CONTROL_TIMEOUT_S):
             transports = [local] if local else await P2pdClient(relay_socket).addresses()

@@ -3,8 +3,8 @@
 The applications are plain aiohttp ones. `host.py` serves them over libp2p streams, where the sender
 is authenticated; `serving_on_tcp` serves the same on a socket, for tests and benchmarks.
 
-`send_body` writes a response in chunks, at the pace that the node's uplink allows. A *bulk* body,
-one that no round of merging waits for, *yields*: it lets more urgent bodies go first.
+`send_body` writes a response in chunks, at the pace that the node's uplink allows. A bulk body, for
+which no round of merging waits, lets more urgent bodies go first.
 """
 
 import asyncio

@@ -4,8 +4,8 @@ This module runs `p2pdiloco.bandwidth.upload_cap` on the event loop. Streams pas
 of `ThrottledStream`, DHT calls by `send`, and downloads that bypass p2pd by `download`. A node
 keeps the same `Throttle` when its host is restarted.
 
-The bootstrap peer and the owner's node on its machine are *siblings*. The traffic between them is
-neither capped nor counted, and they may share one cap.
+The traffic between the bootstrap peer and its sibling, the owner's node on the same machine, is
+neither capped nor counted. The two may share one cap.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 class TunnelMeter(Protocol):
     """The part of a `Tunnel` that counts its traffic."""
 
-    def leg_ports(self) -> Collection[int]: ...
+    def local_ports(self) -> Collection[int]: ...
     async def take_traffic(self) -> tuple[int, int]: ...
 
 
@@ -214,7 +214,7 @@ async def _read(
     if tunnel is None:
         return await asyncio.to_thread(meter.read, free_ports)
     sent_bytes, received_bytes = await tunnel.take_traffic()
-    tcp = await asyncio.to_thread(meter.read, {*free_ports, *tunnel.leg_ports()})
+    tcp = await asyncio.to_thread(meter.read, {*free_ports, *tunnel.local_ports()})
     return Reading(
         tcp.sent_bytes + sent_bytes, tcp.received_bytes + received_bytes, tcp.backlog_bytes
     )

@@ -31,16 +31,18 @@ class TunnelledControl(P2pdClient):
         """The address at the far end of each of those connections, or None for a relayed one."""
 
     async def connections(self) -> dict[str, tuple[str, ...]]:
-        legs_before = self.tunnel.legs if self.tunnel else {}
+        paths_before = self.tunnel.paths_by_address if self.tunnel else {}
         seen = await super().connections()
-        # A leg may have begun or ended while p2pd answered.
-        legs = {**legs_before, **self.tunnel.legs} if self.tunnel else {}
+        # A tunnelled connection may have begun or ended while p2pd answered.
+        paths = {**paths_before, **self.tunnel.paths_by_address} if self.tunnel else {}
         self.last_connections = {
-            peer: tuple(multiaddrs.tunnelled(legs[a].relay) if a in legs else a for a in addresses)
+            peer: tuple(
+                multiaddrs.tunnelled(paths[a].relay) if a in paths else a for a in addresses
+            )
             for peer, addresses in seen.items()
         }
         self.remote_ips = {
-            peer: [_remote_ip(address, legs.get(address)) for address in addresses]
+            peer: [_remote_ip(address, paths.get(address)) for address in addresses]
             for peer, addresses in seen.items()
         }
         return self.last_connections

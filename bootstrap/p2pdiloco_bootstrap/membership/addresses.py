@@ -83,7 +83,8 @@ def decode_circuit(relay: bytes) -> str | None:
 
 
 def through(relay_address: str, relay: str) -> str:
-    """Returns the address of a peer with a slot at `relay`, which listens at `relay_address`."""
+    """Returns the address of a peer with a reservation at `relay`, which listens at
+    `relay_address`."""
     return f"{relay_address}/p2p/{relay}{_CIRCUIT}"
 
 

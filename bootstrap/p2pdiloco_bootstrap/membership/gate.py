@@ -5,12 +5,12 @@ Two peers each send a `Hello` with their certificate, and a `Verdict` on the oth
 expiry and revocation are checked again for every request.
 
 An invite expires, but those who joined in time stay members. To prove that, a peer has its
-certificate countersigned by a member, its *sponsor*. The sponsor has a sponsor too, and so on up to
-the owner; these links are the certificate's *chain*. A chain has a limited length, so in every
-handshake a member countersigns the other's certificate if that makes its chain shorter.
+certificate countersigned by a sponsor (see `certificate.py`). The chain of sponsors up to the owner
+has a limited length, so in every handshake a member countersigns the other's certificate if that
+makes its chain shorter.
 
-Revocations are among the *orders*, the signed commands of the run's owner. Every peer keeps a log
-of them, and a handshake passes on those that the other peer lacks.
+Revocations are among the owner's orders. Every peer keeps a log of those, and a handshake passes on
+those that the other peer lacks.
 """
 
 import time
@@ -141,7 +141,7 @@ class Gate:
         so that its core gets the orders.
         """
         self.visits = Visits(self._judge_visitor, clock)
-        """Lets *visitors* in, who hold an invite and only test the connection, without joining."""
+        """Lets in peers that hold an invite and only test the connection, without joining."""
         self._identity = identity
         self._owner = owner
         self._orders = orders

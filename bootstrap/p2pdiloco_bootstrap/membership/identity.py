@@ -1,8 +1,8 @@
 """A node's identity: an Ed25519 key file, its peer id, and signatures.
 
-The file holds the key as libp2p's protobuf `PrivateKey(Type=Ed25519, Data=private 32 B + public
-32 B)`, which p2pd reads as it is. A peer id of an Ed25519 key is the base58 text of an "identity"
-multihash over the `PublicKey` protobuf (libp2p specs, peer-ids), so it *contains* the public key:
+The file holds the key as libp2p's protobuf `PrivateKey(Type=Ed25519, Data=private 32 B + public 32
+B)`, which p2pd reads as it is. A peer id of an Ed25519 key is the base58 text of an "identity"
+multihash over the `PublicKey` protobuf (libp2p specs, peer-ids), so it contains the public key:
 whoever knows a peer id can check that peer's signatures, without any exchange of keys.
 """
 

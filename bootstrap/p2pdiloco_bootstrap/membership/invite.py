@@ -5,12 +5,12 @@ peers to start from, the owner's public key and an expiry; the owner signs it. T
 nothing to security: it tells "damaged on the way" (copy it again) from "not made by this owner".
 
 An invite to an open run has version 1, and one to a members-only run has version 2. The latter also
-holds a private key and a *grant*, the owner's signature for that key. From these a joiner makes the
+holds a private key and the owner's signed grant for that key. From these a joiner makes the
 certificate that it shows to peers (see `certificate`), so peers never see the invite.
 
-The body may name the relays at which the run's *tunnels* meet, the QUIC endpoints through which
-nodes behind NATs connect. Releases up to 0.5.0 ignore them. It may also name the person that the
-invite is for, and a few members as `contacts`, which releases up to 0.6.0 ignore.
+The body may name the relays at which the run's tunnels meet. Releases up to 0.5.0 ignore them. It
+may also name the person that the invite is for, and a few members as `contacts`, which releases up
+to 0.6.0 ignore.
 """
 
 import re

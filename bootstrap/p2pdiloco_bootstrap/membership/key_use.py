@@ -1,6 +1,6 @@
 """Detects that a peer's key is in use on a second machine, as after its directory was copied.
 
-Each process draws a random *session*, and names it in its DHT record. The record also names the
+Each process draws a random session token, and names it in its DHT record. The record also names the
 last other session that the process has found in a record of its own key.
 
 Suppose that we find a record of our key that names our session as that other one. It was then

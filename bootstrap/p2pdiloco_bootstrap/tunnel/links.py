@@ -117,7 +117,7 @@ class Links:
         link = await self._working_link(key)
         if link is None:
             link = self._add(await self._connect(key, was_absent))
-            await link.greet()
+            await link.ping()
         while link.is_open and link.report().relay is not None:
             if time.monotonic() > link.began_at + PUNCH_S:
                 break
@@ -125,21 +125,21 @@ class Links:
         return link
 
     async def _working_link(self, key: str) -> Link | None:
-        """Returns the newest link to a peer if it answers a greeting, and otherwise closes the
+        """Returns the newest link to a peer if it answers a ping, and otherwise closes the
         links.
 
         iroh itself would take 30 s to notice that a link is dead.
         """
-        greeted = [link for link in self._links_to(key) if link.session]
-        if not greeted:
+        pinged = [link for link in self._links_to(key) if link.session]
+        if not pinged:
             return None
         try:
-            await greeted[-1].greet()
+            await pinged[-1].ping()
         except FAILURES:
-            for link in greeted:
+            for link in pinged:
                 link.close()
             return None
-        return greeted[-1]
+        return pinged[-1]
 
     async def _connect(self, key: str, was_absent: bool) -> iroh.Connection:
         """Looks for the peer at all relays at once, and dials it where it may be."""
@@ -219,14 +219,15 @@ class Links:
         self._closed_received_bytes += received
 
     def _take_change(self, changed: Link) -> None:
-        """Closes the links to a peer's earlier process, and tells the host about new legs.
+        """Closes the links to a peer's earlier process, and tells the host about new connections to
+        p2pd.
 
         p2pd might otherwise prefer an old link to the new one.
         """
         for link in self._links_to(changed.key):
             if link.session and changed.session and link.session != changed.session:
                 link.close()
-        if changed.has_legs:
+        if changed.is_known_to_p2pd:
             self._on_change()
 
     def _links_to(self, key: str) -> list[Link]:

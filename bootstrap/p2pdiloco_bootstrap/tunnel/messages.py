@@ -94,13 +94,13 @@ class LinkReport:
     relayed_s: float
     """The time since the connection was last direct, or else since it began."""
     round_trip_ms: int
-    legs: Sequence[str]
+    local_addresses: Sequence[str]
     """The multiaddrs at which p2pd sees the connections that this link carries."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The child's state. The child also sends it unasked, before p2pd can see a new leg."""
+    """The child's state. The child also sends it unasked, before p2pd can see a new connection."""
 
     home_relay: str | None = None
     """The URL of the relay that has accepted us, and at which peers find us."""

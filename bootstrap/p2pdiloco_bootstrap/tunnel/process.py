@@ -63,7 +63,7 @@ class TunnelProcess:
             link = await self._links.dial(key, was_absent)
             if not link.is_open:
                 raise ConnectionError("the peer has closed the tunnel")
-            answer = messages.Dialed(key=key, address=link.entrance())
+            answer = messages.Dialed(key=key, address=link.listen())
         except FAILURES as error:
             failure = reason_of(error) or NO_ANSWER
             has_timed_out = isinstance(error, TimeoutError)

@@ -1,8 +1,8 @@
 """A connection of our own to a relay, beside those of iroh's endpoint.
 
-iroh tells neither why a relay fails nor whether a peer is there, so we ask. An *echo* is a datagram
-to ourselves, which shows that the relay works. A *probe* is a QUIC packet of a reserved version,
-which any endpoint answers with the versions that it speaks (RFC 9000, section 6).
+iroh tells neither why a relay fails nor whether a peer is there, so we ask. A datagram to ourselves
+shows that the relay works. To probe for a peer, we send a QUIC packet of a reserved version, which
+any endpoint answers with the versions that it speaks (RFC 9000, section 6).
 """
 
 from collections.abc import AsyncIterator

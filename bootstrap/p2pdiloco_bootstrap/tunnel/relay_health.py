@@ -1,11 +1,11 @@
 """Decides which relays a tunnel uses, and when each is checked. It has no I/O or clock.
 
-iroh takes the relay with the quickest ping as its *home*, where peers find it, even if that relay
-does nothing else. Such a relay must therefore be set aside.
+iroh takes the relay with the quickest ping as its home relay, where peers find it, even if that
+relay does nothing else. Such a relay must therefore be set aside.
 
-A *check* by our own client is cheap and tells why a relay fails, but the fault may be the client's.
-So a failed check only calls for a *trial*, in which iroh itself uses the relay. A relay is set
-aside if it fails its trial, or if iroh chooses it and cannot connect.
+A check by our own client is cheap and tells why a relay fails, but the fault may be the client's.
+So a failed check only calls for a trial of the relay by iroh itself. A relay is set aside if it
+fails its trial, or if iroh chooses it and cannot connect.
 """
 
 import math

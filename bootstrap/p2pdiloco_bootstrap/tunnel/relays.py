@@ -1,7 +1,7 @@
 """Keeps an endpoint at relays that work, and finds out at which of them a peer can be dialed.
 
-`RelayHealth` makes the decisions. A *private* relay serves only the keys that it knows, as the
-run's meeting points do, so it can be neither checked nor searched.
+`RelayHealth` makes the decisions. A relay that serves only the keys that it knows, as the run's
+meeting points do, can be neither checked nor searched.
 """
 
 import asyncio

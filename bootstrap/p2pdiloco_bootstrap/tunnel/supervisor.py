@@ -1,11 +1,11 @@
 """The host's side of its tunnel, which starts the child process, talks to it and restarts it.
 
-The *tunnel* carries the connections of p2pd, the libp2p daemon, to peers that TCP cannot reach. Its
-child process keeps a *link*, a QUIC connection, to each such peer. `Tunnel.dial` returns an address
-on loopback at which p2pd can dial that peer, and p2pd's local connection is called a *leg*.
+The tunnel carries p2pd's connections to peers that TCP cannot reach. Its child process keeps a QUIC
+connection (`Link`) to each such peer. `Tunnel.dial` returns an address on loopback at which p2pd
+can dial that peer.
 
-Two tunnels first meet at a relay, which is either a URL that the run names or a *meeting point* on
-one of the run's own machines. They then try to find a direct path.
+Two tunnels first meet at a relay, which is either a URL that the run names or one of the run's own
+machines (`libp2p/meeting_points.py`). They then try to find a direct path.
 
 A host also works without a tunnel, as hosts of earlier releases do. Nothing here therefore ends the
 host. Instead, `Tunnel.problem` says why the tunnel cannot be used at the moment.
@@ -126,7 +126,7 @@ class Tunnel:
         self.is_installed = importlib.util.find_spec("iroh") is not None
         self.report = Report()
         """The child's newest report, of which only the relays' faults outlast the child."""
-        self.legs: Mapping[str, TunnelPath] = {}
+        self.paths_by_address: Mapping[str, TunnelPath] = {}
         """The path of each tunnelled connection, by the multiaddr at which p2pd sees it."""
         self.pid: int | None = None
         self._new_sent_bytes = 0
@@ -236,9 +236,9 @@ class Tunnel:
         self._new_received_bytes = 0
         return traffic
 
-    def leg_ports(self) -> set[int]:
+    def local_ports(self) -> set[int]:
         """Returns the local ports by which p2pd's tunnelled connections are known."""
-        return {int(leg.rpartition("/")[2]) for leg in self.legs}
+        return {int(address.rpartition("/")[2]) for address in self.paths_by_address}
 
     async def run(self) -> None:
         """Keeps a child running until it is cancelled."""
@@ -359,7 +359,11 @@ class Tunnel:
         for link in report.links:
             self._absent.note_link(link.key)
         self.report = report
-        self.legs = {leg: self._path_of(link) for link in report.links for leg in link.legs}
+        self.paths_by_address = {
+            address: self._path_of(link)
+            for link in report.links
+            for address in link.local_addresses
+        }
         self._failure = None
         self._has_answered = True
         if report.home_relay or math.isinf(self._online_at):
@@ -369,7 +373,7 @@ class Tunnel:
 
     def _forget_child(self) -> None:
         self.report = Report(relay_faults=self.report.relay_faults)
-        self.legs = {}
+        self.paths_by_address = {}
         self.pid = None
         self._input = None
         self._has_child.clear()

@@ -53,7 +53,7 @@ def summarize_tunnel(tunnel: Tunnel, attempts: Sequence[Attempt]) -> TunnelSumma
 async def _dial(tunnel: Tunnel, control: P2pdClient, peer: str) -> Attempt:
     address = f"{multiaddrs.tunnelled(None)}/p2p/{peer}"
     try:
-        entrance = await tunnel.dial(peer)
+        local_address = await tunnel.dial(peer)
     except ConnectionError as error:
         return Attempt(address, Stage.CONNECTION, str(error))
     with suppress(TimeoutError):
@@ -62,7 +62,7 @@ async def _dial(tunnel: Tunnel, control: P2pdClient, peer: str) -> Attempt:
                 await asyncio.sleep(POLL_S)
     try:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-            await control.connect(peer, [multiaddrs.encode(entrance)])
+            await control.connect(peer, [multiaddrs.encode(local_address)])
     except OSError:
         return Attempt(address, Stage.HANDSHAKE, "its tunnel answers, but its p2pd does not")
     return Attempt(address, Stage.HANDSHAKE)

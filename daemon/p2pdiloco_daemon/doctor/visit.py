@@ -189,7 +189,7 @@ class _Visit:
         if self._where.is_tunnelled:  # A peer can neither dial back nor relay through a tunnel.
             return replace(report, upload=upload)
         is_dialable = await self._ask_for_dial_back()
-        has_relay = not is_dialable and await self._is_granted_slot()
+        has_relay = not is_dialable and await self._is_granted_reservation()
         return replace(report, upload=upload, is_dialable=is_dialable, has_relay=has_relay)
 
     async def _ask_for_spec(
@@ -255,7 +255,7 @@ class _Visit:
             return None if status is None else _DIAL_BACK_RESULTS.get(status)
         return None
 
-    async def _is_granted_slot(self) -> bool:
+    async def _is_granted_reservation(self) -> bool:
         """Whether the peer agrees to relay for us."""
         with suppress(ConnectionError):
             return (await reserve(self._control, self._peer)).is_good

@@ -1,7 +1,7 @@
 """Builds and runs a dedicated relay, which waits to be claimed and then serves its run.
 
-Before a claim it relays for nobody. Afterwards p2pd grants a slot to whoever asks, so the gate
-disconnects every peer that has not shown a certificate of the run within seconds.
+Before a claim it relays for nobody. Afterwards p2pd grants a reservation to whoever asks, so the
+gate disconnects every peer that has not shown a certificate of the run within seconds.
 """
 
 import asyncio

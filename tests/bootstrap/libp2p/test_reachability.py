@@ -1,4 +1,4 @@
-"""Which relays a host keeps slots at, and when it asks whether it can be dialed."""
+"""Which relays a host keeps reservations at, and when it asks whether it can be dialed."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -18,13 +18,13 @@ from p2pdiloco_bootstrap.libp2p.reachability import (
     Reachability,
     dial_request,
 )
-from p2pdiloco_bootstrap.libp2p.relay import Slot
+from p2pdiloco_bootstrap.libp2p.relay import Reservation
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import Identity, base58_decode
 
-GOOD, SMALL = Slot(4 << 30, ()), Slot(128 << 10, ())
+GOOD, SMALL = Reservation(4 << 30, ()), Reservation(128 << 10, ())
 
 
 class FakeControl(P2pdClient):
@@ -34,13 +34,15 @@ class FakeControl(P2pdClient):
         self.own: list[str] = []
         self.closed: list[str] = []
         self.peers: dict[str, tuple[str, ...]] = {}
-        self.slots: dict[str, Slot] = {}
+        self.reservations: dict[str, Reservation] = {}
         self.asked: list[str] = []
 
-    def add(self, peer: str, slot: Slot | None, at: str = "/ip4/44.128.1.2/tcp/1") -> None:
+    def add(
+        self, peer: str, reservation: Reservation | None, at: str = "/ip4/44.128.1.2/tcp/1"
+    ) -> None:
         self.peers[peer] = (at,)
-        if slot:
-            self.slots[peer] = slot
+        if reservation:
+            self.reservations[peer] = reservation
 
     async def addresses(self) -> list[str]:
         return self.own
@@ -60,11 +62,11 @@ class Watched:
         self.strangers: set[str] = set()
         self._bootstraps = bootstraps
 
-        async def reserve(control: P2pdClient, relay: str, timeout_s: float) -> Slot:
+        async def reserve(control: P2pdClient, relay: str, timeout_s: float) -> Reservation:
             self.control.asked.append(relay)
-            if relay not in self.control.slots:
+            if relay not in self.control.reservations:
                 raise ConnectionError("no relay")
-            return self.control.slots[relay]
+            return self.control.reservations[relay]
 
         monkeypatch.setattr(reachability, "reserve", reserve)
 
@@ -120,7 +122,7 @@ def test_every_dedicated_relay_is_used_also_one_that_comes_later(
     assert host.relays() == {"one", "two", "three", "boot"}
 
 
-def test_a_bootstrap_peer_asks_members_for_a_slot_only_once_a_dial_back_has_failed(
+def test_a_bootstrap_peer_asks_members_for_a_reservation_only_once_a_dial_back_has_failed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     host = Watched(monkeypatch)
@@ -146,7 +148,9 @@ def test_a_peer_that_is_no_member_is_not_used(monkeypatch: pytest.MonkeyPatch) -
     assert not host.control.asked
 
 
-def test_a_host_that_was_dialed_by_ipv6_keeps_its_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_that_was_dialed_by_ipv6_keeps_its_reservations(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     host = Watched(monkeypatch)
     host.control.add("ann", GOOD)
 
@@ -204,7 +208,7 @@ def test_a_relay_that_cuts_bodies_off_is_not_used_and_asked_again_later(
         assert not host.relays()
         assert "no relay yet" in host.it.sentence()
         await asyncio.sleep(REFUSAL_S[0])
-        host.control.slots["ann"] = GOOD
+        host.control.reservations["ann"] = GOOD
         await host.it.poll()
 
     play(script)
@@ -218,7 +222,9 @@ def test_a_peer_behind_a_relay_is_not_asked_to_be_one(monkeypatch: pytest.Monkey
     assert not host.control.asked
 
 
-def test_a_slot_is_renewed_and_given_up_when_it_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reservation_is_renewed_and_given_up_when_it_is_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     host = Watched(monkeypatch)
     host.control.add("ann", GOOD)
 
@@ -227,11 +233,11 @@ def test_a_slot_is_renewed_and_given_up_when_it_is_refused(monkeypatch: pytest.M
         await asyncio.sleep(RENEW_S)
         await host.it.poll()
         assert host.control.asked == ["ann", "ann"] and host.relays() == {"ann"}
-        del host.control.slots["ann"]
+        del host.control.reservations["ann"]
         await asyncio.sleep(RENEW_S)
         await host.it.poll()
-        assert host.relays() == {"ann"}, "a slot outlasts a renewal without an answer"
-        host.control.slots["ann"] = SMALL
+        assert host.relays() == {"ann"}, "a reservation outlasts a renewal without an answer"
+        host.control.reservations["ann"] = SMALL
         await asyncio.sleep(RENEW_S)
         await host.it.poll()
 
@@ -239,7 +245,7 @@ def test_a_slot_is_renewed_and_given_up_when_it_is_refused(monkeypatch: pytest.M
     assert not host.relays()
 
 
-def test_whoever_can_be_dialed_gives_its_slots_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_whoever_can_be_dialed_gives_its_reservations_up(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Watched(monkeypatch)
     host.control.add("ann", GOOD)
 
@@ -307,7 +313,7 @@ def test_a_hole_that_was_not_punched_is_tried_again_ever_more_rarely(
 
 def test_addresses_that_the_relay_names_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Watched(monkeypatch)
-    host.control.add("ann", Slot(4 << 30, ("/ip4/44.128.9.9/tcp/5/p2p/ann/p2p-circuit",)))
+    host.control.add("ann", Reservation(4 << 30, ("/ip4/44.128.9.9/tcp/5/p2p/ann/p2p-circuit",)))
     play(lambda: host.it.poll())
     assert host.it.relayed_addresses() == ["/ip4/44.128.9.9/tcp/5/p2p/ann/p2p-circuit"]
 

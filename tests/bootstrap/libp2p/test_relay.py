@@ -9,7 +9,7 @@ from p2pdiloco_bootstrap.libp2p import relay as relay_module
 from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions, p2pd_arguments
-from p2pdiloco_bootstrap.libp2p.relay import ADDRESSES_MAX, running_relay, slot_in
+from p2pdiloco_bootstrap.libp2p.relay import ADDRESSES_MAX, reservation_in, running_relay
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.addresses import encode
 from p2pdiloco_bootstrap.membership.identity import Identity, base58_decode
@@ -31,15 +31,15 @@ STATUS_AND_RESERVATION = bytes.fromhex("0802" + "1a04" + "08ffff01")
     ],
 )
 def test_the_limit_is_read(limit: str, granted: int) -> None:
-    slot = slot_in(STATUS_AND_RESERVATION + bytes.fromhex(limit))
-    assert slot.bytes_max == granted
-    assert slot.is_good == (granted >= 1 << 30)
+    reservation = reservation_in(STATUS_AND_RESERVATION + bytes.fromhex(limit))
+    assert reservation.bytes_max == granted
+    assert reservation.is_good == (granted >= 1 << 30)
 
 
 @pytest.mark.parametrize("answer", [b"", b"\xff" * 40, b"\x22\xff\xff", b"garbage", bytes(50)])
 def test_nonsense_grants_nothing(answer: bytes) -> None:
-    slot = slot_in(answer)
-    assert not slot.is_good and not slot.addresses
+    reservation = reservation_in(answer)
+    assert not reservation.is_good and not reservation.addresses
 
 
 def of_relay(at: str, relay: str) -> bytes:
@@ -52,20 +52,20 @@ def test_a_relay_fills_no_record_with_its_addresses() -> None:
     relay = Identity.generate().peer_id
     long = of_relay(f"/dns4/{'a' * 200}/tcp/1", relay)
     many = [of_relay(f"/ip4/44.128.1.2/tcp/{port}", relay) for port in range(1, 50)]
-    reservation = protobuf.pack([(2, address) for address in (long, *many)])
-    slot = slot_in(protobuf.pack([(1, 2), (3, reservation), (5, 100)]))
-    assert len(slot.addresses) == ADDRESSES_MAX
-    assert slot.addresses[0].startswith("/ip4/44.128.1.2/tcp/1/p2p/")
+    packed = protobuf.pack([(2, address) for address in (long, *many)])
+    reservation = reservation_in(protobuf.pack([(1, 2), (3, packed), (5, 100)]))
+    assert len(reservation.addresses) == ADDRESSES_MAX
+    assert reservation.addresses[0].startswith("/ip4/44.128.1.2/tcp/1/p2p/")
 
 
 def test_the_addresses_through_the_relay_are_read() -> None:
     relay = Identity.generate().peer_id
     at = "/ip4/44.128.1.2/tcp/8600"
     address = of_relay(at, relay)
-    reservation = protobuf.pack([(1, 2_000_000_000), (2, address), (2, b"nonsense"), (2, b"")])
-    slot = slot_in(protobuf.pack([(1, 2), (3, reservation), (5, 100)]))
-    assert slot.addresses == (f"{at}/p2p/{relay}/p2p-circuit",)
-    assert not slot.is_good
+    packed = protobuf.pack([(1, 2_000_000_000), (2, address), (2, b"nonsense"), (2, b"")])
+    reservation = reservation_in(protobuf.pack([(1, 2), (3, packed), (5, 100)]))
+    assert reservation.addresses == (f"{at}/p2p/{relay}/p2p-circuit",)
+    assert not reservation.is_good
 
 
 def start_relay(key: Path, may_relay: bool = True) -> None:

@@ -7,7 +7,9 @@ import pytest
 from p2pdiloco_bootstrap.tunnel.messages import LinkReport, Report
 from p2pdiloco_bootstrap.tunnel.renewal import Renewal
 
-LINK = LinkReport(key="ann", relay=None, remote_address=None, relayed_s=0, round_trip_ms=1, legs=())
+LINK = LinkReport(
+    key="ann", relay=None, remote_address=None, relayed_s=0, round_trip_ms=1, local_addresses=()
+)
 WAITING = Report(home_relay="a")
 LINKED = replace(WAITING, links=[LINK])
 BUSY = replace(WAITING, links=[replace(LINK, relay="a")], is_unreachable=True)

@@ -223,7 +223,7 @@ def test_a_paused_node_is_not_probed_in_its_stead() -> None:
 
 
 @pytest.mark.parametrize(
-    ("dialable", "slots", "level", "words"),
+    ("dialable", "reservations", "level", "words"),
     [
         (True, [], OK, "directly"),
         (False, ["Relay"], OK, "by relay"),
@@ -232,10 +232,10 @@ def test_a_paused_node_is_not_probed_in_its_stead() -> None:
     ],
 )
 def test_a_running_node_s_own_words_tell_how_it_is_reached(
-    dialable: bool | None, slots: list[str], level: Level, words: str
+    dialable: bool | None, reservations: list[str], level: Level, words: str
 ) -> None:
     sentence = Reachability.sentence(
-        SimpleNamespace(dialable=dialable, needs_relays=not dialable, _slots=slots)
+        SimpleNamespace(dialable=dialable, needs_relays=not dialable, _reservations=reservations)
     )
     says(line("reach", running(network=view.Network(reach=sentence)), GOOD), level, words)
 
