@@ -49,7 +49,7 @@ def test_the_device_changes_nothing_that_is_signed(
     task = open_task(
         draft.with_genesis(checks[0].genesis), RunFiles.in_directory(request.directory)
     )
-    model = room.load_to_evaluate(task, room.room_to_evaluate(task.spec))
+    model = room.load_to_evaluate(task, room.place_for_evaluation(task.spec))
     assert model.device.type == torch.device(device).type
     expected = task.score(task.model()).nats_per_token
     assert task.score(model).nats_per_token == pytest.approx(expected, 1e-3)
@@ -87,7 +87,7 @@ def test_a_card_without_room_for_a_context_leaves_the_host(
 
     monkeypatch.setattr(room, "choose_device", lambda _: device)
     monkeypatch.setattr(room, "free_memory_bytes", free_bytes)
-    assert room.find_room(["bf16"], lambda _: 10**6) == room.Room("cpu", "bf16")
+    assert room.find_placement(["bf16"], lambda _: 10**6) == room.Placement("cpu", "bf16")
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ def test_a_score_does_not_depend_on_the_card_s_precision(
 ) -> None:
     task = sample("chat").task()
     with imitating(AMPERE):
-        score = task.score(room.load_to_evaluate(task, room.room_to_evaluate(task.spec)))
+        score = task.score(room.load_to_evaluate(task, room.place_for_evaluation(task.spec)))
     assert score.nats_per_token == pytest.approx(task.score(task.model()).nats_per_token, 1e-6)
 
 

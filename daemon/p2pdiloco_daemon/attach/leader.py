@@ -273,7 +273,7 @@ class _Session:
                 self.local.overwrite_fragment(p, final)
         else:
             self.server.answer()
-            self.server.send_eager_snapshots()
+            self.server.send_step_snapshots()
 
     def _on_command(self, command: messages.TrainingCommand) -> None:
         if isinstance(command, messages.Advise):

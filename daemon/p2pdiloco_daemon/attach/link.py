@@ -1,11 +1,10 @@
 """Finds or starts a script's node, and connects to it without blocking.
 
 The node is a `p2pdiloco join --attach` process, which listens on a Unix socket. The script calls
-`NodeLink.poll` until the node welcomes it, and then has an *attachment*: the connection, and the
-shared memory through which weights pass.
+`NodeLink.poll` until the node welcomes it, and then has an `Attachment`.
 
-If no node runs in the directory, the link starts one, and restarts it when it ends. A *foreign*
-node is one that somebody else has started. The link only connects to such a node.
+If no node runs in the directory, the link starts one, and restarts it when it ends. It never
+restarts a node that somebody else has started, and only connects to it.
 """
 
 import fcntl
@@ -40,7 +39,7 @@ LOCK_FILE = "attach.lock"
 RETRY_S = 0.2
 RESTART_S = (1.0, 60.0)
 """The first and the longest wait before a node is restarted. The wait doubles in between."""
-FOREIGN_S = 15.0
+EXTERNAL_NODE_S = 15.0
 """A node that somebody else has started gets this long to open its socket, or to come back."""
 
 
@@ -87,7 +86,7 @@ class NodeLink:
         self._try_at = self._start_at = 0.0
         """The earliest times for the next poll, and for the next start of the node."""
         self._num_failures = 0
-        self._foreign_since: float | None = None
+        self._external_since: float | None = None
 
     def poll(self) -> Attachment | None:
         """Takes the next step towards an attachment, and returns the attachment once it exists.
@@ -104,8 +103,9 @@ class NodeLink:
         return None
 
     def note_loss(self) -> None:
-        """Records that the attachment has broken. A foreign node gets `FOREIGN_S` to come back."""
-        self._start_at = time.monotonic() + (0.0 if self.daemon else FOREIGN_S)
+        """Records that the attachment has broken. An external node gets `EXTERNAL_NODE_S` to come
+        back."""
+        self._start_at = time.monotonic() + (0.0 if self.daemon else EXTERNAL_NODE_S)
 
     def release(self) -> None:
         self._hang_up()
@@ -121,7 +121,7 @@ class NodeLink:
                 connection.connect(str(path))
                 self._connection = connection
                 self._reader = MessageReader(get_args(Greeting))
-                self._foreign_since = None
+                self._external_since = None
                 return True
         connection.close()
         return False
@@ -172,7 +172,7 @@ class NodeLink:
     def _keep_daemon(self, now: float) -> None:
         """Starts the node if that is due, or schedules its restart if it has ended."""
         if self.daemon is None:
-            if now >= self._start_at and not self._has_left() and not self._is_foreign(now):
+            if now >= self._start_at and not self._has_left() and not self._has_external_node(now):
                 self._start()
         elif reason := self.daemon.why_ended():
             self.daemon = None
@@ -192,21 +192,21 @@ class NodeLink:
         self.reason = "the node has left the run; `p2pdiloco join --attach` brings it back"
         return True
 
-    def _is_foreign(self, now: float) -> bool:
+    def _has_external_node(self, now: float) -> bool:
         """Returns whether another node runs in the directory. Raises UserError after
-        `FOREIGN_S`."""
+        `EXTERNAL_NODE_S`."""
         user = user_of(self.directory)
         if user is None:
             return False
         self.reason = f"waiting for the node that runs in {self.directory}"
-        self._foreign_since = self._foreign_since or now
-        if now > self._foreign_since + FOREIGN_S:
+        self._external_since = self._external_since or now
+        if now > self._external_since + EXTERNAL_NODE_S:
             raise UserError(f"{user} To attach a script, start that node with --attach.")
         return True
 
     def _start(self) -> None:
         self.reason = "starting the node"
-        self._foreign_since = None
+        self._external_since = None
         self._port = STATUS_PORT if _is_free(STATUS_PORT) else 0
         port = ["--port", str(self._port)]
         self.daemon = OwnDaemon(["join", *self._arguments, *port, *self._options], self._invite)

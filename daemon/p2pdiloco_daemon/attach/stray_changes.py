@@ -30,7 +30,7 @@ class _Probe:
     version: int
     num_passes: int = 0
     """Backward passes since the last step."""
-    look_at: int = PASSES_MIN
+    check_at: int = PASSES_MIN
     """The number of passes at which to check next. A check waits for the device, so this number
     doubles until it exceeds any gradient accumulation."""
     is_retouched: bool = False
@@ -77,10 +77,10 @@ class StrayChanges:
             if is_written and not probe.is_retouched and _moved(probe) > JUMP_SHARE:
                 self._report("jump")
             probe.is_retouched = is_written
-        elif probe.num_passes == probe.look_at:
+        elif probe.num_passes == probe.check_at:
             probe.sample = sample_of(parameter)
-        elif probe.num_passes == probe.look_at + 2:
-            probe.look_at *= 2
+        elif probe.num_passes == probe.check_at + 2:
+            probe.check_at *= 2
             if _moved(probe) > 0:
                 self._report("updates")
 

@@ -144,7 +144,7 @@ class Swarm:
         """The functions that remove our hooks from the model."""
         self._loss: Tensor | float = math.nan
         self._shown_loss = math.nan
-        self._look_at = 0.0
+        self._next_poll_at = 0.0
         self._num_steps = self._num_tokens = 0
         """Steps and tokens since the node was last served."""
         self._serve_after = 1
@@ -323,9 +323,9 @@ class Swarm:
         leader = self._membership.leader
         assert leader
         now = time.monotonic()
-        if now >= self._look_at:
-            self._look_at = now + POLL_S
-            self._look()
+        if now >= self._next_poll_at:
+            self._next_poll_at = now + POLL_S
+            self._poll()
         last = self._steps.last if self._steps else None
         rate = last.param_groups[0].get("lr") if last else None
         rate = float(rate) if isinstance(rate, float) else 0.0
@@ -340,7 +340,7 @@ class Swarm:
         # The interval at most doubles, so a few quick steps cannot put the next turn far off.
         return max(1, min(2 * self._num_steps, int(SERVE_PERIOD_S / step_s)))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Shows the daemons' warnings, reads the loss, and checks for unmerged changes."""
         for daemon in self._membership.daemons:
             for warning in daemon.take_warnings():
@@ -348,7 +348,7 @@ class Swarm:
         loss = self._loss
         self._shown_loss = float(loss.float().mean() if isinstance(loss, Tensor) else loss)
         if self._unmerged:
-            self._unmerged.look()
+            self._unmerged.scan()
 
     def _linger(self) -> None:
         """Waits for the merge of the last steps, unless the weights have changed since then."""
@@ -370,7 +370,7 @@ class Swarm:
         leader = self._membership.leader
         if not (leader and self._unmerged) or leader.is_finished:
             return
-        self._unmerged.look(at_once=True)
+        self._unmerged.scan(at_once=True)
         leader.tell_unmerged(self._num_steps)
         if not self._has_stepped and self._first_weights != self._fingerprints():
             self._tell(

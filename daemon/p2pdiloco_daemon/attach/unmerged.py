@@ -15,7 +15,7 @@ from p2pdiloco.models.module_state import ModuleState
 from p2pdiloco_daemon.attach.optimizer_steps import num_parameters, parameters_of
 from p2pdiloco_daemon.attach.samples import fingerprints
 
-LOOK_SHARE_MAX = 0.002
+SCAN_SHARE_MAX = 0.002
 """The largest share of the script's time spent on scanning its model."""
 
 REPEATS_MAX = 3
@@ -51,7 +51,7 @@ class Unmerged:
         self._optimizers: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._told: set[int | str] = set()
         self._num_said: Counter[str] = Counter()
-        self._look_at = 0.0
+        self._next_scan_at = 0.0
 
     def check_optimizer(self, optimizer: Optimizer, attached: Iterable[MatchedState]) -> None:
         """Warns if the optimizer trains parameters that no run merges.
@@ -63,7 +63,7 @@ class Unmerged:
             return
         self._optimizers[optimizer] = num
         if self._num_said[_OUTSIDE] < REPEATS_MAX:
-            self.look(at_once=True)  # it has the names of those in the model
+            self.scan(at_once=True)  # it has the names of those in the model
             known = self._told | {id(tensor) for state in attached for tensor in state.values()}
             outside = [
                 p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in known
@@ -71,16 +71,16 @@ class Unmerged:
             self._told.update(map(id, outside))
             self._tell(_OUTSIDE, [str(list(parameter.shape)) for parameter in outside])
 
-    def look(self, *, at_once: bool = False) -> None:
+    def scan(self, *, at_once: bool = False) -> None:
         """Scans the model for added, unfrozen or changed tensors, if a scan is due or `at_once`."""
         started = time.monotonic()
-        if started < self._look_at and not at_once:
+        if started < self._next_scan_at and not at_once:
             return
         state = self._state
         self._tell(_ADDED, self._added())
         self._tell(_UNFROZEN, self._take_fixed(lambda name: state[name].requires_grad))
         self._tell(_CHANGED, self._take_fixed(self._has_changed))
-        self._look_at = started + (time.monotonic() - started) / LOOK_SHARE_MAX
+        self._next_scan_at = started + (time.monotonic() - started) / SCAN_SHARE_MAX
 
     def _has_changed(self, name: str) -> bool:
         return fingerprints([self._state[name]]) != [self._fixed[name]]

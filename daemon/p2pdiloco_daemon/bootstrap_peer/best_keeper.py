@@ -53,16 +53,16 @@ class BestKeeper:
                 return await self._disk.run(read_best, self._directory, self._sizes)
         return None, ()
 
-    def drop_if_void(self, node: Node) -> None:
+    def drop_if_tainted(self, node: Node) -> None:
         """Forgets and removes the best model if it may contain a false merge."""
-        if self.scored and is_void(self.scored, node):
+        if self.scored and is_tainted(self.scored, node):
             logger.warning("the best model is dropped, because it may contain a false merge")
             self.scored = None
             self._disk.cancel(BEST)
             self._disk.save(BEST, remove_best, self._directory)
 
 
-def is_void(scored: ScoredModel, node: Node) -> bool:
+def is_tainted(scored: ScoredModel, node: Node) -> bool:
     """Whether a merge was proved false, and the run has left this model's lineage."""
     if not any(accusation.proof for accusation in node.read.defences().flagged.values()):
         return False

@@ -1,6 +1,6 @@
 """Stores the merged model with the lowest held-out loss so far, and formats evaluation results.
 
-The base model is never the best model. The weights and their result share one sealed file, so
+The base model is never the best model. The weights and their result share one checksummed file, so
 neither a crash nor a reader can see one without the other. All file access blocks.
 """
 
@@ -26,9 +26,9 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.files import (
     disk_access,
     logging_store_errors,
+    pack_head,
     read_body,
     read_head,
-    seal,
     write_whole,
 )
 
@@ -124,7 +124,7 @@ def write_best(directory: Path, scored: ScoredModel, anchors: Sequence[Vector]) 
     """Replaces the best model's file. Raises StoreError if the disk fails, and keeps the old
     file."""
     body = [anchor.data.cast("B") for anchor in anchors]
-    head = seal(0, 0, scored.model_dump_json().encode(), body, _digest(anchors))
+    head = pack_head(0, 0, scored.model_dump_json().encode(), body, _digest(anchors))
     write_whole(best_path(directory), head, body)
 
 

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from p2pdiloco.tasks.base import Task
-    from p2pdiloco_daemon.preflight.room import Room
+    from p2pdiloco_daemon.preflight.room import Placement
 
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
 """The time limit of a child that only checks whether the model fits in memory."""
@@ -256,25 +256,25 @@ def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None
     from p2pdiloco.tasks import open_task
     from p2pdiloco_daemon.learner.answers import answers_of
     from p2pdiloco_daemon.learner.heartbeat import heartbeats
-    from p2pdiloco_daemon.preflight.room import NoRoom, load_to_evaluate, room_to_evaluate
+    from p2pdiloco_daemon.preflight.room import NoRoom, load_to_evaluate, place_for_evaluation
 
     quiet_libraries()
     torch.set_num_threads(request.threads)
     signed = read_signed_spec(request.directory)
     assert signed, "the bootstrap peer is running"
     try:
-        room = room_to_evaluate(signed.spec, request.device)
+        placement = place_for_evaluation(signed.spec, request.device)
     except NoRoom as error:
         return Findings(problem=f"the model {error}")
     if request.is_dry:
         return Findings()
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
     # An RL run is evaluated by its reward, and `_evaluate_reward` loads its own model.
-    model = None if signed.spec.traits.rolls_out else load_to_evaluate(task, room)
+    model = None if signed.spec.traits.rolls_out else load_to_evaluate(task, placement)
 
     def score_of(anchors: Sequence[Vector]) -> HeldOutScore:
         if model is None:
-            return _evaluate_reward(task, room, anchors)
+            return _evaluate_reward(task, placement, anchors)
         set_weights(model, task.spec, anchors)
         return _evaluate_loss(task, model, request.wanted.sample_share)
 
@@ -330,7 +330,9 @@ def _evaluate_loss(task: "Task", model: "PreTrainedModel", sample_share: float) 
     )
 
 
-def _evaluate_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> HeldOutScore:
+def _evaluate_reward(
+    task: "Task", placement: "Placement", anchors: Sequence[Vector]
+) -> HeldOutScore:
     """Plays the held-out tasks, and returns the negated mean reward as the loss.
 
     Each call loads a new policy, because a generation engine takes over the model that it is given.
@@ -340,10 +342,10 @@ def _evaluate_reward(task: "Task", room: "Room", anchors: Sequence[Vector]) -> H
     from p2pdiloco_daemon.rl.held_out import play_unseen
 
     with avoiding_fp16():
-        policy = task.policy(room.precision, room.device)
+        policy = task.policy(placement.precision, placement.device)
     set_weights(policy, task.spec, anchors)
     reward = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS).reward
-    return HeldOutScore(-reward, precision=room.precision, num_examples=HELD_OUT_TASKS)
+    return HeldOutScore(-reward, precision=placement.precision, num_examples=HELD_OUT_TASKS)
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.answers import answers_budget_s
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco_daemon.bootstrap_peer.best_keeper import BestKeeper, is_void
+from p2pdiloco_daemon.bootstrap_peer.best_keeper import BestKeeper, is_tainted
 from p2pdiloco_daemon.bootstrap_peer.best_model import Scale, ScoredModel, on_sample
 from p2pdiloco_daemon.bootstrap_peer.curves import CurveWriter
 from p2pdiloco_daemon.bootstrap_peer.directory import SCORES_FILE, write_model
@@ -234,11 +234,9 @@ class Evaluator:
         return jump(loss=newest.loss) if newest.loss > loss_max else None
 
     def tend_best_model(self) -> None:
-        """Drops a best model that has become void, and flushes deferred writes at the run's end.
-
-        A model is *void* if it may contain a merge that was proved false.
-        """
-        self._keeper.drop_if_void(self._node)
+        """Drops a best model that may contain a false merge, and flushes writes at the run's
+        end."""
+        self._keeper.drop_if_tainted(self._node)
         if self._is_finished:
             self._storage.disk.save_deferred(ignores_budget=True)
 
@@ -378,7 +376,7 @@ class Evaluator:
                 epoch=epoch,
                 sample_share=findings.sample_share,
             )
-            if is_void(scored, self._node) or epoch != self._node.read.progress().epoch:
+            if is_tainted(scored, self._node) or epoch != self._node.read.progress().epoch:
                 return
             if self._retention and candidate:
                 self._retention.offer(candidate, scored.loss)

@@ -58,7 +58,7 @@ from p2pdiloco_daemon.system.processes.channel import MessageReader
 RETURN_S = 30.0
 """How long evaluations wait for a node that has gone, since a killed node is restarted."""
 POLL_S = 1.0
-SILENT_LOOKS_MAX = 30
+SILENT_POLLS_MAX = 30
 """The node counts as hung after this many polls without a heartbeat.
 
 We count polls, not seconds, so a suspend does not trigger it.
@@ -192,7 +192,7 @@ class OwnLearner:
             except TimeoutError:
                 beats = FAILING  # This counts only once the silence has lasted.
                 num_silent += 1
-                if num_silent < SILENT_LOOKS_MAX:
+                if num_silent < SILENT_POLLS_MAX:
                     continue
             if not beats:
                 return

@@ -5,7 +5,8 @@ from them. Writers take turns through a lock file. All calls block.
 
 An *order* is a signed and numbered decision of the owner, such as a revocation or a rollback. In a
 run that is not open to anybody, each invite has a key, and all who join with it count as one
-member. A *standing* invite keeps its key in a file, so that it can be printed again.
+member. The key of a person's default invite is kept in a file, so that the invite can be printed
+again.
 """
 
 import fcntl
@@ -166,7 +167,7 @@ class OwnerFiles:
     def default_invite(
         self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str = DEFAULT_INVITE
     ) -> str:
-        """Returns the standing invite of `name`, and records it in `owner.json`.
+        """Returns the default invite of `name`, and records it in `owner.json`.
 
         It has the same key each time, so that one revocation closes all copies. After a revocation
         it gets a new key.
@@ -196,7 +197,7 @@ class OwnerFiles:
         return self.default_invite(owner, like.bootstraps, like.expires_at, name)
 
     def invitees(self) -> tuple[str, ...]:
-        """Returns the names of the people who have a standing invite that is not revoked."""
+        """Returns the names of the people who have a default invite that is not revoked."""
         orders = self.orders()
         names = (each.name for each in self.read().invites if not is_closed(orders, each.key))
         people = (name for name in names if name not in _RESERVED_NAMES)

@@ -1,8 +1,8 @@
 """Counts each member's merged tokens in the lineages that the bootstrap peer follows.
 
 A fork or a rollback may still undo recent merges, so those are counted from the chain and never
-saved. Older merges are *settled*: they are added to saved totals before the chain forgets them. The
-owner's rollback can undo settled merges too, so some earlier totals are kept as *marks*.
+saved. Older merges are settled into saved totals before the chain forgets them. The owner's
+rollback can undo settled merges too, so some subtotals are kept as well.
 """
 
 from collections import Counter
@@ -24,11 +24,11 @@ UNSETTLED_MAX = RECORDS_KEPT * 3 // 4
 A chain keeps more records than this, so merges settled since the last save survive a crash.
 """
 
-MARKS_MAX = 32
-"""The most marks of one fragment. Older marks are thinned so that they lie further apart."""
+SUBTOTALS_MAX = 32
+"""The most subtotals of one fragment. Older ones are thinned so that they lie further apart."""
 
 
-class _Mark(BaseModel):
+class _Subtotal(BaseModel):
     """Each member's settled tokens in one fragment, at the merge with this `tokens_total`."""
 
     tokens_total: int = 0
@@ -44,8 +44,8 @@ class _Settled(BaseModel):
     """The epoch of that merge, by fragment, since version numbers are reused after a rollback."""
     tokens: Counter[str] = Counter()
     refusals: Counter[str] = Counter()
-    marks: dict[int, list[_Mark]] = {}
-    """The marks by fragment, oldest first. The last mark is at the newest settled merge."""
+    marks: dict[int, list[_Subtotal]] = {}
+    """The subtotals by fragment, oldest first. The last subtotal is at the newest settled merge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,34 +129,35 @@ class Tally:
             self._settled.refusals.update(merge.refused)
             self._settled.versions[fragment] = version
             self._is_saved = False
-            marks = self._settled.marks.setdefault(fragment, [_Mark()])
-            tokens = _largest(marks[-1].tokens + Counter(merge.tokens))
-            marks.append(_Mark(tokens_total=merge.tokens_total, tokens=tokens))
-            while len(marks) > MARKS_MAX:
-                ages = [merge.tokens_total - mark.tokens_total + 1 for mark in marks]
-                most_crowded = min(range(1, MARKS_MAX), key=lambda i: ages[i - 1] / ages[i + 1])
-                del marks[most_crowded]
+            subtotals = self._settled.marks.setdefault(fragment, [_Subtotal()])
+            tokens = _largest(subtotals[-1].tokens + Counter(merge.tokens))
+            subtotals.append(_Subtotal(tokens_total=merge.tokens_total, tokens=tokens))
+            while len(subtotals) > SUBTOTALS_MAX:
+                ages = [merge.tokens_total - subtotal.tokens_total + 1 for subtotal in subtotals]
+                most_crowded = min(range(1, SUBTOTALS_MAX), key=lambda i: ages[i - 1] / ages[i + 1])
+                del subtotals[most_crowded]
 
     def _unsettle(self, fragment: int, version: int, tokens_total: int) -> None:
         """Subtracts the settled merges after `version` from the totals, after a rollback.
 
-        If that point lies between two marks, each member's tokens are interpolated linearly.
+        If that point lies between two subtotals, each member's tokens are interpolated linearly.
         """
         if version >= self._settled.versions.get(fragment, 0):
             return
-        marks = self._settled.marks.get(fragment, [_Mark()])
-        kept = [mark for mark in marks if mark.tokens_total <= tokens_total]
+        subtotals = self._settled.marks.get(fragment, [_Subtotal()])
+        kept = [subtotal for subtotal in subtotals if subtotal.tokens_total <= tokens_total]
         staying = kept[-1].tokens.copy()
-        if len(kept) < len(marks):
+        if len(kept) < len(subtotals):
             before = kept[-1]
-            after = marks[len(kept)]
+            after = subtotals[len(kept)]
             part = tokens_total - before.tokens_total
             whole = after.tokens_total - before.tokens_total
             gained = after.tokens - staying
             staying.update({peer: tokens * part // whole for peer, tokens in gained.items()})
         for totals in (self.tokens, self._settled.tokens):
-            totals.subtract(marks[-1].tokens - staying)
-        self._settled.marks[fragment] = [*kept, _Mark(tokens_total=tokens_total, tokens=staying)]
+            totals.subtract(subtotals[-1].tokens - staying)
+        kept.append(_Subtotal(tokens_total=tokens_total, tokens=staying))
+        self._settled.marks[fragment] = kept
         self._settled.versions[fragment] = version
         self._is_saved = False
 

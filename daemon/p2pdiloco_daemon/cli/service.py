@@ -1,10 +1,9 @@
 """`p2pdiloco service install | remove | status`: manages a peer that starts at login.
 
-The peer is a node, a bootstrap peer or a relay, which is called the service's *role*.
+The peer is a node, a bootstrap peer or a relay, as its `Role` says.
 
-A `Job` describes what the service runs, and a *manager* installs it with systemd or launchd. A
-job's `notes` is the folder with the service's log. The service starts the peer with the options of
-its last start, so the peer must have been started by hand once.
+A `Job` describes what the service runs, and systemd or launchd installs it. The service starts the
+peer with the options of its last start, so the peer must have been started by hand once.
 """
 
 import argparse
@@ -102,8 +101,8 @@ def run_install(arguments: argparse.Namespace) -> int:
     chosen = arguments.dir or _default_directory(arguments.role, arguments.wanted_run)
     role, directory = _chosen_peer(arguments.role, chosen)
     options = _options(role, directory, arguments.options)
-    notes = data_directory().absolute() / "service" / ("" if role == NODE else role.name)
-    job = Job(Path(sys.executable), notes, directory, options or (), role)
+    log_folder = data_directory().absolute() / "service" / ("" if role == NODE else role.name)
+    job = Job(Path(sys.executable), log_folder, directory, options or (), role)
     manager = _manager(role)
     was_in_use = is_in_use(directory)
     before = install(manager, job, kept_environment(os.environ))
@@ -164,7 +163,7 @@ def _show_status(job: Job) -> bool:
     manager = _manager(job.role)
     manager.require_usable()
     is_running = manager.is_running()
-    rows = [("last event", last_note(job.notes) or "none yet"), *_rows(manager, job)]
+    rows = [("last event", last_note(job.log_folder) or "none yet"), *_rows(manager, job)]
     subject = "The service" if job.role == NODE else f"The {job.role.noun}'s service"
     sentence = f"{subject} {'is running' if is_running else _why_stopped(job)}."
     _show([sentence], [*rows, ("starts", manager.starts())])
@@ -273,7 +272,7 @@ def _rejoin(directory: Path) -> str:
 def _rows(manager: ServiceManager, job: Job) -> Iterator[tuple[str, str]]:
     yield "runs", shlex.join(["p2pdiloco", *job.peer_arguments])
     yield "file", str(manager.path)
-    yield "log", str(job.notes / LOG_FILE)
+    yield "log", str(job.log_folder / LOG_FILE)
 
 
 def _show(sentences: Sequence[str], rows: Iterable[tuple[str, str]] = ()) -> None:

@@ -53,7 +53,7 @@ from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
 from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
 from p2pdiloco_daemon.export.conversion import export_gguf
-from p2pdiloco_daemon.preflight.room import NoRoom, load_to_evaluate, room_to_evaluate
+from p2pdiloco_daemon.preflight.room import NoRoom, load_to_evaluate, place_for_evaluation
 from p2pdiloco_daemon.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
@@ -475,7 +475,7 @@ def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device
 def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:
     """Evaluates the model on the smallest sample for a result, and returns that in words."""
     try:
-        model = load_to_evaluate(task, room_to_evaluate(task.spec, device))
+        model = load_to_evaluate(task, place_for_evaluation(task.spec, device))
         set_weights(model, task.spec, anchors)
         evaluation = task.score_part(model, task.held_out_size().least_result_share)
     except (NoRoom, MemoryError, RuntimeError) as error:

@@ -1,8 +1,7 @@
 """Generates text with an exported checkpoint: continuations, chat, and answers about pictures.
 
-The export is a whole model, or an adapter that is loaded on its base. The model is placed in a
-*room*, a device and a precision in which its weights fit. If memory is short, it is rounded to bf16
-or 4 bits, or runs on the CPU.
+The export is a whole model, or an adapter that is loaded on its base. If memory is short, the model
+is rounded to bf16 or 4 bits, or runs on the CPU.
 """
 
 import logging
@@ -45,7 +44,7 @@ from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco_daemon.learner.device import choose_device
-from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room
+from p2pdiloco_daemon.preflight.room import NoRoom, Placement, find_placement
 
 logger = logging.getLogger(__name__)
 
@@ -230,18 +229,18 @@ def _load(directory: Path, device: str, *, takes_pictures: bool = False) -> PreT
         source = earlier.base_of(earlier.adapter_folder(source))
         revision = earlier.adapter_config(directory).get("revision")
     config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
-    room = _room_for(config, device)
-    if room and room.precision == "4bit":
+    placement = _place_model(config, device)
+    if placement and placement.precision == "4bit":
         if revision and not Path(source).is_dir():
             source = snapshot_download(source, revision=revision, allow_patterns=_MODEL_FILES)
         with avoiding_fp16():  # Some models overflow it, and a few answers need little speed.
-            model = load_checkpoint(source, "4bit", room.device, keeps_towers=takes_pictures)
+            model = load_checkpoint(source, "4bit", placement.device, keeps_towers=takes_pictures)
     else:
-        placement: dict[str, object] = {"device_map": room.device} if room else {}
-        if room and room.precision != _stored_precision(config):
-            placement["dtype"] = torch.bfloat16
+        arguments: dict[str, object] = {"device_map": placement.device} if placement else {}
+        if placement and placement.precision != _stored_precision(config):
+            arguments["dtype"] = torch.bfloat16
         model = load_model(
-            auto_class(config), source, revision=revision, use_safetensors=True, **placement
+            auto_class(config), source, revision=revision, use_safetensors=True, **arguments
         )
     if is_adapter:
         from p2pdiloco.models.earlier_weights import with_adapter  # importing peft takes a second
@@ -257,7 +256,7 @@ def _stored_precision(config: PretrainedConfig) -> Precision:
     return "bf16" if getattr(config.dtype, "itemsize", 4) < 4 else "float32"
 
 
-def _room_for(config: PretrainedConfig, wanted: str) -> Room | None:
+def _place_model(config: PretrainedConfig, wanted: str) -> Placement | None:
     """Chooses the device and precision, with the same fallbacks as a learner.
 
     Returns None if nothing fits. The weights then stay mapped from their files, and the system
@@ -269,29 +268,29 @@ def _room_for(config: PretrainedConfig, wanted: str) -> Room | None:
     if not find_spec("bitsandbytes"):
         fallbacks = tuple(each for each in fallbacks if each != "4bit")
     try:
-        room = find_room([stored, *fallbacks], partial(weight_bytes, config), device)
+        placement = find_placement([stored, *fallbacks], partial(weight_bytes, config), device)
     except NoRoom as error:
         logger.warning("warning: this will be slow, since the model %s", error)
         return None
-    activate(room.device, is_exact=True)
-    if room.device != device:
+    activate(placement.device, is_exact=True)
+    if placement.device != device:
         logger.warning("warning: this runs on the CPU, since %s lacks the free memory", device)
-    if room.precision != stored:
+    if placement.precision != stored:
         words = "warning: the model is rounded to %s, to fit the memory of %s"
-        logger.warning(words, room.precision, room.device)
-    return room
+        logger.warning(words, placement.precision, placement.device)
+    return placement
 
 
-def weight_bytes(config: PretrainedConfig, room: Room) -> int:
-    """Returns the memory that a model's weights take on the room's device, in its precision."""
+def weight_bytes(config: PretrainedConfig, placement: Placement) -> int:
+    """Returns the memory that a model's weights take on the placement's device."""
     model = meta_model(config).requires_grad_(False)
-    if room.precision != "4bit":
-        return int(model.num_parameters() * float_type(room.precision).itemsize)
+    if placement.precision != "4bit":
+        return int(model.num_parameters() * float_type(placement.precision).itemsize)
     # Linear layers and experts are packed into 4 bits, and the other weights take 2 bytes each.
     linear = sum(each.get_parameter("weight").numel() for each in linear_layers(model).values())
     experts = 0 if is_4bit(config) else num_packable_values(model)
     others = model.num_parameters() - linear - experts
-    if not traits_of(room.device).shares_host_memory:
+    if not traits_of(placement.device).shares_host_memory:
         others -= sum(w.numel() for name, w in model.named_parameters() if LAYER_TABLE in name)
     return int(
         linear * NF4_BYTES_PER_PARAMETER + experts * DOUBLE_NF4_BYTES_PER_PARAMETER + 2 * others

@@ -65,18 +65,18 @@ class ScriptAdvice:
     def _is_passed_on(self) -> bool:
         """Returns whether another node holds the last merges, or there is no node to hold them.
 
-        The *keepers* that count are the bootstrap peers, if one is heard, and otherwise all ready
-        members. In gossip the bootstrap peer lags behind, so it is treated as not heard.
+        If a bootstrap peer is heard, only bootstrap peers count, and otherwise all ready members
+        do. In gossip the bootstrap peer lags behind, so it is treated as not heard.
         """
         if not self._last_versions:
             return False
         node = self._node
         heard = [heartbeat for _, heartbeat in node.read.heard()]
         bootstrap_peers = [each for each in heard if each.is_observer and not node.config.gossip]
-        keepers = bootstrap_peers or [each for each in heard if each.ready]
-        if not keepers:
+        holders = bootstrap_peers or [each for each in heard if each.ready]
+        if not holders:
             return node.read.now() > self._attached_at + JOIN_PATIENCE_S
-        return any(self._has_last_merges(keeper) for keeper in keepers)
+        return any(self._has_last_merges(holder) for holder in holders)
 
     def _has_last_merges(self, heartbeat: Heartbeat) -> bool:
         """Returns whether the heartbeat's sender holds the merges of the script's last steps."""

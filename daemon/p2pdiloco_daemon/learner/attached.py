@@ -178,7 +178,7 @@ class AttachedLearner(Learner):
 
     async def _deliver(self, child: Connection[Command], message: Message) -> None:
         if isinstance(message, LoopEnded):
-            self._set_eager(False)
+            self._set_step_snapshots(False)
             child.send(Limit(0))  # no further step will come, so no snapshot may wait for one
         await super()._deliver(child, message)
 

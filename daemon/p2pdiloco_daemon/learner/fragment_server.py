@@ -60,7 +60,7 @@ class FragmentServer:
         """The installs that have arrived, and are yet to be carried out."""
         self._expected: set[int] = set()
         """The fragments whose install the daemon has announced, but not yet sent."""
-        self._is_eager = False
+        self._snapshots_every_step = False
         self._endings: dict[int, messages.EndRound] = {}
         """The round endings that wait for `answer`."""
         self._held: set[int] = set()
@@ -108,12 +108,12 @@ class FragmentServer:
         self._end_rounds()
         self._answer_snapshots()
 
-    def send_eager_snapshots(self) -> None:
-        """Sends a snapshot of each trained fragment, if `SetEager` has turned that on.
+    def send_step_snapshots(self) -> None:
+        """Sends a snapshot of each trained fragment, if `SnapshotEveryStep` has turned that on.
 
         Call it after a step, once `answer` has served the requested snapshots.
         """
-        if not self._is_eager:
+        if not self._snapshots_every_step:
             return
         for p, version in enumerate(self._versions):
             if version is not None and self._local.tokens[p] and p not in self._unreleased:
@@ -154,8 +154,8 @@ class FragmentServer:
                 self._expected.discard(command.fragment)
             case messages.ExpectInstall():
                 self._expected.add(command.fragment)
-            case messages.SetEager():
-                self._is_eager = command.eager
+            case messages.SnapshotEveryStep():
+                self._snapshots_every_step = command.is_on
             case messages.EndRound():
                 self._endings[command.fragment] = command
             case messages.Blend():

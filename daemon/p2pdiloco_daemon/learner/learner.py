@@ -197,8 +197,8 @@ class Learner(Supervisor[Command, Message]):
         self._starts: dict[int, Weights] = {}
         """The weights of each fragment's newest install. The storage holds them anyway."""
         self._last_snapshots: dict[int, Snapshot] = {}
-        """The newest snapshot of each fragment that an eager learner sent; see `last_snapshot`."""
-        self._is_eager = False
+        """The newest unrequested snapshot of each fragment; see `last_snapshot`."""
+        self._snapshots_every_step = False
         self._serials = [0] * len(self.sizes)
         """Counts each fragment's installs. A snapshot with an older count is out of date."""
         self._last_request = 0
@@ -322,9 +322,10 @@ class Learner(Supervisor[Command, Message]):
             self._last_snapshots.pop(p, None)
         if isinstance(command, Install):
             self._starts[p] = weights
-            # An install may have to wait until the learner has read the previous one. An eager
-            # learner (see `last_snapshot`) is told so, and waits for it before its next step.
-            if self._is_eager and p in child.installing and p not in self._transfers.pending:
+            # An install may have to wait until the learner has read the previous one. A learner
+            # that snapshots every step is told so, and waits for it before its next step.
+            is_first_to_wait = p in child.installing and p not in self._transfers.pending
+            if self._snapshots_every_step and is_first_to_wait:
                 child.send(messages.ExpectInstall(p))
         self._transfers.put(Delivery(command, weights, kept_since))
         return True
@@ -337,7 +338,7 @@ class Learner(Supervisor[Command, Message]):
         intervenes. With `hold`, the learner stops training from the snapshot until the next
         install.
         """
-        self._set_eager(False)
+        self._set_step_snapshots(False)
         self._last_request += 1
         request_id = self._last_request
         child = self._ready_child()
@@ -352,21 +353,21 @@ class Learner(Supervisor[Command, Message]):
     def last_snapshot(self, fragment: int, base_version: int) -> Snapshot | None:
         """Returns the values at the last step boundary, if trained from `base_version`.
 
-        The first call makes the learner *eager*: it sends a snapshot at every step boundary, until
+        From the first call on, the learner sends a snapshot at every step boundary, until
         `snapshot` is called again.
         """
-        self._set_eager(True)
+        self._set_step_snapshots(True)
         last = self._last_snapshots.get(fragment)
         return last if last and last.base_version == base_version else None
 
-    def _set_eager(self, eager: bool) -> None:
-        if eager == self._is_eager:
+    def _set_step_snapshots(self, is_on: bool) -> None:
+        if is_on == self._snapshots_every_step:
             return
         child = self._ready_child()
         if child:
-            self._is_eager = eager
+            self._snapshots_every_step = is_on
             self._last_snapshots.clear()
-            child.send(messages.SetEager(eager))
+            child.send(messages.SnapshotEveryStep(is_on))
 
     def evaluate(self) -> None:
         """Requests an evaluation. `Evaluated` answers, unless the learner is not running."""
@@ -472,7 +473,7 @@ class Learner(Supervisor[Command, Message]):
         self._transfers.clear()
         self._starts.clear()
         self._last_snapshots.clear()
-        self._is_eager = False
+        self._snapshots_every_step = False
 
     def _start_command(self) -> Start:
         options = self._options
@@ -500,7 +501,7 @@ class Learner(Supervisor[Command, Message]):
                 snapshot = await self._fetch_snapshot(child, message)
                 if message.request_id != messages.UNREQUESTED:
                     self._on_event(snapshot)
-                elif self._is_eager and isinstance(snapshot, Snapshot):
+                elif self._snapshots_every_step and isinstance(snapshot, Snapshot):
                     self._last_snapshots[message.fragment] = snapshot
                 return
             case messages.RoundEnded(p, version, steps, tokens):

@@ -95,7 +95,7 @@ class LearnerProcess:
                 with self._stalls.running():
                     self._between_steps()
                     if stepped:
-                        self._server.send_eager_snapshots()
+                        self._server.send_step_snapshots()
                 self._evaluate_if_asked()
                 stepped = self._may_step()
                 if stepped:

@@ -37,7 +37,7 @@ EXPERTS_MAX = 1 << 15
 """The most experts in one `Routed`. That is 64 layers of 512, which add 250 KB to the status."""
 
 UNREQUESTED = 0
-"""The request id of the snapshots that a learner sends unasked after `SetEager`."""
+"""The request id of the snapshots that a learner sends unasked after `SnapshotEveryStep`."""
 
 UNLIMITED = (1 << 63) - 1
 """Stands for no limit on bytes or tokens. It is the largest signed 64-bit integer."""
@@ -129,10 +129,10 @@ class ExpectInstall:
 
 
 @dataclass(frozen=True, slots=True)
-class SetEager:
+class SnapshotEveryStep:
     """Sets whether the learner sends an `UNREQUESTED` snapshot of each fragment after each step."""
 
-    eager: bool
+    is_on: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,7 +263,7 @@ Command = (
     Start
     | Install
     | ExpectInstall
-    | SetEager
+    | SnapshotEveryStep
     | EndRound
     | Blend
     | TakeSnapshot

@@ -128,19 +128,19 @@ def saved_bytes(spec: RunSpec) -> int:
     """Returns the size of the snapshots and averages of all fragments, which are saved together."""
     assert spec.genesis
     average = VECTOR_BYTES_PER_PARAMETER if _keeps_average(spec) else 0
-    return spec.genesis.num_parameters * (_state_width(spec) + average)
+    return spec.genesis.num_parameters * (_state_bytes_per_value(spec) + average)
 
 
 def scratch_bytes(spec: RunSpec) -> int:
     """Returns the bytes that go to scratch files while each fragment is merged once."""
-    buffers = (p.size * width for p in fragments_of(spec) for width in _buffer_widths(spec))
+    buffers = (each for p in fragments_of(spec) for each in _buffer_bytes(spec, p.size))
     return sum(num_bytes for num_bytes in buffers if _is_paged(spec, num_bytes))
 
 
 def _deferred_bytes(spec: RunSpec) -> int:
     """Returns the memory for the snapshots, merges and audit inputs that wait to be written."""
     num_values = sum(fragment.size for fragment in fragments_of(spec))
-    state = num_values * _state_width(spec)
+    state = num_values * _state_bytes_per_value(spec)
     payload = _payload_bytes(spec, num_values)
     merges = 0 if spec.sync.gossips else max(MERGES_HELD * payload, state // 2)
     audits = _audit_input_bytes(payload) if spec.security.robust else 0
@@ -267,11 +267,11 @@ def disk_bytes(spec: RunSpec) -> int:
     A file that is being replaced is counted twice.
     """
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
-    states = (STATES_ON_DISK * sum(sizes) + 2 * max(sizes)) * _state_width(spec)
+    states = (STATES_ON_DISK * sum(sizes) + 2 * max(sizes)) * _state_bytes_per_value(spec)
     merges = MERGES_ON_DISK * _payload_bytes(spec, sum(sizes))
     errors = 0
     if _has_error_buffers(spec):
-        merges = round(SPARSE_LOG_STATES * sum(sizes) * _state_width(spec))
+        merges = round(SPARSE_LOG_STATES * sum(sizes) * _state_bytes_per_value(spec))
         errors = (sum(sizes) + sum(sizes[: _num_in_flight(spec)])) * VECTOR_BYTES_PER_PARAMETER
     audits = _audit_bytes(spec, sum(sizes)) if spec.security.robust else 0
     if _keeps_average(spec):
@@ -291,7 +291,7 @@ def _audit_bytes(spec: RunSpec, num_values: int) -> int:
     inputs = _audit_input_bytes(payload)
     if _has_error_buffers(spec):
         return inputs
-    return inputs + num_values * _state_width(spec) + MERGES_ON_DISK // 2 * payload
+    return inputs + num_values * _state_bytes_per_value(spec) + MERGES_ON_DISK // 2 * payload
 
 
 def _audit_input_bytes(payload_bytes: int) -> int:
@@ -317,8 +317,8 @@ def _has_error_buffers(spec: RunSpec) -> bool:
     return spec.sync.wire == "sparse" and not spec.sync.gossips
 
 
-def _state_width(spec: RunSpec) -> int:
-    """Returns the bytes per parameter of a fragment's state."""
+def _state_bytes_per_value(spec: RunSpec) -> int:
+    """Counts a fragment's weights, and the outer momentum if the run stores one."""
     return (2 if spec.stores_momentum else 1) * VECTOR_BYTES_PER_PARAMETER
 
 
@@ -331,7 +331,7 @@ def _buffers(spec: RunSpec) -> list[int]:
     """Returns the sizes of all states and error buffers that exist at the same time."""
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     in_flight = sizes[: _num_in_flight(spec)]
-    return [size * width for size in (*sizes, *in_flight) for width in _buffer_widths(spec)]
+    return [each for size in (*sizes, *in_flight) for each in _buffer_bytes(spec, size)]
 
 
 def _is_paged(spec: RunSpec, num_bytes: int) -> bool:
@@ -339,10 +339,10 @@ def _is_paged(spec: RunSpec, num_bytes: int) -> bool:
     return scratch.IS_SUPPORTED and not spec.sync.gossips and scratch.is_large(num_bytes)
 
 
-def _buffer_widths(spec: RunSpec) -> list[int]:
-    """Returns the bytes per parameter of each of a fragment's buffers. A merge doubles them."""
-    errors = [VECTOR_BYTES_PER_PARAMETER] if _has_error_buffers(spec) else []
-    return [_state_width(spec), *errors]
+def _buffer_bytes(spec: RunSpec, num_values: int) -> list[int]:
+    """Returns the size of each of a fragment's buffers. A merge doubles them."""
+    errors = [num_values * VECTOR_BYTES_PER_PARAMETER] if _has_error_buffers(spec) else []
+    return [num_values * _state_bytes_per_value(spec), *errors]
 
 
 def _num_in_flight(spec: RunSpec) -> int:

@@ -29,7 +29,7 @@ class Phase(Enum):
 class Isolation:
     """Tracks a member's partners: the learners that it has trained with, and that have not left.
 
-    Time is added up from the calls of `look`, so a suspended process continues where it was.
+    Time is added up from the calls of `update`, so a suspended process continues where it was.
     """
 
     def __init__(self, partners: Iterable[PeerId] = ()) -> None:
@@ -48,7 +48,7 @@ class Isolation:
         """The time until training stops: 0 once it has, and None unless the member is cut off."""
         return max(0.0, PATIENCE_S - self._cut_off_s) if self._cut_off_s else None
 
-    def look(
+    def update(
         self,
         elapsed_s: float,
         *,

@@ -249,7 +249,7 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
     add_files(server, run.provisioner.store.served, context.traffic)
     run.workload.add_routes(server)
     async with host.serving(server):
-        await discover(host, context.node_dir.run_id, run.shell, run.storage, run.node.look_again)
+        await discover(host, context.node_dir.run_id, run.shell, run.storage, run.node.rediscover)
 
 
 def _background_tasks(

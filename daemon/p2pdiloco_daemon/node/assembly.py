@@ -80,10 +80,10 @@ class OpenNode:
     ) -> None:
         self.shell = shell
         self.tasks = tasks
-        self.look_again = asyncio.Event()
+        self.rediscover = asyncio.Event()
         """Set when members should be looked for at once."""
         self.average = RunningAverage(shell.node, shell.storage) if is_averaged(spec) else None
-        lag = LagMonitor(partial(tell_of_sleep, shell, self.look_again))
+        lag = LagMonitor(partial(tell_of_sleep, shell, self.rediscover))
         command = export_command(peer.node_dir.directory)
         self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
         self._peer = peer
@@ -126,7 +126,7 @@ class OpenNode:
             "lag monitor": self.reporter.lag.run(),
             "merge rate": self.reporter.keep_measuring(),
             "round trips": report_round_trips(shell, self._peer.traffic),
-            "twins": outlast_twins(shell, self._peer.network.key_use, self.look_again),
+            "twins": outlast_twins(shell, self._peer.network.key_use, self.rediscover),
             "count of writes": self.reporter.writes.run(),
             "saving": save_periodically(shell.storage, shell, self._peer.node_dir.directory),
         }

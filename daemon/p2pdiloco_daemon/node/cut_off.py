@@ -105,7 +105,7 @@ def _update_isolation(isolation: Isolation, context: NodeContext, shell: NodeShe
     has_bootstrap_peer = not (network.problem or network.isolation_reason())
     has_relay = network.host and network.host.connected_relays()
     is_cut_off = not has_relay and has_lost_the_swarm(shell.node, isolation, has_bootstrap_peer)
-    isolation.look(
+    isolation.update(
         POLL_S,
         is_in_reach=not is_cut_off,
         present=list(read.ready_heartbeats()),

@@ -3,11 +3,10 @@
 It builds the run, rebuilds the model from the run's files, checks that the logits are unchanged,
 and takes a test step.
 
-A *draft* is the spec before it is signed, and a *room* is a device with the precision in which it
-holds the weights. There are two cases. If the whole model was loaded on the CPU for the build,
-`Built` has its original logits. An adapter on a language model is built without the values of
-its frozen base, so the base is first loaded here, and its logits without the adapter are the
-reference. If no device can hold that base, the run may still be signed, with a warning.
+There are two cases. If the whole model was loaded on the CPU for the build, `Built` has its
+original logits. An adapter on a language model is built without the values of its frozen base, so
+the base is first loaded here, and its logits without the adapter are the reference. If no device
+can hold that base, the run may still be signed, with a warning.
 """
 
 import gc
@@ -66,13 +65,13 @@ from p2pdiloco_daemon.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import DRAFT_CHECK, OUT_OF_MEMORY, CheckRequest, OwnNode
 from p2pdiloco_daemon.preflight.own_machine import OwnMachine, TooLong
-from p2pdiloco_daemon.preflight.room import NoRoom, Room, load_model
+from p2pdiloco_daemon.preflight.room import NoRoom, Placement, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.preflight.step_room import (
     fit_on_cpu,
-    room_in_float32,
-    room_on_cpu,
-    room_on_gpu,
+    place_in_float32,
+    place_on_cpu,
+    place_on_gpu,
 )
 from p2pdiloco_daemon.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.preflight.unsigned_keys import keep_unsigned_keys
@@ -205,14 +204,14 @@ def _try_on_best_device(
     spec: RunSpec, built: Built, inputs: Inputs, request: CheckRequest, wanted: Precision | None
 ) -> Tried | None:
     """Tries the model on the GPU, or with a warning on the CPU, or else returns None."""
-    try_in = partial(_try_in_room, spec, built, inputs.workload, request)
+    try_with = partial(_try_with_placement, spec, built, inputs.workload, request)
     device = inputs.machine.options.device
     gpu_problem = ""
     if device != "cpu":
         try:
-            room = room_on_gpu(spec, inputs.machine, wanted)
-            assert room.fit
-            return try_in(room, room.fit.precision)
+            placement = place_on_gpu(spec, inputs.machine, wanted)
+            assert placement.fit
+            return try_with(placement, placement.fit.precision)
         except NoRoom as error:
             gpu_problem = str(error)
         except (MemoryError, RuntimeError, TooLittleMemoryError) as error:
@@ -221,7 +220,10 @@ def _try_on_best_device(
             gpu_problem = f"{device} ran out of memory"
         free_unused_memory(device)
     try:
-        room = room_on_cpu(spec, wanted) if built.original_logits is None else room_in_float32(spec)
+        if built.original_logits is None:
+            placement = place_on_cpu(spec, wanted)
+        else:
+            placement = place_in_float32(spec)
     except NoRoom as error:
         also = f", and {gpu_problem}" if gpu_problem else ""
         inputs.warnings.append(
@@ -231,7 +233,7 @@ def _try_on_best_device(
     if gpu_problem:
         say("taking the test step on the CPU, which may take minutes ...", file=sys.stderr)
         inputs.warnings.append(f"the test step and its time are the CPU's, because {gpu_problem}")
-    return try_in(room, wanted)
+    return try_with(placement, wanted)
 
 
 def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> Precision | None:
@@ -242,12 +244,12 @@ def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> 
     return wanted
 
 
-def _try_in_room(
+def _try_with_placement(
     spec: RunSpec,
     built: Built,
     workload: WorkloadChecks,
     request: CheckRequest,
-    room: Room,
+    placement: Placement,
     precision: Precision | None,
 ) -> Tried:
     """Compares the rebuilt model's logits with the original's, and takes a test step.
@@ -261,10 +263,10 @@ def _try_in_room(
         expected = built.original_logits
     else:
         if precision:
-            activate(room.device, is_exact=True)
-            model = task.fitted_model(room.fit or Fit(precision, 1), room.device)
+            activate(placement.device, is_exact=True)
+            model = task.fitted_model(placement.fit or Fit(precision, 1), placement.device)
         else:
-            model, precision = load_model(task, room, may_round=not spec.rolls_out_exactly)
+            model, precision = load_model(task, placement, may_round=not spec.rolls_out_exactly)
         with without_adapter(model):
             expected = task.probe(model)
     load_s = time.perf_counter() - began_at
@@ -276,7 +278,7 @@ def _try_in_room(
     logits = task.probe(model) if untrained is None else untrained
     difference = require_same_logits(model, logits, expected)
     task.require_faithful(model)
-    stepped = _take_test_step(built, workload, task.files, model, room, precision)
+    stepped = _take_test_step(built, workload, task.files, model, placement, precision)
     step = stepped.facts
     timings = None
     if has_foreseeable_end(spec) and built.data:
@@ -286,12 +288,12 @@ def _try_in_room(
     del stepped  # frees the optimizer
     if workload.generates:
         # A generation engine gets its own model unless this one is held in float32.
-        held = precision if precision in HALVES else room.precision
+        held = precision if precision in HALVES else placement.precision
         if held != "float32":
             del model  # there is no room for two models
             gc.collect()
-            model = task.policy(held, room.device)
-        workload.try_generating(spec, model, room.device)
+            model = task.policy(held, placement.device)
+        workload.try_generating(spec, model, placement.device)
     return Tried(difference, step, balancing_weight, timings)
 
 
@@ -367,7 +369,7 @@ def _take_test_step(
     workload: WorkloadChecks,
     files: RunFiles,
     model: PreTrainedModel,
-    room: Room,
+    placement: Placement,
     precision: Precision | None,
 ) -> _TestStep:
     """Takes the test step, and returns its loss and its time, scaled to a whole batch.
@@ -376,23 +378,25 @@ def _take_test_step(
     first is slow. The fit is planned as a member would, in `precision` if that is given.
     """
     began_at = time.perf_counter()
-    activate(room.device, is_exact=built.spec.rolls_out_exactly)
+    activate(placement.device, is_exact=built.spec.rolls_out_exactly)
     inner = built.spec.inner
-    on_cpu = room.device == "cpu"
+    on_cpu = placement.device == "cpu"
     batch_size = inner.batch_size
     if on_cpu:
         batch_size = min(batch_size, TEST_STEP_IMAGES if built.images else 1)
     test_inner = inner.model_copy(update={"batch_size": batch_size})
     spec = built.spec.model_copy(update={"inner": test_inner})
-    fit = room.fit or fit_on_cpu(built.spec, room, precision)
+    fit = placement.fit or fit_on_cpu(built.spec, placement, precision)
     task = open_task(spec, files)
     trainer: LocalModel
     # Dummy tokens stand in for an RL run's rollouts, and for data that only members have.
     if not workload.has_examples or (spec.manifest and not built.data):
         stream = _CountingStream(spec.data.sequence_length)
-        trainer = InnerLoop(model, stream, spec.inner, fragments_of(spec), room.device, fit=fit)
+        trainer = InnerLoop(
+            model, stream, spec.inner, fragments_of(spec), placement.device, fit=fit
+        )
     else:
-        trainer = task.trainer(model, timing.CHECK_NODE, room.device, fit)
+        trainer = task.trainer(model, timing.CHECK_NODE, placement.device, fit)
     if spec.traits.has_sequences:
         head_of(model)  # its first call runs a pass, which must not be timed as part of the step
     if isinstance(trainer, InnerLoop):
@@ -407,7 +411,7 @@ def _take_test_step(
         loss=loss,
         step_s=overhead_s + (sample_s - overhead_s) * inner.batch_size / batch_size,
         overhead_s=overhead_s,
-        device=room.device,
+        device=placement.device,
         precision=fit.precision,
     )
     return _TestStep(facts, task, trainer, warm_up_s)

@@ -27,13 +27,13 @@ from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class Placement:
     """A device, and the precision in which it holds the weights. bf16 stands for any 16 bits."""
 
     device: str
     precision: Precision
     fit: Fit | None = None
-    """The fit of a test step, if that was planned together with the room."""
+    """The fit of a test step, if that was planned together with the placement."""
 
 
 class NoRoom(UserError):
@@ -53,13 +53,13 @@ def free_bytes_on(device: str) -> int:
         return 0
 
 
-def find_room(
+def find_placement(
     precisions: Sequence[Precision],
-    needed_bytes: Callable[[Room], int],
+    needed_bytes: Callable[[Placement], int],
     wanted: str = "auto",
     *,
     may_fill: bool = False,
-) -> Room:
+) -> Placement:
     """Returns the first of `precisions` that fits the GPU, or else the first that fits the host.
 
     With `may_fill`, a device's last precision need leave no memory spare, like a learner's smallest
@@ -73,52 +73,54 @@ def find_room(
         if device == "cpu" and "4bit" in usable[1:]:
             usable.remove("4bit")
         for precision in usable:
-            room = Room(device, precision)
+            placement = Placement(device, precision)
             share = 1.0 if may_fill and precision == usable[-1] else USABLE_SHARE
-            needed = round(needed_bytes(room) / share)
+            needed = round(needed_bytes(placement) / share)
             if needed <= free:
-                return room
+                return placement
             memory = "memory" if device == "cpu" else f"memory on {device}"
             shortages[device] = f"about {decimal(needed)} of {memory} ({decimal(free)} are free)"
     raise NoRoom(f"needs {' or '.join(shortages.values())}")
 
 
-def room_to_evaluate(spec: RunSpec, device: str = "auto") -> Room:
-    """Finds room to evaluate the model in its stored precision. Raises NoRoom.
+def place_for_evaluation(spec: RunSpec, device: str = "auto") -> Placement:
+    """Finds a device to evaluate the model on, in its stored precision. Raises NoRoom.
 
     There is no fallback to fewer bits, because the losses are compared with each other.
     """
     needed_bytes = evaluation_bytes(spec) - EVALUATION_FIXED_BYTES
-    return find_room([stored_precision(spec)], lambda _: needed_bytes, device)
+    return find_placement([stored_precision(spec)], lambda _: needed_bytes, device)
 
 
-def load_to_evaluate(task: Task, room: Room) -> PreTrainedModel:
+def load_to_evaluate(task: Task, placement: Placement) -> PreTrainedModel:
     """Loads the model for an evaluation.
 
     It computes in float32 on any device, so that rounding does not decide which model is best. A
     base that is stored in 4 bits computes in bf16 where that is fast, but never in fp16.
     """
     with avoiding_fp16():
-        model, _ = load_model(task, room, may_round=False)
+        model, _ = load_model(task, placement, may_round=False)
     return model
 
 
-def load_model(task: Task, room: Room, may_round: bool = True) -> tuple[PreTrainedModel, Precision]:
+def load_model(
+    task: Task, placement: Placement, may_round: bool = True
+) -> tuple[PreTrainedModel, Precision]:
     """Returns the run's model, and the precision in which it computes.
 
     With `may_round`, it computes in 16 bits wherever a member would. Otherwise, a 16-bit base is
     held in its stored type and computes in float32.
     """
-    activate(room.device, is_exact=True)
-    if may_round and room.precision != "4bit":
-        fastest = measure_device(task.spec, room.device, threads=1).fastest
+    activate(placement.device, is_exact=True)
+    if may_round and placement.precision != "4bit":
+        fastest = measure_device(task.spec, placement.device, threads=1).fastest
         if fastest in HALVES:
-            return task.model(fastest, room.device), fastest
-    if room.precision != "bf16":
-        return task.model(room.precision, room.device), room.precision
+            return task.model(fastest, placement.device), fastest
+    if placement.precision != "bf16":
+        return task.model(placement.precision, placement.device), placement.precision
     is_fp16 = any(each.dtype == "F16" for each in stored_tensors(task.files.base).values())
     held: Precision = "fp16" if is_fp16 else "bf16"
-    model = task.model(held, room.device)
+    model = task.model(held, placement.device)
     # On stacked experts, peft undoes only its own conversion, so they stay in 16 bits.
     if stack_names(model):
         return model, held

@@ -41,7 +41,7 @@ from p2pdiloco_daemon.limits.estimates import VECTOR_BYTES_PER_PARAMETER
 from p2pdiloco_daemon.preflight.genesis_files import describe_files, write_first_states
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.report import DataFacts, ImageFacts
-from p2pdiloco_daemon.preflight.room import NoRoom, find_room
+from p2pdiloco_daemon.preflight.room import NoRoom, find_placement
 from p2pdiloco_daemon.system.memory import free_host_bytes
 
 
@@ -68,7 +68,7 @@ def require_room(size: int, draft: RunSpec, device: str) -> None:
     weight_bytes = size * VECTOR_BYTES_PER_PARAMETER
     try:
         needed = weight_bytes if draft.adapter else size * trained_bytes_per_parameter(draft)
-        find_room(["float32"], lambda _: needed, device, may_fill=True)
+        find_placement(["float32"], lambda _: needed, device, may_fill=True)
         free = free_host_bytes()
         if weight_bytes > free:
             raise NoRoom(f"needs {decimal(weight_bytes)} of memory ({decimal(free)} are free)")

@@ -21,10 +21,10 @@ from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.fitting import measure_device
 from p2pdiloco_daemon.preflight.own_machine import OwnMachine
-from p2pdiloco_daemon.preflight.room import NoRoom, Room, find_room, free_bytes_on
+from p2pdiloco_daemon.preflight.room import NoRoom, Placement, find_placement, free_bytes_on
 
 
-def room_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) -> Room:
+def place_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) -> Placement:
     """Returns the machine's GPU with the fit that a learner would plan for it. Raises NoRoom."""
     options = machine.options
     gpu = options.device
@@ -41,10 +41,10 @@ def room_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) ->
             f"a step needs about {decimal(needed_bytes)} of memory on {gpu} "
             f"({decimal(device.free_bytes)} are free)"
         )
-    return Room(gpu, _held(fit.precision) if spec.adapter else "float32", fit)
+    return Placement(gpu, _held(fit.precision) if spec.adapter else "float32", fit)
 
 
-def room_on_cpu(spec: RunSpec, wanted: Precision | None) -> Room:
+def place_on_cpu(spec: RunSpec, wanted: Precision | None) -> Placement:
     """Finds the precision in which the host can hold an adapter's base for a step. Raises NoRoom.
 
     It tries only the `wanted` precision if there is one. Otherwise it tries the stored precision,
@@ -58,29 +58,30 @@ def room_on_cpu(spec: RunSpec, wanted: Precision | None) -> Room:
     if wanted or spec.rolls_out_exactly:
         precisions = [_held(wanted or stored)]
 
-    def needed_bytes(room: Room) -> int:
-        return learner_bytes(spec, Fit(wanted or room.precision, 1, gradient_checkpointing=True))
+    def needed_bytes(placement: Placement) -> int:
+        smallest_fit = Fit(wanted or placement.precision, 1, gradient_checkpointing=True)
+        return learner_bytes(spec, smallest_fit)
 
-    room = find_room(precisions, needed_bytes, "cpu", may_fill=True)
+    placement = find_placement(precisions, needed_bytes, "cpu", may_fill=True)
     # Converting the weights on each use would slow the timed step, so float32 is preferred.
-    if room.precision == "bf16" and not wanted:
+    if placement.precision == "bf16" and not wanted:
         with suppress(NoRoom):
-            return find_room(["float32"], lambda room: 2 * needed_bytes(room), "cpu")
-    return room
+            return find_placement(["float32"], lambda placement: 2 * needed_bytes(placement), "cpu")
+    return placement
 
 
-def room_in_float32(spec: RunSpec) -> Room:
+def place_in_float32(spec: RunSpec) -> Placement:
     """Returns the CPU for a model that is always held in float32. Raises NoRoom."""
-    return find_room(["float32"], lambda _: state_bytes(spec, "float32"), "cpu", may_fill=True)
+    return find_placement(["float32"], lambda _: state_bytes(spec, "float32"), "cpu", may_fill=True)
 
 
-def fit_on_cpu(spec: RunSpec, room: Room, precision: Precision | None) -> Fit:
+def fit_on_cpu(spec: RunSpec, placement: Placement, precision: Precision | None) -> Fit:
     """Plans the step on the CPU. Weights that are held below float32 need checkpointing there."""
-    checkpointing = None if room.precision == "float32" else True
+    checkpointing = None if placement.precision == "float32" else True
     wanted = Preferences(precision=precision, gradient_checkpointing=checkpointing)
     return plan_fit(spec, measure_device(spec, "cpu", threads=1), wanted)
 
 
 def _held(precision: Precision) -> Precision:
-    """Returns the precision as a `Room` names it, which calls any 16-bit type bf16."""
+    """Returns the precision as a `Placement` names it, which calls any 16-bit type bf16."""
     return "bf16" if precision in HALVES else precision

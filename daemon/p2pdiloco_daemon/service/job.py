@@ -69,7 +69,7 @@ class Job:
     """What a service runs. All paths are absolute."""
 
     python: Path
-    notes: Path
+    log_folder: Path
     """The folder for the service's log and its last note."""
     directory: Path
     """The peer's directory."""
@@ -81,7 +81,7 @@ class Job:
     def command(self) -> list[str]:
         """The command line that starts the supervisor."""
         role = () if self.role == NODE else (self.role.command,)
-        places = str(self.notes), str(self.directory)
+        places = str(self.log_folder), str(self.directory)
         return [str(self.python), *_MODULE, *places, *role, *self.options]
 
     @property
@@ -90,19 +90,19 @@ class Job:
         return [self.role.command, f"--dir={self.directory}", *self.options]
 
     @staticmethod
-    def of_arguments(python: str, notes: str, directory: str, *words: str) -> "Job":
+    def of_arguments(python: str, log_folder: str, directory: str, *words: str) -> "Job":
         """Builds a job from the supervisor's arguments. If they name no command, it is `join`."""
         named = next((role for role in ROLES if words[:1] == (role.command,)), None)
         options = words[1:] if named else words
-        return Job(Path(python), Path(notes), Path(directory), options, named or NODE)
+        return Job(Path(python), Path(log_folder), Path(directory), options, named or NODE)
 
     @staticmethod
     def of_command(command: object) -> "Job | None":
         """Parses a `command` from a service file. Returns None unless it starts our supervisor."""
         if isinstance(command, list) and all(isinstance(word, str) for word in command):
             match command:
-                case [python, a, b, c, notes, directory, *options] if (a, b, c) == _MODULE:
-                    return Job.of_arguments(python, notes, directory, *options)
+                case [python, a, b, c, log_folder, directory, *options] if (a, b, c) == _MODULE:
+                    return Job.of_arguments(python, log_folder, directory, *options)
         return None
 
 

@@ -45,13 +45,13 @@ class Waits:
 
 
 def supervise(
-    command: Sequence[str], directory: Path, notes: Path, waits: Waits, noun: str = NODE.noun
+    command: Sequence[str], directory: Path, log_folder: Path, waits: Waits, noun: str = NODE.noun
 ) -> int:
     """Runs `command` again after each crash, with backoff.
 
     Returns 0 once the peer has ended normally, and USAGE_ERROR if it refuses to run.
     """
-    note = partial(leave_note, notes)
+    note = partial(leave_note, log_folder)
     wait_s = 0.0
     while True:
         if is_in_use(directory):
@@ -93,12 +93,12 @@ def main(arguments: Sequence[str]) -> int:
     job = Job.of_arguments(sys.executable, *arguments)
     node_flags = ["--unless-ended"] if job.role == NODE else []
     command = cli_command(*job.peer_arguments, *node_flags)
-    open_log(job.notes)
+    open_log(job.log_folder)
     try:
         with interruptible():
-            return supervise(command, job.directory, job.notes, Waits(), job.role.noun)
+            return supervise(command, job.directory, job.log_folder, Waits(), job.role.noun)
     except KeyboardInterrupt:
-        leave_note(job.notes, "the service was stopped")
+        leave_note(job.log_folder, "the service was stopped")
         return 0
 
 

@@ -1,7 +1,4 @@
-"""A node's background tasks: finding members in the DHT, saving, and handling a settle request.
-
-A *look* is one announcement of this node in the DHT, together with one lookup of the members.
-"""
+"""A node's background tasks: finding members in the DHT, saving, and handling a settle request."""
 
 import asyncio
 import logging
@@ -28,10 +25,11 @@ SAVE_PERIOD_S = 2.0
 SAVES_PER_MEASUREMENT = 15
 """The disk space in use is measured once in this many saves, because that visits every file."""
 DISCOVERY_S = (1.0, 60.0)
-"""The first and the longest pause between two looks. The pause doubles each time."""
+"""The first and the longest pause between two lookups of the members. The pause doubles each
+time."""
 SLOW_DISCOVERY_S = 240.0
-"""The longest pause on a slow link, because a look costs about 40 kB. It stays well below the 600 s
-for which the DHT keeps this node's record."""
+"""The longest pause on a slow link, because a lookup costs about 40 kB. It stays well below the 600
+s for which the DHT keeps this node's record."""
 LEARNER_ROLE = "learner"
 OBSERVER_ROLE = "observer"
 PEERS_REMEMBERED = 16
@@ -64,7 +62,7 @@ async def drain_when_asked(
     shell.post(events.SettleAsked())
 
 
-def tell_of_sleep(shell: NodeShell, look_again: asyncio.Event, seconds: float) -> None:
+def tell_of_sleep(shell: NodeShell, rediscover: asyncio.Event, seconds: float) -> None:
     """Reports that the machine slept, and wakes `discover`."""
     text = (
         f"this machine slept, or the process was stopped, for {seconds:.0f} s; "
@@ -72,7 +70,7 @@ def tell_of_sleep(shell: NodeShell, look_again: asyncio.Event, seconds: float) -
     )
     shell.notes.append((asyncio.get_running_loop().time(), text))
     logger.warning("%s", text)
-    look_again.set()
+    rediscover.set()
 
 
 async def discover(
@@ -80,13 +78,13 @@ async def discover(
     run_id: str,
     shell: NodeShell,
     storage: NodeStorage,
-    look_again: asyncio.Event,
+    rediscover: asyncio.Event,
     roles: tuple[str, ...] = (LEARNER_ROLE,),
 ) -> None:
     """Keeps announcing this node in the DHT, and posts the members that it finds there.
 
-    The pauses between looks grow, and `look_again` resets them. While the members of the last look
-    are exactly those whose heartbeats arrive, the longest pause is used.
+    The pauses between lookups grow, and `rediscover` resets them. While the members of the last
+    lookup are exactly those whose heartbeats arrive, the longest pause is used.
     """
     discovery = Discovery(host, run_id)
     host.consult(discovery)
@@ -120,20 +118,20 @@ async def discover(
         shell.post(events.PeersFound(members, credentials))
         if remembered:
             host.forget_contacts()
-        looked_at = now()
-        while not await is_set_within(look_again, pause_s):
+        looked_up_at = now()
+        while not await is_set_within(rediscover, pause_s):
             pause_s = min(2 * pause_s, longest_s)
-            if _needs_look(shell.node, members, now() - looked_at):
+            if _needs_lookup(shell.node, members, now() - looked_up_at):
                 break
-            with suppress(OSError):  # The next full look reports a DHT that does not answer.
+            with suppress(OSError):  # The next full lookup reports a DHT that does not answer.
                 await discovery.look_up_relays()
         else:
-            look_again.clear()
+            rediscover.clear()
             pause_s = DISCOVERY_S[0]
 
 
-def _needs_look(node: Node, found: Collection[PeerId], age_s: float) -> bool:
-    """Returns whether the last look, which `found` these members, is too old or out of date."""
+def _needs_lookup(node: Node, found: Collection[PeerId], age_s: float) -> bool:
+    """Returns whether the last lookup, which `found` these members, is too old or out of date."""
     is_slow = node.config.adaptive and 0 < 1e6 * node.read.training().uplink_mb_s < SLOW_LINK
     alive = {member.peer for member in node.read.members() if member.is_alive}
     is_old = age_s >= (SLOW_DISCOVERY_S if is_slow else DISCOVERY_S[1])

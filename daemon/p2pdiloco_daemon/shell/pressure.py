@@ -1,13 +1,12 @@
 """Measures the machine's load once a second, so that the pacer can choose good times to merge.
 
-The *pacer* is the part of the core that may move a merge to a quieter moment. It gets one
-`MachineMeasured` event a second. A *sync* here is any time in which this node transfers a payload
-or computes a merge, and a *look* is one sample of whether it does.
+The pacer is the part of the core that may move a merge to a quieter moment. It gets one
+`MachineMeasured` event a second.
 
 The load has four sources: other programs' CPU use, the uplink, queued disk writes, and served
-requests. A *local server* is another program that answers requests on this machine. It may report
-its latencies (`POST /api/served`), from which the node learns how much a merge delays answers.
-While no server reports, the node learns that from the completions of its own rollout worker.
+requests. Another program that serves requests on this machine may report its latencies
+(`POST /api/served`), from which the node learns how much a merge delays answers. While no server
+reports, the node learns that from the completions of its own rollout worker.
 """
 
 import asyncio
@@ -32,7 +31,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 POLL_S = 0.25
 """Transfers and the worker thread are sampled at this interval."""
-LOOKS = 4
+SAMPLES_PER_UPDATE = 4
 """The pacer is updated after this many samples."""
 SPANS_KEPT = 240
 """The number of sampled intervals that are kept, which is one minute's worth. An answer that is
@@ -140,25 +139,25 @@ class SyncSpans:
     def __init__(self) -> None:
         self._spans: deque[tuple[float, float]] = deque(maxlen=SPANS_KEPT)
         self._before: tuple[int, int] | None = None
-        self._looked_at = 0.0
+        self._sampled_at = 0.0
 
-    def look(self, now: float, moved: int, computed: int, *, computing: bool) -> None:
-        """Takes a sample, and records the interval since the last one if a sync was active in it.
+    def sample(self, now: float, moved: int, computed: int, *, computing: bool) -> None:
+        """Takes a sample, and records the interval since the last one if a merge was busy in it.
 
         `moved` is the total of payload bytes sent and received, and `computed` is the total of jobs
         that the worker thread has finished.
         """
         seen = moved, computed
         if computing or (self._before is not None and seen != self._before):
-            self.add(self._looked_at, now)
+            self.add(self._sampled_at, now)
         self._before = seen
-        self._looked_at = now
+        self._sampled_at = now
 
     def add(self, start: float, end: float) -> None:
         self._spans.append((start, end))
 
     def overlap(self, start: float, end: float) -> bool:
-        """Returns whether a sync was in flight at any time between `start` and `end`."""
+        """Returns whether a transfer or merge was in flight between `start` and `end`."""
         return any(began < end and start < ended for began, ended in self._spans)
 
 
@@ -237,12 +236,12 @@ async def measure_machine(
     while True:
         saving = False
         active_requests = 0
-        for _ in range(LOOKS):
+        for _ in range(SAMPLES_PER_UPDATE):
             await asyncio.sleep(POLL_S)
             saving |= learner.saving or storage.disk.is_waiting
             active_requests += rollouts.running + rollouts.waiting if rollouts else 0
             moved = _payload_bytes(traffic)
-            spans.look(loop.time(), moved, storage.num_computed, computing=storage.is_computing)
+            spans.sample(loop.time(), moved, storage.num_computed, computing=storage.is_computing)
         now = loop.time()
         own = _own_answers(rollouts, spans, told_at, now, token_target_s) if rollouts else None
         answers = served.since_last(now, now - told_at, spans) or own
@@ -252,7 +251,7 @@ async def measure_machine(
         other_programs = await asyncio.to_thread(processors.share_of_others)
         pressure = Pressure(
             link=_uplink_utilization(traffic, now),
-            serving=min(1.0, served.busy + active_requests / LOOKS),
+            serving=min(1.0, served.busy + active_requests / SAMPLES_PER_UPDATE),
             checkpoint=1.0 if saving else 0.0,
             owner=other_programs,  # This is the machine's owner, not the run's.
         )

@@ -13,22 +13,22 @@ from p2pdiloco_daemon.shell.node_shell import NodeShell
 
 POLL_S = 1.0
 
-LOOK_PAUSE_S = (4.0, 240.0)
+LOOKUP_PAUSE_S = (4.0, 240.0)
 """The first and the longest pause between DHT lookups for a rumoured twin. The pause doubles."""
 
 
-async def outlast_twins(shell: NodeShell, key_use: KeyUse, look_again: asyncio.Event) -> None:
+async def outlast_twins(shell: NodeShell, key_use: KeyUse, rediscover: asyncio.Event) -> None:
     """Looks for proof in the DHT when a peer reports a twin, and outranks a proven twin."""
     now = asyncio.get_running_loop().time
-    pause_s, longest_s = LOOK_PAUSE_S
-    may_look_at = now()
+    pause_s, longest_s = LOOKUP_PAUSE_S
+    next_lookup_at = now()
     twin = None
     while True:
         await asyncio.sleep(POLL_S)
-        if shell.is_twin_rumoured and now() >= may_look_at:
+        if shell.is_twin_rumoured and now() >= next_lookup_at:
             shell.is_twin_rumoured = False
-            look_again.set()
-            may_look_at = now() + pause_s
+            rediscover.set()
+            next_lookup_at = now() + pause_s
             pause_s = min(2 * pause_s, longest_s)
         # This also happens when the twin ends, because peers take its goodbye for ours.
         if key_use.twin != twin and not key_use.is_later:

@@ -1,11 +1,11 @@
 """Shows a peer's problems and its progress: as a live bar in a terminal, and as lines in a log.
 
-Everything here is derived from the `Status`, which is polled once a second. One poll is a *look*. A
-*finding* is a condition that applies to the peer now, such as training or a full disk, and its
-`Cause` says whether it is a problem.
+Everything here is derived from the `Status`, which is polled once a second. Its findings are the
+conditions that apply to the peer now, such as training or a full disk. The `Cause` of each says
+whether it is a problem.
 
 A peer with its own output runs `show_progress`. A node that another command has started, as `train`
-does, runs `send_losses` instead, and that *supervisor* shows the news.
+does, runs `send_losses` instead, and that command shows the news.
 """
 
 import asyncio
@@ -36,10 +36,10 @@ LOG_EVERY_S = 30.0
 LOG_NEWS_S = 5.0
 """A change of what the peer is doing is logged sooner, but no more often than this."""
 
-PROBLEM_LOOKS = 5
+PROBLEM_POLLS = 5
 """A problem is logged once it has lasted for this many polls. That leaves out the brief problems of
 a machine that has just woken up."""
-REPEAT_LOOKS = 300
+REPEAT_POLLS = 300
 """A problem that comes back within this many polls is not logged again."""
 
 WARNINGS_KEPT = 8
@@ -67,7 +67,7 @@ class ProblemLog(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
         self._warnings: deque[str] = deque(maxlen=WARNINGS_KEPT)
-        self._num_looks = 0
+        self._num_polls = 0
         self._ages: dict[Cause, int] = {}
         """For each current cause, the number of consecutive polls in which it was found."""
         self._known_until: dict[Cause, float] = {}
@@ -86,7 +86,7 @@ class ProblemLog(logging.Handler):
         """Remembers a warning from elsewhere. One that names a cause counts as its report."""
         cause = getattr(record, REPORTED_CAUSE, None)
         if cause:
-            self._known_until[Cause[cause]] = self._num_looks + REPEAT_LOOKS
+            self._known_until[Cause[cause]] = self._num_polls + REPEAT_POLLS
         elif record.name != logger.name:
             with suppress(TypeError, ValueError):  # The log's own handler reports a bad format.
                 self._warnings.append(record.getMessage().lower())
@@ -98,19 +98,19 @@ class ProblemLog(logging.Handler):
         sentences = re.split(r"(?<=\.) ", finding.detail)
         return " ".join(each for each in sentences if each.lower().rstrip(".") not in said)
 
-    def look(self, status: Status) -> None:
+    def update(self, status: Status) -> None:
         """Logs the problems in `status` that have lasted long enough, and were not reported yet."""
-        self._num_looks += 1
+        self._num_polls += 1
         self._ages = {each.cause: self._ages.get(each.cause, 0) + 1 for each in status.findings}
         for each in status.findings:
             # An attached script that takes no steps may only be evaluating, but it may also hang.
             needs_user = each.cause.is_problem or each.cause is Cause.SCRIPT_RESTS
-            if needs_user and self._ages[each.cause] >= PROBLEM_LOOKS:
-                if self._num_looks > self._known_until.get(each.cause, 0):
+            if needs_user and self._ages[each.cause] >= PROBLEM_POLLS:
+                if self._num_polls > self._known_until.get(each.cause, 0):
                     words = filter(None, (each.headline, self._new_detail(each), each.advice))
                     logger.warning("%s", printable(" ".join(words)))
-                quiet_looks = math.inf if each.cause in _TOLD_ONCE else REPEAT_LOOKS
-                self._known_until[each.cause] = self._num_looks + quiet_looks
+                quiet_polls = math.inf if each.cause in _TOLD_ONCE else REPEAT_POLLS
+                self._known_until[each.cause] = self._num_polls + quiet_polls
 
 
 async def show_progress(
@@ -129,7 +129,7 @@ async def show_progress(
         while True:
             await asyncio.sleep(POLL_S)
             status = read_status()
-            problems.look(status)
+            problems.update(status)
             line = line_of(status, own_loss())
             is_drawn = show(bar_of(status, own_loss()) if _has_figures(status) else line)
             activity = [each.cause for each in status.findings], _is_at_work(status)
@@ -154,7 +154,7 @@ async def send_losses(read_status: Callable[[], Status]) -> None:
             while True:
                 await asyncio.sleep(POLL_S)
                 status = read_status()
-                problems.look(status)
+                problems.update(status)
                 news = json.dumps(_news_of(status))
                 if news != sent:
                     sent = news

@@ -1,4 +1,4 @@
-"""Stores the running average of each fragment's anchors, as a sealed file (see `files.py`).
+"""Stores the running average of each fragment's anchors, as a checksummed file (see `files.py`).
 
 The file is DIR/fragments/P/average. A large average passes through scratch files, piece by piece.
 All calls block.
@@ -18,9 +18,9 @@ from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,
     logging_store_errors,
+    pack_head,
     read_head,
     read_large_body,
-    seal,
     warn_skipped,
     write_whole,
 )
@@ -79,7 +79,7 @@ class AverageFiles:
         If the disk fails, it raises StoreError and the earlier average stays.
         """
         body = [values.data.cast("B")]
-        head = seal(fragment, 0, _LABEL.dump_json(label), body, digest)
+        head = pack_head(fragment, 0, _LABEL.dump_json(label), body, digest)
         write_whole(self._path(fragment), head, body)
 
     def remove(self, fragment: int) -> None:

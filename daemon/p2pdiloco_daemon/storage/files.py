@@ -1,8 +1,8 @@
 """Atomic writes, checksummed files and locks for a node's directory.
 
-A file is written under a temporary name, synced, and then renamed. A *sealed* file has a head and a
-body. The head consists of a header, a checksum and a record. The checksum covers the header and the
-record, and the header has the body's digest and length. The body is a state or a merge, for
+A file is written under a temporary name, synced, and then renamed. The head of a checksummed file
+precedes its body, and consists of a header, a checksum and a record. The checksum covers the header
+and the record, and the header has the body's digest and length. The body is a state or a merge, for
 example, and the record is then the signed commit that certifies it.
 
 One lock keeps a second daemon out of a node's directory. Another marks a temporary folder, such as
@@ -40,16 +40,16 @@ is damaged."""
 
 _MAGIC = b"PDF1"
 _HEADER = struct.Struct("<4sIQIQ32s")
-"""The header of a sealed file: magic, fragment, version, length of the record, length of the body,
-and digest of the body. For a snapshot, that digest is the state's. A blake2b-256 checksum of header
-and record follows, then the record, and then the body."""
+"""The header of a checksummed file: magic, fragment, version, length of the record, length of the
+body, and digest of the body. For a snapshot, that digest is the state's. A blake2b-256 checksum of
+header and record follows, then the record, and then the body."""
 _CHECKSUM_BYTES = 32
 _UNFINISHED = "unfinished-export-"
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """The verified head of a sealed file, and the place of its body."""
+    """The verified head of a checksummed file, and the place of its body."""
 
     path: Path
     version: int
@@ -191,8 +191,10 @@ def versions_in(folder: Path, kind: str) -> list[int]:
     return sorted(int(name) for name in names if name.isdecimal() and name == f"{int(name):010d}")
 
 
-def seal(fragment: int, version: int, record: bytes, body: Sequence[Buffer], digest: str) -> bytes:
-    """Returns the head of a sealed file, which precedes `body`."""
+def pack_head(
+    fragment: int, version: int, record: bytes, body: Sequence[Buffer], digest: str
+) -> bytes:
+    """Returns the head of a checksummed file, which precedes `body`."""
     assert len(record) <= RECORD_BYTES_MAX
     body_bytes = sum(len(part) for part in body)
     header = _HEADER.pack(_MAGIC, fragment, version, len(record), body_bytes, bytes.fromhex(digest))
@@ -235,7 +237,8 @@ def _sync_folder(folder: Path) -> None:
 
 
 def read_head(path: Path, fragment: int, version: int) -> Entry:
-    """Reads a sealed file's head. Raises StoreError unless header, record and length are intact."""
+    """Reads a checksummed file's head. Raises StoreError unless header, record and length are
+    intact."""
     with disk_access(path), path.open("rb") as file:
         header = file.read(_HEADER.size)
         checksum = file.read(_CHECKSUM_BYTES)

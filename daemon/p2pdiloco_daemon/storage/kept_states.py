@@ -31,17 +31,17 @@ from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,
     logging_store_errors,
+    pack_head,
     read_head,
     read_large_body,
     read_small,
-    seal,
     warn_skipped,
     write_whole,
 )
 from p2pdiloco_daemon.storage.scratch import Scratch
 
 RECORDS_MAX = 16
-"""The most records that are kept with a state. Even at their largest, they fit a sealed file's
+"""The most records that are kept with a state. Even at their largest, they fit a checksummed file's
 head."""
 
 _DESCRIPTION = "state.json"
@@ -105,7 +105,7 @@ class KeptStates:
             for state, records in checkpoint:
                 packed = msgpack.packb([record.pack() for record in records[-RECORDS_MAX:]])
                 parts = state_parts(state)
-                head = seal(state.fragment, state.version, packed, parts, state.digest)
+                head = pack_head(state.fragment, state.version, packed, parts, state.digest)
                 write_whole(self._path(kept, state.fragment), head, parts)
             self.describe(kept)
         except StoreError:

@@ -53,10 +53,10 @@ from p2pdiloco_daemon.storage.files import (
     disk_access,
     lock_directory,
     logging_store_errors,
+    pack_head,
     read_body,
     read_head,
     read_large_body,
-    seal,
     versioned,
     versions_in,
     warn_skipped,
@@ -279,7 +279,7 @@ class Store:
     def _write_snapshot(self, state: FragmentState, record: bytes | None) -> None:
         path = self._path(state.fragment, state.version, "snapshot")
         parts = state_parts(state)
-        head = seal(state.fragment, state.version, record or b"", parts, state.digest)
+        head = pack_head(state.fragment, state.version, record or b"", parts, state.digest)
         self._write(path, head, parts)
 
     def _write(self, path: Path, head: bytes, body: Sequence[Buffer]) -> None:
@@ -289,7 +289,7 @@ class Store:
     def save_merge(self, fragment: int, version: int, payload: Buffer, record: bytes) -> None:
         """Saves a committed merge."""
         path = self._path(fragment, version, "merge")
-        head = seal(fragment, version, record, [payload], payload_digest(payload))
+        head = pack_head(fragment, version, record, [payload], payload_digest(payload))
         self._write(path, head, [payload])
 
     def wants_snapshot(self, fragment: int, version: int, every: int | None = None) -> bool:
@@ -428,7 +428,7 @@ class Store:
 
     def _records(self, fragment: int) -> dict[int, bytes]:
         """Returns the records of saved and pruned merges, by version."""
-        # The file `records` has no version of its own, and is sealed as version 0.
+        # The file `records` has no version of its own, and is stored as version 0.
         entry = self._read_entry(self._fragments[fragment] / "records", fragment, 0)
         body = entry and read_body(entry)
         records: dict[int, bytes] = {}
@@ -449,7 +449,7 @@ class Store:
         body = b"".join(
             _RECORD_HEAD.pack(version, len(record)) + record for version, record in newest
         )
-        head = seal(fragment, 0, b"", [body], payload_digest(body))
+        head = pack_head(fragment, 0, b"", [body], payload_digest(body))
         self._write(self._fragments[fragment] / "records", head, [body])
 
     def _entry(self, fragment: int, version: int, kind: str) -> Entry | None:

@@ -102,7 +102,7 @@ class Watchdog:
     def __init__(self) -> None:
         self.ticks = 0
         self._seen = -1
-        self._looks = 0
+        self._num_stalled_polls = 0
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
 
@@ -114,21 +114,21 @@ class Watchdog:
         self._stop.set()
         self._thread.join()
 
-    def look(self) -> str | None:
+    def poll(self) -> str | None:
         """Polls `ticks`, and returns all stacks when it has stood still for `WATCHES_MAX` polls.
 
         The stacks are returned only once for each stall.
         """
         if self.ticks != self._seen:
             self._seen = self.ticks
-            self._looks = 0
+            self._num_stalled_polls = 0
             return None
-        self._looks += 1
-        return _stacks() if self._looks == WATCHES_MAX else None
+        self._num_stalled_polls += 1
+        return _stacks() if self._num_stalled_polls == WATCHES_MAX else None
 
     def _watch(self) -> None:
         while not self._stop.wait(WATCH_S):
-            stacks = self.look()
+            stacks = self.poll()
             if stacks:
                 seconds = WATCHES_MAX * WATCH_S
                 logger.warning("the event loop has been blocked for %.0f s:\n%s", seconds, stacks)

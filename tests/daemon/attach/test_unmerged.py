@@ -28,7 +28,7 @@ class Script:
             self.model(torch.randn(8, 4)).square().mean().backward()
             self.optimizer.step()
             self.unmerged.check_optimizer(self.optimizer, [self.state])
-            self.unmerged.look(at_once=True)
+            self.unmerged.scan(at_once=True)
         return self.said
 
 

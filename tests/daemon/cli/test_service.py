@@ -126,7 +126,7 @@ def test_a_node_a_bootstrap_peer_and_a_relay_each_have_a_service(
         "p2pdiloco-first-peer.service": False,
         "p2pdiloco-relay.service": False,
     }
-    assert job().directory == node and len({job(role).notes for role in ROLES}) == 3
+    assert job().directory == node and len({job(role).log_folder for role in ROLES}) == 3
     bootstrap_peer = ["bootstrap", f"--dir={first}", "/runs/run.toml", "--port=8601"]
     assert job(BOOTSTRAP_PEER).peer_arguments == bootstrap_peer
     assert job(RELAY).peer_arguments == ["relay", f"--dir={relay}"]
@@ -194,8 +194,8 @@ def test_status_and_install_say_that_a_node_has_ended(
     command("install")
     stand_in(tmp_path, "systemctl", "*ActiveState*) echo inactive;;")
     save_record(node, replace(NEW_RECORD, ended=ended))
-    job().notes.mkdir()
-    leave_note(job().notes, "last \x1b[2Jwords")
+    job().log_folder.mkdir()
+    leave_note(job().log_folder, "last \x1b[2Jwords")
     code, said = command("status")
     assert code == 1 and cause in said and "last  [2Jwords" in said
     code, said = command("install")

@@ -548,9 +548,9 @@ def test_an_install_keeps_a_share_of_what_came_after_the_offered_snapshot(scene:
     assert scene.trainer.values[0].tolist() == [4.5] * 3
 
 
-def test_an_eager_learner_offers_the_step_that_it_kept_across_an_install(scene: Scene) -> None:
-    eager = [*BOTH, messages.SetEager(True)]
-    heard = scene.run({0: eager, 1: [Install(0, 5, 2, keep=1.0)], 2: [Stop()]})
+def test_an_unasked_snapshot_has_the_step_that_was_kept_across_an_install(scene: Scene) -> None:
+    commands = [*BOTH, messages.SnapshotEveryStep(True)]
+    heard = scene.run({0: commands, 1: [Install(0, 5, 2, keep=1.0)], 2: [Stop()]})
     assert [m for m in heard if isinstance(m, SnapshotTaken)] == [
         SnapshotTaken(messages.UNREQUESTED, 0, 5, 2, 1, 10),
         SnapshotTaken(messages.UNREQUESTED, 1, 0, 1, 1, 10),

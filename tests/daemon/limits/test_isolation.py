@@ -12,7 +12,7 @@ NIGHT_S = 8 * 3600
 
 def after(isolation: Isolation, seconds: int, **seen: Any) -> Phase:
     for _ in range(seconds):
-        isolation.look(1.0, **{"is_in_reach": False} | seen)
+        isolation.update(1.0, **{"is_in_reach": False} | seen)
     return isolation.phase
 
 

@@ -63,9 +63,9 @@ def test_a_rumour_causes_only_a_look_and_a_proof_a_higher_incarnation() -> None:
         state = shell.node.state
         config = state.config
         use = KeyUse(asyncio.get_running_loop().time)
-        look_again = asyncio.Event()
-        watching = asyncio.create_task(outlast_twins(shell, use, look_again))
-        await look_again.wait()
+        rediscover = asyncio.Event()
+        watching = asyncio.create_task(outlast_twins(shell, use, rediscover))
+        await rediscover.wait()
         assert state.config is config
         use.judge(Session(use.session.started_at + 1, b"twin", use.session.token), 5000.0)
         await asyncio.sleep(5)

@@ -102,7 +102,7 @@ def test_an_answer_was_disturbed_if_anything_moved_or_was_computed_meanwhile() -
         (5.0, 500, 1, False),
         (6.0, 500, 1, False),
     ]:
-        spans.look(now, moved, computed, computing=computing)
+        spans.sample(now, moved, computed, computing=computing)
     disturbed = [spans.overlap(at - 0.5, at) for at in (1.0, 2.0, 3.0, 4.0, 5.0, 6.0)]
     assert disturbed == [False, True, False, True, True, False]
 

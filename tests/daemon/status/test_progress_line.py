@@ -16,8 +16,8 @@ from p2pdiloco_daemon.status import progress_line, view, whole_run
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.progress_line import (
-    PROBLEM_LOOKS,
-    REPEAT_LOOKS,
+    PROBLEM_POLLS,
+    REPEAT_POLLS,
     ProblemLog,
     bar_of,
     line_of,
@@ -178,8 +178,8 @@ def test_little_gain_is_told_once_and_stays_off_the_bar(caplog: pytest.LogCaptur
     fine = member()
     poor = member(findings=[*fine.findings, Finding.of(Cause.LITTLE_GAIN, "Little.")])
     problems = ProblemLog()
-    for each in 2 * ([poor] * PROBLEM_LOOKS + [fine] * 2 * REPEAT_LOOKS):
-        problems.look(each)
+    for each in 2 * ([poor] * PROBLEM_POLLS + [fine] * 2 * REPEAT_POLLS):
+        problems.update(each)
     assert caplog.messages == ["Little."]
     assert line_of(poor) == line_of(fine)
 
@@ -194,6 +194,6 @@ def test_a_problem_does_not_repeat_an_earlier_warning(caplog: pytest.LogCaptureF
     with problems.listening():
         source.warning("a twin", extra={REPORTED_CAUSE: "KEY_IN_USE"})
         source.warning("cannot use it")
-        for _ in range(PROBLEM_LOOKS):
-            problems.look(Mock(findings=findings))
+        for _ in range(PROBLEM_POLLS):
+            problems.update(Mock(findings=findings))
     assert caplog.messages == ["a twin", "cannot use it", "The disk is full. Make room."]

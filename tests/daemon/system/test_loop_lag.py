@@ -113,7 +113,7 @@ def test_a_loop_that_computes_or_starves_does_not_sleep(late_s: float, busy_s: f
 
 def test_a_loop_that_stands_has_its_stacks_told_once() -> None:
     watchdog = Watchdog()
-    told = [watchdog.look() for _ in range(3 * WATCHES_MAX)]
+    told = [watchdog.poll() for _ in range(3 * WATCHES_MAX)]
     (stacks,) = filter(None, told)
     assert told.index(stacks) == WATCHES_MAX
     assert "test_a_loop_that_stands_has_its_stacks_told_once" in stacks
@@ -123,4 +123,4 @@ def test_a_loop_that_moves_has_not() -> None:
     watchdog = Watchdog()
     for tick in range(3 * WATCHES_MAX):
         watchdog.ticks = tick // 2
-        assert watchdog.look() is None
+        assert watchdog.poll() is None

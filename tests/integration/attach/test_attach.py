@@ -187,7 +187,7 @@ def test_a_script_trains_on_through_a_pause_and_does_not_undo_leave(
         assert main(["leave", *where]) == 0
         script.swarm.close(linger=False)
 
-    monkeypatch.setattr(link, "FOREIGN_S", 0.0)
+    monkeypatch.setattr(link, "EXTERNAL_NODE_S", 0.0)
     orphan = link.NodeLink(None, node.directory, ())
     orphan.note_loss()
     assert orphan.poll() is None and orphan.daemon is None and "has left" in orphan.reason

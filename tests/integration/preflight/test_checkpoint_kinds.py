@@ -38,7 +38,7 @@ from p2pdiloco_daemon.export.generate import Sampler
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.preflight import draft_check
 from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.preflight.room import load_to_evaluate, room_to_evaluate
+from p2pdiloco_daemon.preflight.room import load_to_evaluate, place_for_evaluation
 from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
 from p2pdiloco_daemon.provision.first_states_process import write_first_states
 from p2pdiloco_daemon.storage.genesis_states import built_path, genesis_anchors
@@ -298,7 +298,7 @@ def test_a_base_in_16_bits_is_held_so_and_exported_as_exactly_as_in_float32(
     task, _ = start(LORA)
     anchors, _ = train(task)
     lean, exact = (
-        load_to_evaluate(task, room_to_evaluate(task.spec)),
+        load_to_evaluate(task, place_for_evaluation(task.spec)),
         rebuild_model(task.spec, task.files),
     )
     for model in (lean, exact.model):
