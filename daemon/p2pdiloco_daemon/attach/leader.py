@@ -1,12 +1,12 @@
 """Serves a node's commands at the step boundaries of a script's rank 0.
 
-A script that has called `attach` takes the place of the node's learner. To *serve* the node means
-to install the merged fragments that it has sent, and to copy out the fragments that it asks for. A
-fragment is one part of the model, and its values pass through shared memory.
+A script that has called `attach` takes the place of the node's learner. It installs the merged
+fragments that the node has sent, and copies out those that the node asks for. Their values pass
+through shared memory.
 
-A *session* is one connection to the node. If it breaks, the script trains on alone and tries to
-attach again, and the run's weights then replace the steps in between. When the script's loop has
-ended, it *lingers*: it waits until its last steps are merged.
+If the connection to the node breaks, the script trains on alone and tries to attach again, and the
+run's weights then replace the steps in between. When the script's loop has ended, it lingers until
+its last steps are merged.
 """
 
 import os

@@ -3,8 +3,8 @@
 The node is a `p2pdiloco join --attach` process, which listens on a Unix socket. The script calls
 `NodeLink.poll` until the node welcomes it, and then has an `Attachment`.
 
-If no node runs in the directory, the link starts one, and restarts it when it ends. It never
-restarts a node that somebody else has started, and only connects to it.
+If no node runs in the directory, the link starts one, and restarts it when it ends. If somebody
+else has started the node, the link only connects to it.
 """
 
 import fcntl

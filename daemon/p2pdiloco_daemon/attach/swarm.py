@@ -1,13 +1,12 @@
 """`attach`: makes a training script's loop a learner of a run. See docs/how-to/attach.md.
 
 `attach` loads the run's weights and returns a `Swarm`. A hook on all torch optimizers then counts
-the script's steps. Every few steps, rank 0 takes a *turn* at serving the node, which is a separate
-process that talks to the peers: it reports the steps, hands out the weights that the node asks for,
-and installs merged ones. `_group.lead(work)` runs `work` on rank 0, and gives every rank the
-result.
+the script's steps. Every few steps, rank 0 serves the node, which is a separate process that talks
+to the peers: it reports the steps, hands out the weights that the node asks for, and installs
+merged ones. `_group.lead(work)` runs `work` on rank 0, and gives every rank the result.
 
-On closing, the script *lingers*: it waits until its last steps are merged. The rest of this module
-warns of weight changes that the run would not merge, and cleans up at exit and after a fork.
+On closing, the script lingers until its last steps are merged. The rest of this module warns of
+weight changes that the run would not merge, and cleans up at exit and after a fork.
 """
 
 import atexit
@@ -46,10 +45,10 @@ POLL_S = 0.2
 """The interval between reads of the loss, which wait for the device."""
 
 SERVE_PERIOD_S = 0.1
-"""The target interval between two turns of serving the node.
+"""The target interval at which the node is served.
 
-A turn takes about 0.5 ms with cold caches, so quick steps share one. The interval is converted to a
-number of steps, so that the other ranks need no message in between.
+Serving takes about 0.5 ms with cold caches, so it does not follow every quick step. The interval is
+converted to a number of steps, so that the other ranks need no message in between.
 """
 
 _OPEN: "list[Swarm]" = []
@@ -148,7 +147,7 @@ class Swarm:
         self._num_steps = self._num_tokens = 0
         """Steps and tokens since the node was last served."""
         self._serve_after = 1
-        """The number of steps between two turns of serving the node."""
+        """The number of steps after which the node is served again."""
         self._steps: OptimizerSteps | None = None
         """Finds the ends of iterations. It is None before attaching and after closing."""
         self._is_stepped_by_hand = self._has_stepped = False
@@ -297,7 +296,7 @@ class Swarm:
             self._note_step()
 
     def _count_step(self) -> None:
-        """Counts one iteration of the script's loop, and serves the node if a turn is due."""
+        """Counts one iteration of the script's loop, and serves the node if that is due."""
         self._num_steps += 1
         self._has_stepped = True
         self._num_tokens += min(self._tokens.take() * self._group.size, self._tokens_max)
@@ -319,7 +318,7 @@ class Swarm:
             self._strays.note_step()
 
     def _serve(self) -> int:
-        """Serves the node. Returns the steps until the next turn, or 0 if the run is finished."""
+        """Serves the node. Returns the steps until the next call, or 0 if the run is finished."""
         leader = self._membership.leader
         assert leader
         now = time.monotonic()
@@ -337,7 +336,7 @@ class Swarm:
             return 0
         if not adapts(self._membership.spec):  # its rounds wait for a few steps, however short
             return 1
-        # The interval at most doubles, so a few quick steps cannot put the next turn far off.
+        # The interval at most doubles, so a few quick steps cannot put the next call far off.
         return max(1, min(2 * self._num_steps, int(SERVE_PERIOD_S / step_s)))
 
     def _poll(self) -> None:

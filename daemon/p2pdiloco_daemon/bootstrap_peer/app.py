@@ -5,11 +5,10 @@ The parts start in this order, and stop in the reverse order:
     network -> page and observer, if it follows the merges -> peer API -> members file -> invite
 
 The bootstrap peer is the owner's peer. It admits members, serves the spec, the files and the
-initial weights (the *genesis*), and passes on the owner's *orders*, signed commands such as
-revocations. It usually also *follows* the merges with an *observer*, a node without a learner. Only
-then does it have a status page and evaluate the model.
+genesis, and passes on the owner's orders. It usually also follows the merges, as a node without a
+learner (`observer.py`). Only then does it have a status page and evaluate the model.
 
-The *members file* tells the owner's other commands who has joined. `train` passes a `Companion`,
+The members file tells the owner's other commands who has joined. `train` passes a `Companion`,
 which runs the owner's own node and the export.
 """
 

@@ -3,9 +3,8 @@
 The bootstrap peer loads no model itself. `evaluate` starts the child, which runs `_evaluate_here`.
 This is the way to evaluate whenever the owner's learner is not available; see `own_learner.py`.
 
-A model is passed as its *anchors*, which are the merged weights of each fragment, and the *base* is
-the model before training. The module also tells whether a run can be evaluated at all, and whether
-this machine has the memory for it.
+A model is passed as the anchors of its fragments. The module also tells whether a run can be
+evaluated at all, and whether this machine has the memory for it.
 """
 
 import asyncio

@@ -3,10 +3,9 @@
 The schedule is `p2pdiloco.planning.evaluation`. This module gathers the facts for it, and hands its
 jobs to the `Evaluator`.
 
-The usual job adds a *point* to the curve of the merged model's held-out loss. The others evaluate
-the *base* (the model before training) or the final model, prepare the base's part of the final
-result, or answer a *check*. The core asks for a check before it keeps unwitnessed work, which is
-merges that fewer than two invites have signed.
+The usual job adds a point to the curve of the merged model's held-out loss. The others evaluate the
+base model or the final model, prepare the base's part of the final result, or check unwitnessed
+work before the core keeps it.
 """
 
 import asyncio

@@ -1,17 +1,15 @@
 """Evaluates the merged model, and records each result in the curves and the best model.
 
-`evaluation_loop.py` decides when to evaluate, and supplies the function that computes the loss.
-The *best model* is the one with the lowest held-out loss so far. If it is clearly better than the
-final model, the scores file tells `export` to use it instead. Evaluated models are also offered to
-`retention.py` as *kept states*, to which the owner can roll the run back.
+`evaluation_loop.py` decides when to evaluate, and supplies the function that computes the loss. If
+the model with the lowest held-out loss so far is clearly better than the final model, the scores
+file tells `export` to use it instead. Evaluated models are also offered to `retention.py`, which
+keeps states to which the owner can roll the run back.
 
 Results are compared only if they have the same precision and the same held-out sample, so a
 change of either has the best model evaluated again.
 
-In this package a *score* is the result of an evaluation, the *base* is the model before training,
-and `samples` are the answers to held-out prompts before and after training. The *comparison* is the
-base's score together with those answers. An *epoch* is the number of the owner's rollback that a
-model follows, and not a pass over the data.
+The base model is evaluated too, and answers held-out prompts (`samples`), for a comparison of
+before and after training.
 """
 
 import asyncio

@@ -4,9 +4,8 @@ The observer holds the newest model as any member does. This module adds the wor
 bootstrap peer does with that model: it evaluates it, keeps states for a rollback, counts each
 member's tokens, writes the curves, and tells the owner the result.
 
-The owner steers the run with signed *orders*. Two of them matter here: an *amendment* changes the
-learning rates or the run's length, and a *rollback* returns the model to a kept state. With early
-stopping, the observer itself orders the run to finish.
+It also acts on the owner's amendments of the learning rates or the run's length, and on rollbacks.
+With early stopping, the observer itself orders the run to finish.
 """
 
 import asyncio

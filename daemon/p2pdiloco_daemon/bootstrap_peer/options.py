@@ -1,9 +1,9 @@
 """The options of `bootstrap`. Their flags and help texts are in `cli/bootstrap.py`.
 
-Two kinds of relay appear here. `--relay` takes the ticket of a *dedicated relay*, a machine that
-runs `p2pdiloco relay` and through which this peer is dialed. `--meet-at` chooses the relays where
-members find each other to open their *tunnels*, which are QUIC connections through home routers.
-`BootstrapPeerOptions` has the first kind in `relays`, and the second in `meeting`.
+Two kinds of relay appear here. `--relay` takes the ticket of a machine that runs `p2pdiloco relay`,
+through which this peer is dialed. `--meet-at` chooses the relays where members find each other to
+open their tunnels. `BootstrapPeerOptions` has the first kind in `relays`, and the second in
+`meeting`.
 """
 
 import argparse

@@ -6,8 +6,7 @@ the exchange is `learner/lending.py`. Without the learner, evaluations run in a 
 
 `OwnLearner.watch` follows the heartbeats of that node on a Unix socket, and keeps its `Presence`
 current. `OwnLearner.evaluate` chooses the learner or a child by that presence, and waits while the
-node is expected. Here the *base* is the model before training, and a *check* is an evaluation of
-merges that no second invite has witnessed.
+node is expected.
 """
 
 import asyncio

@@ -3,8 +3,7 @@
 The owner's commands use these files while the bootstrap peer runs, and the peer picks up new orders
 from them. Writers take turns through a lock file. All calls block.
 
-An *order* is a signed and numbered decision of the owner, such as a revocation or a rollback. In a
-run that is not open to anybody, each invite has a key, and all who join with it count as one
+In a run that is not open to anybody, each invite has a key, and all who join with it count as one
 member. The key of a person's default invite is kept in a file, so that the invite can be printed
 again.
 """

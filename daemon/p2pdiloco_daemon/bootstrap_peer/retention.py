@@ -1,16 +1,14 @@
 """Decides which earlier states of the model the bootstrap peer keeps for a rollback.
 
-A *state* here is the whole model at one moment. An *amendment* is the owner's order that changes
-the learning rates or the run's length, and the *write budget* limits the bytes written in a day.
-
-The peer keeps three kinds of state, which differ in what happens when that budget is spent:
+Each state holds the whole model. The peer keeps three kinds, which differ in what happens when the
+day's write budget is spent:
 
 - The state with the best evaluation result waits in memory until it can be written. If members
   have their own data, the last state in which all had a part takes its place.
 - The state before each amendment is written anyway, and overdraws the budget.
 - Other states are skipped.
 
-When there are too many states, they are *thinned*, so that older ones lie further apart.
+When there are too many states, some are dropped, so that older ones lie further apart.
 """
 
 import asyncio

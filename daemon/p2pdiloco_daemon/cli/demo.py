@@ -1,12 +1,11 @@
 """`p2pdiloco demo`: lets several nodes on this machine train one model together.
 
 This module writes the demo's spec and data, and prints the outcome. `p2pdiloco_daemon.demo` runs
-the processes. A *draft* is a run spec that is not signed yet. A directory that already has a spec
-resumes its demo.
+the processes. A directory that already has a spec resumes its demo.
 
 Two modules supply RL tasks: `reading` has the questions of `--task rl`, and `orders` has those of
-`--task agent`, which are about a shop's orders. The agent's *warm start* is a short fine-tuning on
-demonstrations, which teaches it to write tool calls before the run begins.
+`--task agent`, which are about a shop's orders. Before the run begins, the agent is warm-started on
+demonstrations, which teach it to write tool calls.
 
 The outcome does not name its task, so the report infers that from the figures that are set: an
 accuracy means vision, and a reward means RL.
@@ -247,7 +246,7 @@ def _learnt(outcome: JsonObject) -> list[str]:
 def _anchors(outcome: JsonObject) -> str:
     """Returns a phrase that says how closely the models of the surviving nodes agree.
 
-    An *anchor* is a node's copy of the merged weights. Only gossip lets the copies differ.
+    Only gossip lets their anchors differ.
     """
     living = sum(node["end"] is None for node in outcome["nodes"])
     if outcome["gossips"]:

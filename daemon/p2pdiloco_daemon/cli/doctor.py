@@ -3,9 +3,8 @@
 This module works out which node and options to check, and prints the findings and reports. The
 checks themselves are in `p2pdiloco_daemon.doctor`.
 
-The *target* is the node's directory and run. It is checked with the options that `join` would use
-there. With `--report`, the command instead compares the device with the CPU, and writes the result
-to a file.
+The node's directory and run are checked with the options that `join` would use there. With
+`--report`, the command instead compares the device with the CPU, and writes the result to a file.
 """
 
 import argparse

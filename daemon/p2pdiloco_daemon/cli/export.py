@@ -4,9 +4,9 @@ This module chooses the peer and the model to export, and tells the user about t
 `p2pdiloco_daemon.export.checkpoint` writes the files.
 
 The source is this machine's node or bootstrap peer with the newest saved model. It has up to three
-models: the *newest* merged one, an *average* of recent ones, and, on a bootstrap peer, the *best*
-by held-out loss or reward. The default is the average if there is one, or else the newest. If the
-run has ended with a model that is clearly worse than the best, the best is the default.
+models: the newest merged one, an average of recent ones, and, on a bootstrap peer, the best by
+held-out loss or reward. The default is the average if there is one, or else the newest. If the run
+has ended with a model that is clearly worse than the best, the best is the default.
 """
 
 import argparse

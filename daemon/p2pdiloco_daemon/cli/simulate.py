@@ -3,10 +3,10 @@
 Goodput is the share of chip time that goes into finished steps. This module parses the options and
 prints the tables. `p2pdiloco.simulation` does the simulating.
 
-By default it simulates a cluster whose chips fail in groups, called *slices*, and compares three
-methods. A *rigid* data-parallel job stops until a failed slice is replaced, and an *elastic* one
-continues on the remaining slices. *Decoupled* training divides the chips among M learners, which
-run this project's protocol. With `--volunteers`, it simulates home machines that come and go.
+By default it simulates a cluster whose chips fail a slice at a time, and compares three methods. A
+rigid data-parallel job stops until a failed slice is replaced, and an elastic one continues on the
+remaining slices. Decoupled training divides the chips among M learners, which run this project's
+protocol. With `--volunteers`, it simulates home machines that come and go.
 """
 
 import argparse

@@ -4,8 +4,8 @@ The first node's model is exported, evaluated, and compared with the initial wei
 loss, accuracy or reward, according to the task. The child also reads every node's state from disk,
 so that the demo can check that the nodes agree and that no tokens are unaccounted for.
 
-An *anchor* is the merged value of a fragment, which is one part of the model. `orders` and
-`reading` are the demo's RL tasks for pretrained models. The former is about a shop's orders.
+`orders` and `reading` are the demo's RL tasks for pretrained models. The former is about a shop's
+orders.
 """
 
 from collections.abc import Iterable, Sequence

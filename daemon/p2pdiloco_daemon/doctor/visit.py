@@ -3,9 +3,9 @@
 In a members-only run the doctor comes as a visitor (see `membership.visits`), so it joins nothing.
 
 A visit has two stages. First, a libp2p handshake is tried at each address that accepts TCP, and
-peers that cannot be dialed directly are tried through the *tunnel*, which connects through NATs by
-QUIC. Then one peer that has answered is asked for the run's spec, is sent timed uploads (*probes*),
-and is asked to dial us back, or else to relay for us.
+peers that cannot be dialed directly are tried through the tunnel. Then one peer that has answered
+is asked for the run's spec, is sent timed uploads, and is asked to dial us back, or else to relay
+for us.
 
 The doctor starts its own processes of p2pd, the libp2p daemon, and needs no running node.
 """

@@ -1,9 +1,8 @@
 """Exports the model in a node's directory as a Hugging Face checkpoint.
 
-The model is stored in *fragments*, each as a snapshot and the merges since then. An export replays
-those merges to get each fragment's *anchor*, its merged weights, and checks them against the signed
-merge records. In this module, `anchors` may also hold an average of recent anchors, or the
-bootstrap peer's best model.
+Each fragment is stored as a snapshot and the merges since then. An export replays those merges to
+get the fragment's anchor, and checks it against the signed merge records. In this module, `anchors`
+may also hold an average of recent anchors, or the bootstrap peer's best model.
 
 The files are written to a temporary folder, which is then moved into place. The model card gets a
 held-out loss, which is either stored by the bootstrap peer or measured at the end.

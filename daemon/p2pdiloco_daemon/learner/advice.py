@@ -1,7 +1,7 @@
 """Tells an attached script when its steps are being wasted, and when it may exit.
 
-The advice is derived from the node's core, mostly from its *ledger*, which counts each
-trained token as pending, merged, rejected or lost. Each kind of warning is given once.
+The advice is derived from the node's core, mostly from its ledger of pending, merged, rejected and
+lost tokens. Each kind of warning is given once.
 """
 
 from collections import Counter

@@ -1,9 +1,9 @@
 """Selects the devices that a learner trains on, and explains why a GPU cannot be used.
 
 `choose_device` interprets `--device`, which names one device or is `auto`. `choose_devices`
-interprets `--devices`, which gives the learner one process (a *rank*) on each of several devices.
-Both refuse a GPU that torch lists but has no kernels for. A GPU that torch does not list at all is
-reported by `idle_gpus`.
+interprets `--devices`, which gives the learner one rank on each of several devices. Both refuse a
+GPU that torch lists but has no kernels for. A GPU that torch does not list at all is reported by
+`idle_gpus`.
 """
 
 import asyncio

@@ -1,7 +1,4 @@
-"""Feeds an RL trainer with the episodes that the daemon sends.
-
-A *share* is the part of one RL step's episodes that this learner trains on.
-"""
+"""Feeds an RL trainer with its share of each step's episodes, which the daemon sends."""
 
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -1,7 +1,4 @@
-"""Measures the learner's device, and has `p2pdiloco.models.ladder` plan a fit for it.
-
-A *fit* is the precision, micro-batch size and gradient checkpointing with which a learner trains.
-"""
+"""Measures the learner's device, and has `p2pdiloco.models.ladder` plan a fit for it."""
 
 import math
 import time

@@ -3,10 +3,10 @@
 Both the learner process and an attached script use it. At each step boundary it installs the
 fragments that have arrived, and then takes the snapshots that were requested.
 
-To *install* a fragment is to replace its local values with those in its `incoming` vector in shared
-memory. A *snapshot* copies the local values to the fragment's `outgoing` vector, from which the
-daemon makes its contribution. A run that gossips also ends rounds (`EndRound`) and adds changes to
-the local values (`Blend`). The server also knows whether the daemon lets the learner step.
+An install replaces a fragment's local values with its `incoming` vector in shared memory. A
+snapshot copies the local values to the fragment's `outgoing` vector, from which the daemon makes
+its contribution. A run that gossips also ends rounds (`EndRound`) and adds changes to the local
+values (`Blend`). The server also knows whether the daemon lets the learner step.
 """
 
 from collections.abc import Callable

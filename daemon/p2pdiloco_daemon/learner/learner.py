@@ -4,11 +4,10 @@
 `delivery` moves the fragments. A new process has no weights, so the daemon installs every fragment
 after each `Ready`. The process exits whenever the daemon does (see `learner.process`).
 
-The learner trains on its own, and handles commands only between two steps. To *install* a fragment
-is to give the learner new weights for it, usually after a merge. A *snapshot* is a copy of the
-learner's local values of a fragment, from which the node makes its contribution. Other commands set
-the learning rates, assign data, or ask for an evaluation. Most methods return at once, and their
-docstrings name the event that answers.
+The learner trains on its own, and handles commands only between two steps. It installs a fragment's
+new weights, usually after a merge, and takes the snapshots from which the node makes its
+contributions. Other commands set the learning rates, assign data, or ask for an evaluation. Most
+methods return at once, and their docstrings name the event that answers.
 """
 
 import asyncio
@@ -74,7 +73,7 @@ FAILING_HANGS = 2
 then stops waiting for it."""
 FAILING_DEATHS = 6
 """A learner also counts as failing after this many deaths since its last evaluation. A few deaths
-are normal while it searches for a *fit*: a precision and micro-batch size within its memory."""
+are normal while it searches for a fit within its memory."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """The learner's main loop, which takes inner steps and handles commands between them.
 
 Between two steps it exchanges fragments with the daemon (see `fragment_server.py`), evaluates if it
-was asked to, and sometimes saves the *inner checkpoint*: the optimizer's state and the position in
-the data, but no weights. The time for exchanges and saves is reported as a *stall*.
+was asked to, and sometimes saves a checkpoint with the optimizer's state and the position in the
+data, but no weights. The time for exchanges and saves is reported as a stall.
 
 The loop waits only while the daemon holds it back, a fragment is missing, or its feed has no batch.
 The last happens only in an RL run, whose episodes come from the daemon.

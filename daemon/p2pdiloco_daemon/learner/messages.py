@@ -10,9 +10,8 @@ an `Install` for each fragment, and the learner trains and reports `StepsDone`. 
 daemon asks for the local values with `TakeSnapshot`, and returns the result with another `Install`.
 
 Some messages serve one kind of run. `EndRound` and `Blend` are for gossip. `Learn`, `Idle` and
-`ShareProcessed` are for RL, where a *share* is the episodes that this learner gets of one step.
-`Advise`, `Linger`, `BatchesSeen` and `LoopEnded` are for an *attached script*, which is a user's
-own training loop in place of the learner process.
+`ShareProcessed` are for RL. `Advise`, `Linger`, `BatchesSeen` and `LoopEnded` are for a script that
+has called `attach`, and takes the place of the learner process.
 """
 
 import json

@@ -3,9 +3,8 @@
 Its arguments are CONTROL_FD MEMORY_FD, and the first message that it receives is `Start`. It exits
 on `Stop`, or when the control socket closes.
 
-The process chooses its *fit* (precision, micro-batch size and gradient checkpointing), builds the
-model and the trainer, and reports `Ready`. With several devices it forks one process for each
-further device. These processes are the *ranks*, and only rank 0 talks to the daemon. Special exit
+The process chooses its fit, builds the model and the trainer, and reports `Ready`. With several
+devices it forks one rank for each further device, and only rank 0 talks to the daemon. Special exit
 codes tell the daemon of an fp16 overflow or a lack of memory, so that the next learner avoids it.
 """
 

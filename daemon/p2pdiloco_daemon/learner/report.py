@@ -1,9 +1,8 @@
 """Accumulates the learner's events into the figures and curves that the status shows.
 
 `LearnerReport` covers every learner: its state, its losses, its use of time and its failures. It
-also logs the learner's warnings and its *fit* (precision, micro-batch size and checkpointing).
-`ShareReport` adds the rewards of an RL run, in which a *share* is the episodes that one learner
-gets of a step. Both extend the status section that they fill, whose fields `status/` defines.
+also logs the learner's warnings and its fit. `ShareReport` adds the rewards of an RL run. Both
+extend the status section that they fill, whose fields `status/` defines.
 """
 
 import logging

@@ -1,13 +1,12 @@
 """Enforces a node's limits: applies requests, reads sensors, and stops the node when necessary.
 
 The user may limit threads, memory, upload rate, traffic, disk writes, hours and battery use, and
-may pause the node or leave the run. The controller keeps these settings in a `Record` on disk,
-whose `standing` holds a manual pause and the user's overrides. Once a second it decides whether the
-node may run. It stops nothing itself, but sets `must_stop`, for which the node waits.
+may pause the node or leave the run. The controller keeps these settings, a manual pause and the
+user's overrides in a `Record` on disk. Once a second it decides whether the node may run. It stops
+nothing itself, but sets `must_stop`, for which the node waits.
 
-A node that has stopped for a pause or a restart goes on as the *standby*, a process without torch
-that only serves the page. There it may also wait for an *obstacle* to go away: a full disk, too
-little free memory, or a port in use.
+A node that has stopped for a pause or a restart goes on in standby, without torch, and only serves
+the page. It may also wait there while the disk is full, memory is short, or its port is in use.
 
 The wall clock is read again at every poll, so a suspend or a change of the time or time zone needs
 no special handling.

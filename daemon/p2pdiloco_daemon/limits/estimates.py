@@ -4,12 +4,8 @@ The estimates follow from the spec alone, so a node knows before it downloads an
 `benchmarks/finetuning/real_size.py` compares them with real nodes.
 
 `estimate_memory` and `disk_bytes` give the least that a node needs. `plan_write_cache` then decides
-how spare memory is used to avoid disk writes. Without it, large buffers are *paged* to scratch
-files, and every merge is written, even beyond the daily write budget.
-
-A fragment's *state* is its weights, with the outer momentum if the run stores one. A *payload* is
-an encoded contribution or merge, and a *width* is a number of bytes per parameter. A *rank* is the
-learner's process on one device, and a *fit* is its precision, micro-batch size and checkpointing.
+how spare memory is used to avoid disk writes. Without it, large buffers are paged to scratch files,
+and every merge is written, even beyond the daily write budget.
 """
 
 import math

@@ -2,9 +2,9 @@
 
 A failed check raises ShortageError, a UserError that states what is needed and what is free.
 
-To *join* is to run a member's node, and to *follow* is to run a bootstrap peer, which tracks the
-merges without training. For both, the module also sizes the *write cache*, the spare memory with
-which a node avoids disk writes. It is also the child process that measures a GPU's free memory.
+The module checks both a member's node and a bootstrap peer that follows the merges. For each, it
+also decides how much spare memory is used as a write cache. It is also the child process that
+measures a GPU's free memory.
 """
 
 import asyncio

@@ -7,9 +7,7 @@ Once the node has the spec, it chooses a `Workload`, which takes part in the lat
 are torn down in reverse order. None of them imports this module.
 
 `run_node` gets the run's spec, checks that this machine can take part, and calls `_train`, which
-builds the rest. The *replica* is the node's copy of the merged model. The *core* is the state
-machine of the protocol, and the *shell* does its I/O. A *workload* is what RL or serving adds to
-plain training.
+builds the rest.
 """
 
 import asyncio
@@ -255,10 +253,7 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
 def _background_tasks(
     context: NodeContext, run: RunContext, learner: Learner
 ) -> dict[str, Coroutine[None, None, None]]:
-    """Returns, by name, the work that runs beside the core until the node leaves.
-
-    To *settle* is to stop training at the user's request, and to let the last merges arrive.
-    """
+    """Returns, by name, the work that runs beside the core until the node leaves."""
     result = _own_result(context, run, learner)
     background = run.node.background_tasks() | {
         "uplink": (

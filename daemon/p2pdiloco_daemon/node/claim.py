@@ -4,9 +4,8 @@ The claim chooses the directory, checks the options, takes the lock and opens th
 socket. Mistakes are refused before anything is written. A process that was started by a handover
 needs no claim, because it inherits the lock and the socket; see `process.py`.
 
-In a *takeover*, the user runs `join` while another process serves the final model from the same
-directory. That process runs only while it has a *lease*, a note in the directory, so the new `join`
-stops it by revoking the lease.
+The user may run `join` while another process serves the final model from the same directory. The
+new `join` then takes over: it revokes that process's lease (`delivery_lease.py`), which stops it.
 """
 
 import logging

@@ -1,7 +1,7 @@
 """Pauses the learner of a member that has lost all other members, and resumes it when they return.
 
-The network keeps running meanwhile. `limits.isolation` decides when to pause, from the node's
-*partners*: the learners that it has trained with. DIR/partners.json keeps them across a restart.
+The network keeps running meanwhile. `limits.isolation` decides when to pause, from the learners
+that the node has trained with. DIR/partners.json keeps them across a restart.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Connects the bootstrap peer and the owner's node on its machine, which are *siblings*.
+"""Connects the bootstrap peer with its sibling, the owner's node on the same machine.
 
 The node listens on a socket in its directory, to which only its user can connect. Each side sends
 its peer id as the first line, and the traffic with that peer is free from then on. No weaker proof

@@ -1,4 +1,4 @@
-"""Works out a host's *audience*: who can reach it at its addresses.
+"""Works out who can reach a host at its addresses.
 
 That may be anybody, only machines on the same networks, or only this machine. Commands say so when
 they print an invite or a relay's ticket.

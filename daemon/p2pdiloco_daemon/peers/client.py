@@ -1,8 +1,8 @@
 """The HTTP client of the peer API, whose server is `p2pdiloco_bootstrap.http.peer_api`.
 
 `Exchange` sends the protocol's messages, and fetches specs, merge records and contributions. Large
-bodies, such as a fragment's state, come in chunks from several *donors*, the peers that hold them.
-The client also counts the traffic, and times messages and probes for the estimate of the uplink.
+bodies, such as a fragment's state, come in chunks from several donors. The client also counts the
+traffic, and times messages and probes for the estimate of the uplink.
 
 Every request has limits for connecting, for silence and for size, so every call ends. A peer that
 violates the protocol causes a PeerError. A peer that is dead, slow or busy, or that lacks what was

@@ -1,9 +1,9 @@
 """Downloads one body from several donors at once, chunk by chunk.
 
-A *donor* is a peer that holds the body. Each donor has two chunks in flight, which hides its
-latency. If a donor fails, its chunk goes back to the others. If nothing else is left to do while a
-slow donor still holds a chunk, a faster donor is asked for that chunk too. Each request also takes
-a *slot* of a semaphore, through which several downloads can share one limit.
+Each donor has two chunks in flight, which hides its latency. If a donor fails, its chunk goes back
+to the others. If nothing else is left to do while a slow donor still holds a chunk, a faster donor
+is asked for that chunk too. Each request also acquires a semaphore, through which several downloads
+can share one limit.
 
 The chunks are collected in a `Download`, which outlives the fetch. After all donors have failed,
 the next fetch therefore asks only for the rest. This module knows nothing of HTTP, and gets the

@@ -1,14 +1,14 @@
 """Keeps the node on the network, by starting a new host whenever its p2pd exits or hangs.
 
-p2pd is the libp2p daemon, a child process, and a *host* is one run of it with its connections.
-Training continues during a restart. To its peers, the node looks partitioned for a few seconds, and
-the protocol repeats what matters. `node/app.py` supplies the `work` that runs on each host.
+A `Host` lives only as long as its p2pd process. Training continues during a restart. To its peers,
+the node looks partitioned for a few seconds, and the protocol repeats what matters. `node/app.py`
+supplies the `work` that runs on each host.
 
 p2pd can neither cap what it relays nor stop relaying. It is therefore also replaced when an upload
 or traffic limit begins or ends.
 
-`Network` also answers the status's questions about the current host, and reacts to a *twin*, which
-is another process with this node's key. Of two members with one key, the later one stops.
+`Network` also answers the status's questions about the current host, and reacts to another process
+with this node's key (`membership.key_use`). Of two members with one key, the later one stops.
 """
 
 import asyncio

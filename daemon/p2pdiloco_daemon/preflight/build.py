@@ -1,11 +1,11 @@
-"""Builds a run from a draft: writes its genesis states and the files of its manifest.
+"""Builds a run from a draft: writes its initial weights and the files of its manifest.
 
-The *genesis states* are the initial weights, as version 0 of each fragment. The *manifest* lists
-what else a node needs: the task, files such as the data's shards and the tokenizer, and figures on
-memory. `inputs.workload` supplies the parts in which RL differs from training on data.
+The initial weights are version 0 of each fragment. The manifest lists what else a node needs: the
+task, files such as the data's shards and the tokenizer, and the model's memory footprint.
 
-*Images* are the data of the task `vision`, which classifies them and is built in `vision_build.py`.
-*Pictures* are those in the chats of the task `pictures`, which trains a language model.
+This module builds the runs of language models, including those that read pictures in a chat.
+`vision_build.py` builds those of image classifiers. `inputs.workload` supplies the parts in which
+RL differs from training on data.
 """
 
 import json
@@ -193,7 +193,7 @@ def _measure_footprint(
     example_tokens_max: int,
     is_checkpoint_4bit: bool,
 ) -> Footprint:
-    """Measures the *footprint*, the figures from which each member plans its memory."""
+    """Measures the figures from which each member plans its memory."""
     draft = inputs.draft
     is_rl = not inputs.workload.has_examples
     footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not is_rl)
@@ -264,7 +264,7 @@ def _checkpoint_warnings(
 
     - Without an adapter, a 4-bit model is trained in float32.
     - An adapter with dropout leaves out the experts, which cannot have dropout.
-    - An adapter on an *end* of the model, its embedding or head, unties the two if they are tied.
+    - An adapter on the embedding or the head unties the two if they are tied.
     """
     if adapter is None:
         if is_checkpoint_4bit:

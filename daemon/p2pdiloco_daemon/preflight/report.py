@@ -5,8 +5,7 @@ fills in the `Report`, partly with the `*_of` functions here. `check --json` pri
 `Report.lines` gives the text, whose sections the private functions below render.
 
 Besides facts about the model and the data, the report predicts what a node needs, what merges cost
-on several uplinks, and the *outlook*: whether a group of members would finish sooner than one of
-them alone.
+on several uplinks, and whether a group of members would finish sooner than one of them alone.
 """
 
 import json

@@ -1,12 +1,9 @@
 """The steps of building a run that do not depend on its task.
 
-`build.py` calls them to turn a *draft*, the spec as the owner wrote it, into one that can be
-signed. That adds the *genesis*, which describes the initial weights, and in it the *manifest*,
-which lists the files that members download.
+`build.py` calls them to complete a draft with its genesis and manifest, so that it can be signed.
 
-The steps check that this machine has *room* (a device with enough memory), write the initial
-weights, and add what the run keeps of its checkpoint: the files that an export needs, and for an
-adapter the frozen *base* model.
+The steps check that some device has enough memory, write the initial weights, and add what the run
+keeps of its checkpoint: the files that an export needs, and for an adapter the frozen base model.
 """
 
 import shutil
@@ -98,9 +95,9 @@ def finish_files(
 ) -> Manifest:
     """Adds what the run keeps of its checkpoint to the run's files, and returns the manifest.
 
-    It also writes the *lessons*, which are what an export must know of the examples, such as their
-    system message, and adds warnings to `inputs`. `is_kept` says whether the run will be served
-    from these files, and is not only checked.
+    It also writes what an export must know of the examples, such as their system message, and adds
+    warnings to `inputs`. `is_kept` says whether the run will be served from these files, and is not
+    only checked.
     """
     draft = inputs.draft
     checkpoint = inputs.model.checkpoint

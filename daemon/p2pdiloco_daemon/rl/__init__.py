@@ -5,4 +5,6 @@ The rest of the daemon enters through the workloads, so read those first: `servi
 
 `worker/` generates this node's turns, and `dispatch/` spreads a step's turns over the swarm.
 `user_code/` runs an owner's rewards and tools, and `openai/` serves the model in training.
+
+docs/internals/rollouts.md introduces turns, trajectories, episodes, groups and the dispatcher.
 """

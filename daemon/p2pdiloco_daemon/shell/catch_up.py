@@ -3,13 +3,11 @@
 The core first asks a donor for its merge records and its list of snapshots (`FetchRecords`). It
 then chooses a snapshot and the merges after it, which are downloaded and applied here (`CatchUp`).
 
-A *donor* is a peer that serves its states, and a *record* is the signed commit of one merge. A
-record has the digests of the merge and of the resulting state, against which all downloads are
-checked. The *core* (`p2pdiloco/node.py`) decides, and hears of each result as an event.
+A merge record has the digests of the merge and of the resulting state, against which all downloads
+are checked. The core decides, and hears of each result as an event.
 
 A node that goes back to an earlier state can be its own donor. It then offers its log, its
-*fallback* (the model that it set aside before it tried another), or on the bootstrap peer a state
-that was kept for the owner's rollback.
+fallback, or on the bootstrap peer a state that was kept for the owner's rollback.
 """
 
 import asyncio

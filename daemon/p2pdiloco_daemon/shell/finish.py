@@ -1,7 +1,8 @@
 """The last steps of a member whose run has finished.
 
-The node saves the final model, tells the user how to export it, and leaves. The model is
-*undelivered* until the bootstrap peer is seen to have it, and a node that stays keeps serving it.
+The node saves the final model, tells the user how to export it, and leaves. Until the bootstrap
+peer is seen to have the model, the directory is marked as undelivered, and a node that stays keeps
+serving it.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """The loop that feeds events to the core, and has handlers carry out the core's actions.
 
-The *core* (`p2pdiloco/node.py`) is a state machine without I/O: it takes an event, and returns
-actions. The *shell* does that I/O. It sends messages, commands the learner, and saves the core's
-state and the owner's signed *orders*. The actions of merging go to the strategy's handlers.
+The core (`p2pdiloco/node.py`) does no I/O, so this shell sends messages, commands the learner, and
+saves the core's state and the owner's orders. The actions of merging go to the strategy's handlers.
 
 One task, `NodeShell.run`, owns the core. It takes an event from the inbox, or wakes at the core's
 deadline, and starts a task for each action that takes time. A handler catches only the `Expected`
@@ -201,7 +200,7 @@ class NodeShell:
     def _reports_twin(self, heartbeat: wire.Heartbeat) -> bool:
         """Returns whether the sender has seen a later start of this node than the running one.
 
-        A node's *incarnation* grows with each start, so a greater one suggests a copy with our key.
+        That suggests that a copy of this node runs with our key.
         """
         config = self.node.config
         ours = (each for each in heartbeat.sightings if each.peer == config.me)

@@ -110,7 +110,7 @@ class ServedLog:
         self._reported = True
         self._answers.extend((now - answer.seconds_ago, answer) for answer in report.answers)
 
-    def since_last(self, now: float, spent_s: float, syncs: "SyncSpans") -> Served | None:
+    def since_last(self, now: float, spent_s: float, spans: "MergeSpans") -> Served | None:
         """Returns what was served since the last call, which was `spent_s` ago.
 
         Returns None if no local server is reporting.
@@ -120,7 +120,7 @@ class ServedLog:
             self._passed_s = self._rate = self.busy = 0.0
             return None
         answers = tuple(
-            LatencySample(a.latency_s, a.load, syncs.overlap(at - a.latency_s, at))
+            LatencySample(a.latency_s, a.load, spans.overlap(at - a.latency_s, at))
             for at, a in self._answers
         )
         self._answers.clear()
@@ -133,7 +133,7 @@ class ServedLog:
         return Served(self._target_s, self._load, self._rate, answers)
 
 
-class SyncSpans:
+class MergeSpans:
     """The sampled intervals in which a transfer or merge of this node was in flight."""
 
     def __init__(self) -> None:
@@ -230,7 +230,7 @@ async def measure_machine(
     target of the worker's answers, in seconds per token (`--pacing-target`).
     """
     loop = asyncio.get_running_loop()
-    spans = SyncSpans()
+    spans = MergeSpans()
     processors = Processors()
     told_at = loop.time()
     while True:
@@ -260,11 +260,11 @@ async def measure_machine(
 
 
 def _own_answers(
-    rollouts: Serves, spans: SyncSpans, told_at: float, now: float, target_s: float | None
+    rollouts: Serves, spans: MergeSpans, told_at: float, now: float, target_s: float | None
 ) -> Served | None:
     """Returns the rollout worker's completions.
 
-    The times in which it installs weights count as syncs.
+    The times in which it installs weights count as merging.
     """
     while rollouts.installs:
         spans.add(*rollouts.installs.popleft())

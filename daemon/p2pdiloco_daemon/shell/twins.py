@@ -1,8 +1,7 @@
-"""Keeps a node in its run while a *twin* comes and goes; see `membership.key_use`.
+"""Keeps a node in its run while a copy with its key comes and goes.
 
-A twin is a copy of the node's directory that runs elsewhere with the same key. Peers take it for a
-restart of this node, and ignore our heartbeats from then on. This node therefore takes a higher
-incarnation, as a restart would.
+`membership.key_use` detects such a twin. Peers take it for a restart of this node, and ignore our
+heartbeats from then on. This node therefore takes a higher incarnation, as a restart would.
 """
 
 import asyncio

@@ -37,8 +37,8 @@ ReadStatus = Callable[[], Status]
 """Returns the current status. It must be cheap, because it is called on the event loop about once a
 second and for every request."""
 Settle = Callable[[], Awaitable[None]]
-"""Asks the node to *settle*: to stop training, and fetch the newest merges. It returns as soon as
-the node has the request."""
+"""Asks the node to stop training, and to fetch the newest merges. It returns as soon as the node
+has the request."""
 TakeServed = Callable[[bytes], None]
 """Accepts the latency report of a local server; raises UserError if it is invalid."""
 Act = Callable[[str, Mapping[str, object]], Awaitable[Control]]

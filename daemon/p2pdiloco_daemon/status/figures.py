@@ -1,7 +1,6 @@
 """The annotations that publish a field of the status, and the formatting of such fields.
 
-`Metric` exports a field to Prometheus. `Figure` shows it to people, in a group of figures that is
-called a *card*.
+`Metric` exports a field to Prometheus. `Figure` shows it to people, on one of the page's cards.
 """
 
 import re

@@ -5,7 +5,7 @@ shows it to people. Fields may be added, but none is ever renamed or changes its
 (`_s`) are monotonic seconds, and `None` means "not known yet". The sections that are not frozen are
 the base classes of reports, which are updated in place.
 
-Begin with `Status`, near the end. A *section* is a dataclass that one of its fields holds. Further
+Begin with `Status`, near the end. Its fields hold the sections, which are dataclasses too. Further
 sections are defined in `workers.py`, `whole_run.py`, `tables.py` and `plan.py`. `figures.py`
 explains the arguments of both annotations. The docstrings of the sections and their fields are
 published in docs/reference/status.md, and the glossary in ARCHITECTURE.md defines their terms.

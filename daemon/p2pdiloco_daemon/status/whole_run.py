@@ -1,8 +1,8 @@
 """The parts of the status that concern the whole run.
 
-Any peer may show the run's progress, who is admitted, the owner's *orders* (signed changes to a
-running run), the learning rates, and the defences against faulty members. `Overview` and the
-classes in it belong to the bootstrap peer, the owner's peer that evaluates the merged model.
+Any peer may show the run's progress, who is admitted, the owner's orders, the learning rates, and
+the defences against faulty members. `Overview` and the classes in it belong to the bootstrap peer,
+the owner's peer that evaluates the merged model.
 
 `view.py` has the conventions. A `Metric` exports a field to Prometheus, and a `Figure` shows it to
 people; `figures.py` explains their arguments.

@@ -1,9 +1,6 @@
 """The status sections about the learner and the rollout worker. Import them from `view`.
 
-The *learner* is the child process that trains, and the *rollout worker* is the one that generates
-text. `Learning`, `Dispatching` and `Episode` exist only in an RL run. There, one node *dispatches*
-each step: it has the workers generate episodes, in *groups* that answer the same prompt, and gives
-each learner a *share* of those groups to train on.
+`Learning`, `Dispatching` and `Episode` exist only in an RL run.
 
 A `Metric` exports a field to Prometheus, and a `Figure` shows it to people; `figures.py` explains
 their arguments.

@@ -1,8 +1,7 @@
 """Runs all blocking file access in one thread, in order, and defers writes that are over budget.
 
 Nobody waits for a `save`. If it fails, training continues, and the status page shows the error
-until the same *item* is saved successfully. An item is what the argument `what` names, such as the
-log of one fragment.
+until a later save with the same `what`, such as the log of one fragment, succeeds.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Error feedback for sparse payloads, which keeps the progress that no merge has taken yet.
 
-Preparing a contribution never changes a buffer. It makes an *offer*, whose remainder replaces the
+Preparing a contribution never changes a buffer. The remainder of what we have offered replaces the
 buffer only when a merge record names that offer. Whenever it is unclear what was merged, the buffer
 restarts from zero. That loses a little, whereas a wrong guess would apply something twice. For the
 same reason, the buffers are never saved.

@@ -1,6 +1,6 @@
 """Keeps old snapshots and merges from being pruned while a slow peer is fetching them.
 
-A peer that reads a state holds a *lease* on that snapshot and on the merges after it. A lease is
+A peer that reads a state holds a lease on that snapshot and on the merges after it. A lease is
 bounded in time, and in how far back it reaches.
 """
 

@@ -1,16 +1,16 @@
 """Decides what is written to the store and when, so that `replay` can restore the node's lineage.
 
-A fragment's *lineage* is its chain of merges, and its *log* is that chain on disk: each merge with
-its signed record, and a snapshot of the whole state every few merges. Usually `extend` writes a
-merge, and `snapshot` follows if one is due. Of two lineages, the one with the greater `Weight`
-wins. When the node changes to another, `begin` or `revert` restarts the log.
+A fragment's log is its lineage on disk: each merge with its signed record, and a snapshot of the
+whole state every few merges. Usually `extend` writes a merge, and `snapshot` follows if one is due.
+Of two lineages, the one with the greater `Weight` wins. When the node changes to another, `begin`
+or `revert` restarts the log.
 
 A merge that is over the `write_budget` stays in memory, with all later merges and snapshots, until
 the budget allows a snapshot of the newest state. The log on disk is therefore always valid, but may
 end before the newest state.
 
-A *lease* keeps old versions for a peer that is downloading them (`leases.py`). The *average* is a
-running average of recent states, for the export. It shares the log's budget. All calls block.
+Old versions stay while a peer is downloading them (`leases.py`). The running average of recent
+states, which is kept for the export, shares the log's budget. All calls block.
 """
 
 import logging
@@ -109,7 +109,7 @@ class LineageLog:
     def __init__(self, store: Store, replica: Replica, disk: DiskQueue) -> None:
         """Opens the logs. In a robust run, each reaches back `REVERT_DEPTH` merges.
 
-        A *robust* run audits its merges, and may revert one that is false.
+        Such a run audits its merges, and may revert one that is false.
         """
         self._store = store
         self._depth = REVERT_DEPTH if replica.is_robust else 0

@@ -1,7 +1,7 @@
 """Finds the runs on this machine, and chooses the one that a command refers to.
 
-A *peer* here is the directory of a node or of a bootstrap peer, running or not. The candidates are
-the runs that have the kind of peer that the command needs, and that match `--run`.
+Nodes and bootstrap peers are found by their directories, whether they run or not. The candidates
+are the runs that have the kind of peer that the command needs, and that match `--run`.
 
 A command takes the only candidate, or else the only running one, or the one started last if none is
 running. If several are running, the command's `Purpose` decides.

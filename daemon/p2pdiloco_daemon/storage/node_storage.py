@@ -1,14 +1,14 @@
 """The event loop's interface to a node's data: its replica, store, contributions and merges.
 
-The *replica* holds the current state of each fragment in memory, and the *store* holds its log on
-disk. A state changes in four ways: `commit` takes a merge that this node has computed, `apply`
-takes another node's merge, `load` takes a whole snapshot, and `hold_own` takes a result of gossip.
-The rest of the class encodes our *contribution* to a round, serves states and merges to peers, and
+The replica holds the current state of each fragment in memory, and the store holds its log on disk.
+A state changes in four ways: `commit` takes a merge that this node has computed, `apply` takes
+another node's merge, `load` takes a whole snapshot, and `hold_own` takes a result of gossip. The
+rest of the class encodes our contribution to a round, serves states and merges to peers, and
 restores the states at a restart.
 
-A sparse contribution sends only some values, and the *error buffer* keeps the others for the next
-one. In a *robust* run, members audit a merge by recomputing it from its contributions. A *lease*
-keeps old versions on disk while a peer downloads them.
+A sparse contribution sends only some values, and the error buffer keeps the others for the next
+one. In a robust run, members audit a merge by recomputing it from its contributions. Old versions
+stay on disk while a peer downloads them.
 
 Arithmetic and codecs run in the `worker` thread and file access in the `disk` thread, so nothing
 blocks the event loop or needs a lock. The replica's states are replaced only on the event loop, in

@@ -15,13 +15,12 @@ A restart and a join both take the newest readable snapshot, and apply the merge
 are atomic. A damaged file fails its digests and is skipped with a warning, because an older
 snapshot and a longer replay give the same state.
 
-Each fragment keeps 2 snapshots, and the merges since the oldest of them. A *robust* run, which may
+Each fragment keeps 2 snapshots, and the merges since the oldest of them. A robust run, which may
 revert a false merge, keeps up to 3. Sparse merges take up to the size of two states. On top of that
-come *leased* versions, which a peer is downloading, and *pinned* ones, which lead to the last merge
-that two members have signed. `lineage_log.py` decides when each file is written.
+come the versions that a peer is downloading, and those that lead to the last merge that two members
+have signed. `lineage_log.py` decides when each file is written.
 
-All calls block, so the shell makes them in a thread. A *record* is the signed commit of a merge,
-and is opaque bytes here.
+All calls block, so the shell makes them in a thread. Merge records are opaque bytes here.
 """
 
 import json

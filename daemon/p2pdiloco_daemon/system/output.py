@@ -1,10 +1,10 @@
-"""Puts queues behind stdout and stderr, so that a held, slow or lost terminal cannot hurt a run.
+"""Puts queues behind stdout and stderr, so that a stalled or lost terminal cannot hurt a run.
 
-A write only adds to a queue, and a thread passes the queue on, so the writer never blocks.
+A write only adds to a queue, and a thread passes the queue on, so the writer never blocks, even
+after Ctrl-S.
 
-A terminal is *held* while it reads nothing, as after Ctrl-S. Streams that lead to the same place
-share a queue, which keeps their order. What is still queued, the *backlog*, survives an exec and an
-exit.
+Streams that lead to the same place share a queue, which keeps their order. What is still queued
+survives an exec and an exit.
 
 Nothing here has any effect before `queue_output` is called, or in a forked child. What native code
 writes to descriptors 1 and 2 is not queued.

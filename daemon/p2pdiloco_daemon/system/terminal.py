@@ -1,8 +1,8 @@
 """Decides how much `train` and `join` print.
 
-By default their output is *brief*: warnings, and what a person needs in order to act. With
-`--verbose`, under a supervisor, and in every other command, all of it is printed. The log file
-always gets all of it.
+By default they print only warnings, and what a person needs in order to act. With `--verbose`,
+under a supervisor, and in every other command, all of it is printed. The log file always gets all
+of it.
 """
 
 import argparse

@@ -3,10 +3,10 @@
 The same options lead to the same file, and so resume the same run, even if the owner has edited the
 file's hyperparameters. Different options lead to a different file.
 
-There are two cases. Options that say what to train, such as `--model`, *describe* a run: they are
-turned into a *draft*, an unsigned spec, which is compared with the existing files. Options such as
-`--lr` only *tune* the run in a named file, and lead to a numbered copy of it. In both comparisons,
-an *open* key is one whose value may differ without making it another run.
+There are two cases. Options that say what to train, such as `--model`, are turned into a draft,
+which is compared with the existing files. Options such as `--lr` only tune the run in a named file,
+and lead to a numbered copy of it. In both comparisons, `is_open` names the keys whose values may
+differ without making it another run.
 """
 
 import os

@@ -26,9 +26,9 @@ from p2pdiloco_daemon.rl.worker import messages, worker
 from p2pdiloco_daemon.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.shell.pressure import (
     SILENT_S,
+    MergeSpans,
     Processors,
     ServedLog,
-    SyncSpans,
     measure_machine,
 )
 
@@ -40,12 +40,12 @@ def report(*answers: tuple[float, float, float], **changes: Any) -> bytes:
 def test_answers_are_told_once_with_their_rate() -> None:
     async def scenario() -> None:
         log, now = ServedLog(), asyncio.get_running_loop().time
-        assert log.since_last(now(), 1.0, SyncSpans()) is None
+        assert log.since_last(now(), 1.0, MergeSpans()) is None
         log.take(report((0.5, 0.1, 1), (0.2, 0.3, 2)))
         answers = (LatencySample(0.1, 1, False), LatencySample(0.3, 2, False))
-        assert log.since_last(now(), 2.0, SyncSpans()) == Served(0.2, 3, 1.0, answers)
+        assert log.since_last(now(), 2.0, MergeSpans()) == Served(0.2, 3, 1.0, answers)
         log.take(report())
-        assert log.since_last(now(), 1.0, SyncSpans()) == Served(0.2, 3, 0.0)
+        assert log.since_last(now(), 1.0, MergeSpans()) == Served(0.2, 3, 0.0)
 
     run_virtual(scenario())
 
@@ -55,15 +55,15 @@ def test_a_second_without_a_report_is_no_quiet_one() -> None:
         log, now = ServedLog(), asyncio.get_running_loop().time
         for _ in range(2):
             log.take(report((0.5, 0.1, 1), (0.2, 0.3, 2)))
-            told = log.since_last(now(), 1.0, SyncSpans())
+            told = log.since_last(now(), 1.0, MergeSpans())
             assert told and told.rate == 2.0 and log.busy == pytest.approx(0.4)
-            told = log.since_last(now(), 1.0, SyncSpans())
+            told = log.since_last(now(), 1.0, MergeSpans())
             assert told == Served(0.2, 3, 2.0) and log.busy == pytest.approx(0.4)
             log.take(report((0.5, 0.1, 1), (0.2, 0.3, 2)))
-            told = log.since_last(now(), 1.0, SyncSpans())
+            told = log.since_last(now(), 1.0, MergeSpans())
             assert told and told.rate == 1.0 and log.busy == pytest.approx(0.2)
         await asyncio.sleep(SILENT_S + 1)
-        assert log.since_last(now(), 1.0, SyncSpans()) is None and log.busy == 0
+        assert log.since_last(now(), 1.0, MergeSpans()) is None and log.busy == 0
 
     run_virtual(scenario())
 
@@ -73,7 +73,7 @@ def test_who_has_gone_silent_serves_no_more() -> None:
         log, now = ServedLog(), asyncio.get_running_loop().time
         log.take(report())
         await asyncio.sleep(SILENT_S + 1)
-        assert log.since_last(now(), 1.0, SyncSpans()) is None
+        assert log.since_last(now(), 1.0, MergeSpans()) is None
 
     run_virtual(scenario())
 
@@ -93,7 +93,7 @@ def test_a_wrong_report_is_refused_with_a_reason(body: bytes, told: str) -> None
 
 
 def test_an_answer_was_disturbed_if_anything_moved_or_was_computed_meanwhile() -> None:
-    spans = SyncSpans()
+    spans = MergeSpans()
     for now, moved, computed, computing in [
         (1.0, 0, 0, False),
         (2.0, 500, 0, False),

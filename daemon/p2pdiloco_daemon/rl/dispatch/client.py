@@ -1,8 +1,8 @@
 """The client for the rollout workers of other nodes. `routes.py` is the server.
 
-In an RL run, the elected dispatcher has the members' workers generate the episodes. A *turn* is one
-answer of the model, and a *trajectory* is all turns of one episode. A `RemoteWorker` can play a
-turn, report its load, and return the last result that it *holds* of a trajectory.
+In an RL run, the elected dispatcher has the members' workers generate the episodes. A
+`RemoteWorker` can play a turn, report its load, and return the last result that it holds of a
+trajectory.
 
 All turns sent to a peer share one websocket, opened on demand and closed when idle. A dead, slow or
 busy peer raises `ExchangeError`, and a protocol violation PeerError. A refused turn raises the same

@@ -1,8 +1,8 @@
 """Dispatches the rollouts of an RL run while this node is elected.
 
-Each version of the model has one *step*. Its dispatcher has the members' workers generate episodes,
-one *turn* (an answer of the model) at a time. It then sends each learner its *share* of them, and
-the merge of what they learn makes the next version.
+Each version of the model has one step. Its dispatcher has the members' workers generate episodes,
+one turn at a time. It then sends each learner its share of them, and the merge of what they learn
+makes the next version.
 
     wait --elected--> roll out --all have ended--> share --next version--> wait
                            ^----a forged turn-----|

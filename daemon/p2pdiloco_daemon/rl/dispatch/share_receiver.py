@@ -1,9 +1,7 @@
 """Receives and verifies this node's share of a step, for the learner.
 
-In an RL run, each version of the model has one *step*, whose episodes an elected *dispatcher*
-collects. A *share* is the part of them that one learner trains on. Each episode has a *trajectory*
-number, and a *group* is the trajectories with the same prompt. An episode's *transcript* can be
-checked without the model, whereas a *replay* recomputes its tokens with the model.
+The step's dispatcher sends the share in whole groups. Each episode's transcript is checked without
+the model, and a replay recomputes its tokens with the model.
 
     POST /v1/rollouts/share/{step}   {"episodes": [...]} in msgpack -> 204 accepted, now or before;
                                      409 refused; 422 invalid token: recheck; 503 retry; 413
@@ -18,8 +16,8 @@ blamed on it.
 
 Nobody is blamed for an episode that the environment does not confirm here (but see `arbiter.py`).
 The same holds for an episode that only just fails a tolerant replay, since it may have passed with
-the sender's rounding. The learner gets placeholders for these episodes, which count as failed. To
-*blame* a peer is to make the core avoid it for a while, and elect another dispatcher.
+the sender's rounding. The learner gets placeholders for these episodes, which count as failed. If a
+peer is blamed, the core avoids it for a while, and elects another dispatcher.
 """
 
 import asyncio

@@ -1,18 +1,15 @@
 """Generates one step's episodes on the workers that `Placement` chooses.
 
-In an RL run, one node per step is the *dispatcher*, and runs this module. A *turn* is one answer of
-the model. A *trajectory* is all turns on one task, and an *episode* is its record of tokens. A
-turn's *history* is the packed episode before it. `Placement` does no I/O: it takes events, and says
-which worker gets which turn. This module sends those requests, and polls the workers.
+This runs on the step's dispatcher. `Placement` does no I/O: it takes events, and says which worker
+gets which turn. This module sends those requests, and polls the workers.
 
 The step begins with what the workers already hold (`takeover.py`). One task then owns the
 placement, and each placed turn runs as a task that ends by posting an event.
 
-A peer's result counts only if it answers the request, extends its history and has a valid
-*transcript*, which means that the environment gives the same prompt, replies and reward here. A
-random sample is also *replayed*: our own model recomputes its tokens. A worker that fails these
-checks is suspended, and its turns of this step are regenerated. A turn whose transcript cannot be
-confirmed here ends its episode as failed.
+A peer's result counts only if it answers the request, extends the episode so far and has a valid
+transcript: the environment must give the same prompt, replies and reward here. A random sample is
+also replayed on our own model. A worker that fails these checks is suspended, and its turns of this
+step are regenerated. A turn whose transcript cannot be confirmed here ends its episode as failed.
 
 Unless `rl.verification` is "exact", rounding may change a turn that is generated twice. The first
 result counts.

@@ -1,8 +1,8 @@
 """Validates the request bodies of OpenAI's API, and turns them into commands to the worker.
 
-A request asks for `n` *choices*, or answers, to each of its prompts. Each choice becomes one
-`Question` to the rollout worker. Sizes are checked here, but only the worker has the tokenizer, and
-so only it can tell whether a prompt fits the model's context.
+A request asks for `n` choices for each of its prompts. Each choice becomes one `Question` to the
+rollout worker. Sizes are checked here, but only the worker has the tokenizer, and so only it can
+tell whether a prompt fits the model's context.
 
 Null means the default. A parameter that is not supported is dropped if its value would change
 nothing, and is refused otherwise. `neutral.py` lists those values.

@@ -1,4 +1,4 @@
-"""Runs one trajectory (an *attempt*) in the user's code, inside the child process.
+"""Runs one attempt at a task in the user's code, inside the child process.
 
 All values are JSON, because they cross the channel to the parent.
 """

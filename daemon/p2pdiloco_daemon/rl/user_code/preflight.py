@@ -1,10 +1,10 @@
 """Packs an owner's RL task before the run is signed, and tests its code on made-up answers.
 
-The owner's code may be a script for TRL's `GRPOTrainer`. Since the rules of 0.4, a run *follows*
-such a script: it takes its rewards and tools from the arguments that the script passes to TRL.
-Earlier runs go by the file's top-level names instead.
+The owner's code may be a script for TRL's `GRPOTrainer`. Since the rules of 0.4, a run takes its
+rewards and tools from the arguments that such a script passes to TRL. Earlier runs go by the file's
+top-level names instead.
 
-An episode begins with a *seed*. If the task has a file of prompts, the seed selects a row of it.
+An episode begins with a seed. If the task has a file of prompts, the seed selects a row of it.
 """
 
 import ast

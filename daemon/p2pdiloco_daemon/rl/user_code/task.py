@@ -1,9 +1,9 @@
 """The `Task` of a run that has its own code, as the daemon and the rollout worker see it.
 
-A `Task` gives one *dialogue* for each seed: a prompt, and an environment that replies to the
-model's answers until it ends with a reward. `OwnTask` takes the prompts from the run's *rows*,
-which are the records of the owner's data, unless the code's environment makes them. Replies and
-rewards come from the owner's Python file, which runs in a `CodeProcess` behind a `ReplyCache`.
+A `Task` gives for each seed a prompt, and an environment that replies to the model's answers until
+it ends with a reward. `OwnTask` takes the prompts from the rows of the owner's data, unless the
+code's environment makes them. Replies and rewards come from the owner's Python file, which runs in
+a `CodeProcess` behind a `ReplyCache`.
 
 The caller must have the member's consent to run that code.
 """

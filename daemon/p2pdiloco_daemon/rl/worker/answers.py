@@ -1,10 +1,10 @@
 """Answers the API's requests inside the rollout process.
 
 Each `Submit` from the daemon is tokenized, checked against the context length, and queued in the
-*engine*, which generates for all requests in batches. After each engine step, `Answers.take` turns
-the new tokens into text and sends them to the daemon. A request may also ask for an *echo*, which
-is its prompt with the log-probability of each token, or for an answer that fits a JSON schema. The
-turns of an RL run share the engine, but are handled in `turns.py`.
+engine, which generates for all requests in batches. After each engine step, `Answers.take` turns
+the new tokens into text and sends them to the daemon. A request may also ask for an echo of its
+prompt with the log-probability of each token, or for an answer that fits a JSON schema. The turns
+of an RL run share the engine, but are handled in `turns.py`.
 """
 
 import json

@@ -1,10 +1,8 @@
 """Messages between the daemon (`worker`) and its rollout process.
 
-The process serves two kinds of work. A *completion* (`Submit`) answers a request of the OpenAI API.
-In an RL run, it also generates *turns* (`Play`), each of which is one answer of the model within a
-*trajectory*, and verifies (`Check`) *episodes*, which are the recorded tokens of trajectories. The
-*policy* is the model's weights, and its version is the number of merges in them. A reply carries
-the `id` of its command.
+The process serves two kinds of work. `Submit` asks for a completion for the OpenAI API. In an RL
+run, `Play` generates one turn of a trajectory, and `Check` verifies episodes. The version of a
+policy is the number of merges in its weights. A reply carries the `id` of its command.
 
 Weights travel in shared memory, one float32 vector per fragment. Numeric arrays travel as bytes.
 """

@@ -1,9 +1,9 @@
 """The rollout process, which generates with the daemon's current policy.
 
-The *policy* is the model's newest weights, which arrive in shared memory. The *engine* generates
-with them in batches, a few tokens per *step*. It is either the built-in one or vLLM, and the last
-part of this file chooses and builds it. `Answers` feeds it the API's requests. In an RL run,
-`Turns` also feeds it the model's turns in the run's tasks, and checks the episodes of peers.
+The policy's weights arrive in shared memory. The engine generates with them in batches, a few
+tokens per step. It is either the built-in one or vLLM, and the last part of this file chooses and
+builds it. `Answers` feeds it the API's requests. In an RL run, `Turns` also feeds it the model's
+turns in the run's tasks, and checks the episodes of peers.
 
 The process handles commands between engine steps, and blocks on them when idle. It exits on `Stop`,
 or when the control socket closes. `worker` starts it with the arguments `CONTROL_FD MEMORY_FD`, and

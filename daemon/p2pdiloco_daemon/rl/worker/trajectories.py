@@ -1,10 +1,9 @@
 """The daemon's side of the RL work in its rollout process: playing turns and checking episodes.
 
-A *turn* is one answer of the model in a *trajectory*, and an *episode* is the trajectory's packed
-tokens. The *dispatcher*, which may be this node or a peer, hands out the turns of a step. Each turn
-or check is a numbered command to the process, whose reply carries the same number.
+The dispatcher, which may be this node or a peer, hands out the turns of a step. Each turn or check
+is a numbered command to the process, whose reply carries the same number.
 
-The last result of each trajectory is *held* until the weights change. The dispatcher then need not
+The last result of each trajectory is held until the weights change. The dispatcher then need not
 send the history again, and a dispatcher that takes over can collect the results. Callers that ask
 for the same turn share one request, which is cancelled when the last of them leaves.
 """

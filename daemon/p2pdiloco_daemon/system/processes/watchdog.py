@@ -1,8 +1,8 @@
 """Detects a hung child: a learner, a rollout worker or an evaluation.
 
-While a child has work and reports no progress, each poll *charges* it some time. The child counts
-as hung when the charged time reaches its deadline. We count polls, not seconds, so a suspend does
-not trigger this. docs/explanation/failures.md lists the deadlines.
+While a child has work and reports no progress, each poll charges some time against its deadline.
+The child counts as hung when the deadline is used up. We count polls, not seconds, so a suspend
+does not trigger this. docs/explanation/failures.md lists the deadlines.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """Makes the answers that a model generates obey a JSON schema.
 
-Before each token, the engine asks the answer's *constraint* which tokens may follow. A child, the
-*grammar process*, computes that mask with llguidance. Here an *answer* is always the model's, and a
-*reply* is the child's.
+Before each token, the engine asks the answer's constraint which tokens may follow. A child process
+computes that mask with llguidance.
 
 The process starts when the first schema arrives. If a schema kills it, the next query starts a new
 process, in which the other answers continue.

@@ -1,15 +1,14 @@
 """A `Backend` that uses a vLLM server, with one streamed completion per running request.
 
 `rollout/backend.py` documents the methods. The server holds the frozen base model, and each new
-policy is loaded into it as a LoRA adapter. A *draft* is a run of tokens that speculative decoding
-proposes, and the model then accepts or rejects.
+policy is loaded into it as a LoRA adapter.
 
-vLLM batches, caches and drafts by itself, so a step only collects the tokens that have arrived. The
-backend's event loop runs only during its calls. New weights interrupt the completions, which then
-continue as new completions.
+vLLM does its own batching, caching and speculative decoding, so a step only collects the tokens
+that have arrived. The backend's event loop runs only during its calls. New weights interrupt the
+completions, which then continue as new completions.
 
-The server does not return full logits. A *replay*, which recomputes a peer's tokens to verify them,
-therefore uses the worker's own model.
+The server does not return full logits. The replay of a peer's tokens therefore uses the worker's
+own model.
 """
 
 import asyncio

@@ -1,14 +1,12 @@
 """Serves this node's vectors to its partners, and fetches theirs.
 
-Under gossip, each node has its own parameters, and averages them with a few *partners* in each
-round. One such exchange is a *mix*, and its `MixId.part` says which vector it carries:
+Under gossip, each node has its own parameters, and averages them with a few partners in each round.
+`MixId.part` says which vector an exchange carries:
 
     "start"   the parameters at the start of the round, sent while the learner trains (Mix1)
     "outer"   the outer gradient at the end of the round, for which the learner waits (Mix2)
-    "local"   the current values: in the *last mix*, which averages the members' final models, and
+    "local"   the current values: in the last mix, which averages the members' final models, and
               in a run with `sync.gossip_below_quorum` while it has too few members to merge
-
-A *wire* is a codec, such as "int8" or "sparse".
 
 Vectors are encoded and decoded in the worker thread, and only that thread changes our record of
 what each partner was sent. All other state changes on the event loop.

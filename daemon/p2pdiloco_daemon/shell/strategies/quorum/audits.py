@@ -28,7 +28,7 @@ class _Wanted(NamedTuple):
 
 
 class Audits:
-    """Carries out `AuditMerge` and `DropProof`. A *proof* is the payloads of a false merge."""
+    """Audits merges, and keeps the payloads of a false one as proof until `DropProof`."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell

@@ -1,6 +1,6 @@
 """The I/O of a trial, which checks unwitnessed work by its held-out loss.
 
-The node keeps its current model as a *fallback*, to which it can revert, and evaluates the swarm's
+The node keeps its current model as a fallback, to which it can revert, and evaluates the swarm's
 model.
 """
 

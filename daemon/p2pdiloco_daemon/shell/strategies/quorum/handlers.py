@@ -1,9 +1,8 @@
 """The handlers of the quorum strategy, which do the I/O and arithmetic of a round of merging.
 
-On every member they encode the learner's *outer gradient*, the merged value of a fragment minus the
-learner's, as a *contribution*. On the round's *synchronizer*, the node that merges, they also pull
-the contributions, merge them, and *screen* them for signs of a faulty member. To *install* a
-fragment is to give its merged value to the learner.
+On every member they encode the learner's outer gradient as a contribution, and install each merge
+in the learner. On the round's synchronizer, they also pull the contributions, merge them, and
+screen them for signs of a faulty member.
 
 Audits, which recompute another node's merge, are passed on to `audits.py`. Checks of a model by its
 held-out loss are passed on to `checks.py`.
