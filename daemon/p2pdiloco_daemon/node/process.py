@@ -9,19 +9,15 @@ running node returns to the standby by exec. It also does so, and tries again la
 start after a pause because disk space or memory is short or a port is taken.
 
 A node may finish while the owner's bootstrap peer is away, so that the owner lacks the final model.
-The model is then *undelivered*. In the *delivery*, a new `join` process without a learner goes on
-serving it, usually in the background, until the owner has it or `--serve-hours` have passed.
+A new `join` process without a learner then delivers it: it serves the model, usually in the
+background, until the owner has it or `--serve-hours` have passed.
 
-The directory passes from one process to the next in two ways:
+A `join` gets its directory in one of two ways:
 
-- In a *handover*, a process starts its own successor, for the standby or the delivery. It passes on
-  the directory's lock and the page's socket (`hand_over` or `detach`), and the successor picks them
-  up with `receive_handover`.
-- In a *takeover*, the user runs `join` while a delivery is going on, and the new `join` stops the
-  delivery. `claim.py` does that, along with the checks.
-
-A *supervisor* is a program that has started this process with `--supervisor-fd`. The *service*,
-which systemd or launchd starts at login, is one of them.
+- If the user or a supervisor has started it, it claims the directory (`claim.py`). That stops a
+  delivery that is going on there.
+- If another `join` has started it, for the standby or the delivery, it inherits the directory's
+  lock and the page's socket (`handover.py`).
 """
 
 import asyncio
@@ -39,13 +35,14 @@ from pathlib import Path
 from typing import NoReturn
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.limits.settings import Machine
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, Record, note_page
 from p2pdiloco_daemon.limits.options import RefusedOptionError
 from p2pdiloco_daemon.limits.sensors import this_machine
-from p2pdiloco_daemon.node.claim import claim_node, keep_log
+from p2pdiloco_daemon.node.claim import Claim, claim_node, keep_log
 from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS, deadline_words, grant_lease
 from p2pdiloco_daemon.node.handover import InheritedFds, detach, hand_over, receive_handover
 from p2pdiloco_daemon.node.option_checks import chosen_devices, node_options
@@ -80,7 +77,7 @@ def run_join(options: JoinOptions) -> int:
     """
     taken_over: list[Path] = []
     try:
-        return _join(options, taken_over.append)
+        _join(options, taken_over.append)
     except P2PDilocoError:
         for directory in filter(is_undelivered, taken_over):
             logger.warning(
@@ -89,54 +86,71 @@ def run_join(options: JoinOptions) -> int:
                 shlex.quote(str(directory.absolute())),
             )
         raise
-
-
-def _join(options: JoinOptions, on_takeover: Callable[[Path], None]) -> int:
-    """Claims the node's directory or inherits it by a handover, then runs the standby and node."""
-    machine = this_machine()
-    options_before: Sequence[str] | None = None
-    if options.handover_fd is not None:
-        configure_logging()
-        inherited, state = receive_handover(options.handover_fd)
-        keep_log(options)
-        was_started_to_deliver = bool(options.serve_until)
-        if was_started_to_deliver and not is_undelivered(options.directory):
-            # The run has resumed, so there is no final model to deliver. Only the service goes back
-            # to training, since a user would not expect that of a background process.
-            if options.is_service:
-                options = replace(options, serve_until=None)
-            else:
-                logger.warning("nothing trains in the background; `p2pdiloco join` trains again")
-                return 0
-    else:
-        claim = claim_node(options, machine, on_takeover)
-        if claim is None:
-            return 0
-        options, options_before, inherited, state = claim
-    with closing(inherited), _restoring_if_refused(options.directory, options_before):
-        is_restart = options.handover_fd is not None
-        # By default a node computes on most cores. With an attached script it needs one thread.
-        uses_spare_cores = not options.attach
-        control = Controller(
-            options.directory, state, machine, spare=uses_spare_cores, is_restart=is_restart
-        )
-        # A node saves the paths of `--data` when it starts, but a paused one may exit before that.
-        if options.data and control.status.pause:
-            with logging_store_errors():
-                remember_paths(RunFiles.in_directory(options.directory), options.data)
-        replace_process = partial(hand_over, inherited, state, options.for_successor().to_argv())
-        stage = _after_standby(_standby(options, inherited, control).wait(), options)
-        if stage is Stage.STANDBY:
-            replace_process()  # This never returns.
-        elif stage is not Stage.EXIT:
-            _run_node(stage, options, inherited, control, replace_process)
     return 0
 
 
-def _after_standby(step: Next, options: JoinOptions) -> Stage:
-    if step is Next.RUN:
-        return Stage.DELIVERY if _needs_delivery(options) else Stage.TRAINING
-    return Stage.STANDBY if step is Next.EXEC else Stage.EXIT
+def _join(options: JoinOptions, on_takeover: Callable[[Path], None]) -> None:
+    """Claims or inherits the node's directory, and runs the stages in it."""
+    machine = this_machine()
+    if options.handover_fd is None:
+        claim = claim_node(options, machine, on_takeover)
+    else:
+        claim = _inherit_claim(options, options.handover_fd)
+    if claim is None:
+        return
+    directory = claim.options.directory
+    with closing(claim.inherited), _restoring_if_refused(directory, claim.options_before):
+        _run_stages(claim, machine)
+
+
+def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:
+    """Receives the directory from the previous process. Returns None if nothing is left to do."""
+    configure_logging()
+    inherited, state = receive_handover(handover_fd)
+    keep_log(options)
+    was_started_to_deliver = bool(options.serve_until)
+    if was_started_to_deliver and not is_undelivered(options.directory):
+        # The run has resumed, so there is no final model to deliver. Only the service goes back to
+        # training, since a user would not expect that of a background process.
+        if not options.is_service:
+            logger.warning("nothing trains in the background; `p2pdiloco join` trains again")
+            return None
+        options = replace(options, serve_until=None)
+    return Claim(options, options_before=None, inherited=inherited, state=state)
+
+
+def _run_stages(claim: Claim, machine: Machine) -> None:
+    """Waits in standby for as long as the node is paused, and then runs the stage that follows."""
+    options = claim.options
+    control = Controller(
+        options.directory,
+        claim.state,
+        machine,
+        spare=not options.attach,  # With an attached script, a node needs only one thread.
+        is_restart=options.handover_fd is not None,
+    )
+    # A node saves the paths of `--data` when it starts, but a paused one may exit before that.
+    if options.data and control.status.pause:
+        with logging_store_errors():
+            remember_paths(RunFiles.in_directory(options.directory), options.data)
+    arguments = options.for_successor().to_argv()
+    exec_standby = partial(hand_over, claim.inherited, claim.state, arguments)
+    outcome = _standby(options, claim.inherited, control).wait()
+    stage = _after_standby(outcome, options)
+    if stage is Stage.STANDBY:
+        exec_standby()
+    elif stage is not Stage.EXIT:
+        _run_node(stage, options, claim.inherited, control, exec_standby)
+
+
+def _after_standby(outcome: Next, options: JoinOptions) -> Stage:
+    match outcome:
+        case Next.RUN:
+            return Stage.DELIVERY if _needs_delivery(options) else Stage.TRAINING
+        case Next.EXEC:
+            return Stage.STANDBY
+        case Next.EXIT:
+            return Stage.EXIT
 
 
 def _needs_delivery(options: JoinOptions) -> bool:
@@ -194,12 +208,9 @@ def _run_node(
     options: JoinOptions,
     inherited: InheritedFds,
     control: Controller,
-    replace_process: Callable[[], NoReturn],
+    exec_standby: Callable[[], NoReturn],
 ) -> None:
-    """Runs the stage TRAINING or DELIVERY, and hands over if another stage follows it.
-
-    `replace_process` replaces this process, which is how the node returns to the standby.
-    """
+    """Runs the stage TRAINING or DELIVERY, and hands over if another stage follows it."""
     from p2pdiloco_bootstrap.membership.addresses import split_peer
     from p2pdiloco_daemon.node.app import run_node
     from p2pdiloco_daemon.node.delivery import run_delivery
@@ -209,16 +220,18 @@ def _run_node(
     delivers = stage is Stage.DELIVERY
     run = partial(run_delivery, until=options.serve_until) if delivers else run_node
     gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.
-    # `replace_process` is called inside this block, because closing the runner first would wait for
+    # `exec_standby` is called inside this block, because closing the runner first would wait for
     # downloads in threads.
-    with closing(asyncio.Runner()) as runner, _standby_after_obstacle(control, replace_process):
-        with nullcontext() if options.attach or delivers else running_forkserver() as forkserver:
+    with closing(asyncio.Runner()) as runner, _standby_after_obstacle(control, exec_standby):
+        has_learner_process = not (options.attach or delivers)
+        with running_forkserver() if has_learner_process else nullcontext() as forkserver:
             # A delivery does not probe the GPU, which would take memory.
             devices = ("cpu",) if delivers else chosen_devices(options)
             node = node_options(options, forkserver, devices)
-            comes_back = runner.run(run(node, inherited, control))
-        if comes_back:  # The node is to pause or restart, or the run has resumed during a delivery.
-            replace_process()
+            returns_to_standby = runner.run(run(node, inherited, control))
+        # The node is to pause or restart, or the run has resumed during a delivery.
+        if returns_to_standby:
+            exec_standby()
         if delivers and is_undelivered(options.directory):
             logger.info(
                 "this node has stopped serving the final model, which its owner may still lack; to "
@@ -233,7 +246,7 @@ def _run_node(
 
 @contextmanager
 def _standby_after_obstacle(
-    control: Controller, replace_process: Callable[[], NoReturn]
+    control: Controller, exec_standby: Callable[[], NoReturn]
 ) -> Iterator[None]:
     """Returns to the standby if the block fails while the node enters or leaves a pause.
 
@@ -244,7 +257,7 @@ def _standby_after_obstacle(
         yield
     except (P2PDilocoError, OSError, ExceptionGroup) as error:
         if control.retries_after(error):
-            replace_process()
+            exec_standby()
         raise
 
 
@@ -261,12 +274,12 @@ def _start_delivery(options: JoinOptions, inherited: InheritedFds, state: Contro
         return
     directory = options.directory.absolute()
     until = time.time() + 3600 * hours
-    words = replace(options.for_successor(), serve_until=until).to_argv()
+    arguments = replace(options.for_successor(), serve_until=until).to_argv()
     try:
         grant_lease(directory)
         if options.is_service:
-            hand_over(inherited, state, words)  # This exec never returns.
-        pid = detach(inherited, state, words)
+            hand_over(inherited, state, arguments)  # This exec never returns.
+        pid = detach(inherited, state, arguments)
     except OSError as error:
         logger.warning("the final model cannot be served in the background: %s", error)
         return
