@@ -82,7 +82,7 @@ class Reporter:
         self.writes = DayOfWrites()
         self._token_rate = MergeRate()
         self._version_rate = MergeRate()
-        self._gain = GainWarning()
+        self._gain_warning = GainWarning()
         self._names = MemberNames(self.node, self.storage, self._invite_name_of)
         self._logged_names: dict[str, str] = {}
         """The members' names by short id. Other threads read it when they log, so it is replaced
@@ -125,7 +125,7 @@ class Reporter:
                 merges_per_s=self._version_rate.per_s(now),
                 has_forecast=self.spec.has_forecast,
             )
-        self._gain.add(now, estimate)
+        self._gain_warning.add(now, estimate)
 
     def add_facts(self, facts: Facts) -> Facts:
         """Returns `facts` with what the core, the workload and the learner have observed."""
@@ -170,7 +170,7 @@ class Reporter:
             disk_error=save_failure.reason if save_failure else None,
             is_disk_full=bool(save_failure and save_failure.is_disk_full),
             is_step_overdue=self.spec.traits.rolls_out and have_merges_stalled,
-            poor_gain=self._gain.poor,
+            poor_gain=self._gain_warning.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
         )
 
@@ -194,6 +194,7 @@ class Reporter:
     def _with_rounds(self, status: view.Status, started: float) -> view.Status:
         rounds = self.node.read.rounds()
         first_merge_at = self.shell.first_merge_at
+        # The status names one synchronizer, which is that of the first fragment.
         peer, term, attempt = self.node.read.leases()[0]
         is_self = peer == self.node.config.me
         return replace(
@@ -219,33 +220,44 @@ class Reporter:
                 p99_ms=self.lag.percentile_ms(0.99),
                 max_ms=self.lag.percentile_ms(1.0),
             ),
-            checkpoint=view.Checkpoint(
-                last_saved_s_ago=self._seconds_since(self.storage.disk.saved_at),
-                error=self.storage.disk.error,
-                bytes_on_disk=self.storage.bytes_on_disk,
-                written_last_day_bytes=self.writes.num_bytes,
-                budget_bytes_per_day=self._budget_bytes_per_day(),
-                save_period_s=self._at_risk_s(),  # This field means what a crash can lose.
-                why_over_budget=None if self.storage.disk.keeps_budget else OVER_BUDGET,
-                unsaved_merges=self.storage.log.num_unsaved,
-            ),
+            checkpoint=self._checkpoint(),
             events=[
                 view.Event(seconds_ago=self.now() - at, text=self.with_names(text))
                 for at, text in reversed(self.shell.notes)
             ],
         )
 
+    def _checkpoint(self) -> view.Checkpoint:
+        disk = self.storage.disk
+        last_saved_s_ago = self._seconds_since(disk.saved_at)
+        # A crash loses the training of one save period, and more while saves are failing.
+        at_risk_s = self.save_period_s
+        if disk.error and last_saved_s_ago:
+            at_risk_s = (at_risk_s or 0.0) + last_saved_s_ago
+        own_budget_bytes = disk.write_limit or BYTES_PER_DAY
+        return view.Checkpoint(
+            last_saved_s_ago=last_saved_s_ago,
+            error=disk.error,
+            bytes_on_disk=self.storage.bytes_on_disk,
+            written_last_day_bytes=self.writes.num_bytes,
+            budget_bytes_per_day=own_budget_bytes + self.child_budget_bytes_per_day,
+            save_period_s=at_risk_s,
+            why_over_budget=None if disk.keeps_budget else OVER_BUDGET,
+            unsaved_merges=self.storage.log.num_unsaved,
+        )
+
     def _with_learner(self, status: view.Status, learner: LearnerReport) -> view.Status:
         section = learner_status.learner(self.node, learner, self.now())
+        processed_tokens_per_s = self._processed_rate(section.tokens_per_s)
         return replace(
             status,
-            learner=replace(section, processed_tokens_per_s=self._processed(section.tokens_per_s)),
+            learner=replace(section, processed_tokens_per_s=processed_tokens_per_s),
             loss_curve=learner.losses.points(),
             held_out_curve=learner.held_out.points(),
             held_out_per_token_curve=learner.held_out_per_token.points(),
             held_out_accuracy_curve=learner.accuracies.points(),
             experts=learner.experts,
-            plan=learner_status.plan(self.node, self._gain.newest),
+            plan=learner_status.plan(self.node, self._gain_warning.newest),
             pacing=learner_status.pacing(self.node),
         )
 
@@ -266,13 +278,14 @@ class Reporter:
         flagged = self.node.read.defences().flagged
         counted = [m for m in members if m.alive and m.peer not in flagged]
         tokens_per_s = sum(m.tokens_per_s or 0.0 for m in counted)
+        gain = self._gain_warning.newest
         return whole_run.Overview(
             evaluation=owner.evaluation(),
             tokens_per_s=tokens_per_s,
-            processed_tokens_per_s=self._processed(tokens_per_s),
+            processed_tokens_per_s=self._processed_rate(tokens_per_s),
             training_loss=owner.own.loss,
             training_curve=owner.own.curve.points(),
-            speed_up=self._gain.newest.speed_up if self._gain.newest else None,
+            speed_up=gain.speed_up if gain else None,
             accounts=accounts[: view.MEMBERS_MAX],
             num_accounts=len(accounts),
             refused_newcomers=owner.refused_newcomers(),
@@ -282,7 +295,10 @@ class Reporter:
         """Lists the members that train. This node comes first, if it has a learner."""
         table = MemberTable(self.node, self._names, self.now())
         rows = [table.own_row(), *table.other_rows()] if self.learner else table.other_rows()
-        return [replace(m, processed_tokens_per_s=self._processed(m.tokens_per_s)) for m in rows]
+        return [
+            replace(row, processed_tokens_per_s=self._processed_rate(row.tokens_per_s))
+            for row in rows
+        ]
 
     def _fragment(self, fragment: FragmentView) -> view.Fragment:
         held = self.storage.replica.state(fragment.index)
@@ -306,25 +322,11 @@ class Reporter:
     def _invite_name_of(self, peer: PeerId) -> str | None:
         return self.owner_view.invite_name_of(peer) if self.owner_view else None
 
-    def _processed(self, targets_per_s: float | None) -> float | None:
+    def _processed_rate(self, targets_per_s: float | None) -> float | None:
         """Converts a rate of counted tokens into one of all tokens, prompts included."""
         if targets_per_s is None or self.processed_per_target is None:
             return None
         return targets_per_s * self.processed_per_target
-
-    def _budget_bytes_per_day(self) -> int:
-        return (self.storage.disk.write_limit or BYTES_PER_DAY) + self.child_budget_bytes_per_day
-
-    def _at_risk_s(self) -> float | None:
-        """Returns the seconds of training that a crash can lose.
-
-        That is the save period, plus the time since the last successful save if saves are failing.
-        """
-        disk = self.storage.disk
-        failing_s = self._seconds_since(disk.saved_at) if disk.error else None
-        if failing_s:
-            return (self.save_period_s or 0.0) + failing_s
-        return self.save_period_s
 
     def _seconds_since(self, at: float | None) -> float | None:
         return None if at is None else self.now() - at

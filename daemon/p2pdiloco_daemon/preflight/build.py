@@ -115,7 +115,7 @@ def _advice_on_pictures(inputs: Inputs) -> str | None:
 
 
 def _build_language_run(
-    kind: LanguageModel, inputs: Inputs, directory: Path, is_kept: bool
+    model_kind: LanguageModel, inputs: Inputs, directory: Path, is_kept: bool
 ) -> Built:
     """Builds the run of a language model: its first weights, data, tokenizer and manifest."""
     draft = inputs.draft
@@ -129,7 +129,7 @@ def _build_language_run(
     # any weights are downloaded.
     data_set = inputs.data if _has_shards(inputs) else None
 
-    model = kind.load(inputs)
+    model = model_kind.load(inputs)
     class_name = type(model).__name__
     # The logits of the model as it was loaded are kept, to check the built run against them. The
     # base of an adapter is loaded without its weights, so it has none.
@@ -141,22 +141,23 @@ def _build_language_run(
         inputs.load_start(model)
 
     config = presets.config_table(model) if draft.model.checkpoint else None
-    # The empty mapping says that a language model has no buffers to merge.
-    genesis = write_states(draft, model, {}, directory).model_copy(update={"config": config})
+    genesis = write_states(draft, model, {}, directory)  # A language model merges no buffers.
+    genesis = genesis.model_copy(update={"config": config})
     if not draft.needs_manifest:
         return Built(completed(draft, genesis, None), class_name, model.config, logits, None)
 
     if data_set:
-        inputs.warnings += kind.column_warnings(inputs)
-    trainable = partial(_trainable_length, kind, inputs, model, genesis, is_checkpoint_4bit)
-    task, data, example_tokens_max = _write_data(inputs, data_set, files, model, trainable)
+        inputs.warnings += model_kind.column_warnings(inputs)
+    trainable_length = partial(
+        _trainable_length, model_kind, inputs, model, genesis, is_checkpoint_4bit
+    )
+    task, data, example_tokens_max = _write_data(inputs, data_set, files, model, trainable_length)
     _write_tokenizer(inputs, files)
-    kind.save_processor(inputs, files)
+    model_kind.save_processor(inputs, files)
     save_untrained(model, draft, files)  # These are the parts that training never changes.
     footprint = _measure_footprint(
-        inputs, model, task, genesis, example_tokens_max, is_checkpoint_4bit
+        model_kind, inputs, model, task, genesis, example_tokens_max, is_checkpoint_4bit
     )
-    footprint = kind.whole_footprint(footprint, model)
     manifest = finish_files(inputs, files, model, task, footprint, is_kept)
     manifest = inputs.workload.complete_manifest(manifest, model)
     spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
@@ -164,7 +165,7 @@ def _build_language_run(
 
 
 def _trainable_length(
-    kind: LanguageModel,
+    model_kind: LanguageModel,
     inputs: Inputs,
     model: PreTrainedModel,
     genesis: GenesisSpec,
@@ -178,14 +179,16 @@ def _trainable_length(
     """
     longer = Inputs(with_length(inputs.draft, length), inputs.base)
     num_tokens = length * task_traits(task).num_sequences
-    footprint = _measure_footprint(longer, model, task, genesis, num_tokens, is_checkpoint_4bit)
-    footprint = kind.whole_footprint(footprint, model)
+    footprint = _measure_footprint(
+        model_kind, longer, model, task, genesis, num_tokens, is_checkpoint_4bit
+    )
     manifest = Manifest(task=task, files=(), footprint=footprint, versions={})
     genesis = genesis.model_copy(update={"manifest": manifest})
     return inputs.machine.length_max(longer.draft.model_copy(update={"genesis": genesis}), length)
 
 
 def _measure_footprint(
+    model_kind: LanguageModel,
     inputs: Inputs,
     model: PreTrainedModel,
     task: TaskName,
@@ -209,7 +212,7 @@ def _measure_footprint(
     stores_passes = allows_new_keys and not is_rl
     if stores_passes or _misleads_short_probe(model):
         footprint = _with_measured_passes(footprint, inputs, model, task, stores_passes)
-    return footprint
+    return model_kind.whole_footprint(footprint, model)
 
 
 def _misleads_short_probe(model: PreTrainedModel) -> bool:
@@ -289,24 +292,25 @@ def _checkpoint_warnings(
 def _require_embeddings_for_tokenizer(inputs: Inputs, model: PreTrainedModel) -> None:
     """Raises UserError if the tokenizer has more tokens than the model has embeddings."""
     num_tokens = len(inputs.tokenizer)
-    num_rows = probes.num_embeddings(model)
+    num_embeddings = probes.num_embeddings(model)
     # Some checkpoints have added tokens without an embedding, which the data must then avoid.
-    num_rows_needed = inputs.tokenizer.vocab_size if inputs.model.checkpoint else num_tokens
-    if num_rows_needed <= num_rows:
+    num_needed = inputs.tokenizer.vocab_size if inputs.model.checkpoint else num_tokens
+    if num_needed <= num_embeddings:
         return
     name = inputs.tokenizer.name_or_path or "bytes"
     problem = (
-        f"data.tokenizer {name!r} has {num_tokens} tokens, the model has embeddings for {num_rows}"
+        f"data.tokenizer {name!r} has {num_tokens} tokens, "
+        f"the model has embeddings for {num_embeddings}"
     )
     if inputs.model.checkpoint is None:
         raise UserError(f"{problem}; give model.config a vocab_size of {num_tokens}")
     raise UserError(f"{problem}; save the checkpoint again after resize_token_embeddings")
 
 
-def _embeddable(example: Example, inputs: Inputs, num_rows: int) -> Example:
+def _embeddable(example: Example, inputs: Inputs, num_embeddings: int) -> Example:
     """Returns the example, or raises UserError if one of its tokens has no embedding."""
     token = int(example.tokens.max(initial=0))
-    if token >= num_rows:
+    if token >= num_embeddings:
         raise UserError(
             f"the data has the token {inputs.tokenizer.decode([token])!r}, for which the model has "
             "no embedding; save the checkpoint again after resize_token_embeddings"
@@ -330,50 +334,52 @@ def _write_data(
     data_set: Preparation | None,
     files: RunFiles,
     model: PreTrainedModel,
-    trainable_for: Callable[[TaskName, int], int | None],
+    trainable_length: Callable[[TaskName, int], int | None],
 ) -> tuple[TaskName, DataFacts | None, int]:
     """Tokenizes the data and writes the shards.
 
     Returns the task, the facts about the data (None without data), and the tokens of the longest
-    example. `trainable_for` bounds the lengths that are advised for a task.
+    example. `trainable_length` bounds the lengths that are advised for a task.
     """
     draft = inputs.draft
     tokenizer = inputs.tokenizer
     length = draft.data.sequence_length
     if not inputs.workload.has_examples:
         return draft.task_name, None, length
-    tokens_max = length * draft.traits.num_sequences
+    example_tokens_max = length * draft.traits.num_sequences
     if data_set is None:
         task = _task_without_data(inputs)
         if task_traits(task).imitates_answers and not trains_head(model):
             inputs.warnings += _untrained_token_warnings(inputs, model, end_of_turn_ids(tokenizer))
-        return task, None, tokens_max
+        return task, None, example_tokens_max
     files.data.mkdir(parents=True, exist_ok=True)
     validation = data_set.validation
     with progress_bar("tokenizing") as progress:
-        kind, examples = data_set.examples(progress)  # `kind` is the task that suits the data.
-        held_out = validation.examples(kind, tokenizer) if validation else None
-        num_rows = probes.num_embeddings(model)
-        if len(tokenizer) > num_rows:
-            examples = (_embeddable(example, inputs, num_rows) for example in examples)
+        data_task, examples = data_set.examples(progress)
+        held_out = validation.examples(data_task, tokenizer) if validation else None
+        num_embeddings = probes.num_embeddings(model)
+        if len(tokenizer) > num_embeddings:
+            examples = (_embeddable(example, inputs, num_embeddings) for example in examples)
             if held_out:
-                held_out = (_embeddable(example, inputs, num_rows) for example in held_out)
-        trainable = partial(trainable_for, draft.task or kind)
+                held_out = (_embeddable(example, inputs, num_embeddings) for example in held_out)
+        trainable = partial(trainable_length, draft.task or data_task)
         positions = inputs.positions(model.config)
         examples = with_length_advice(examples, inputs.report, positions, trainable)
         first = next(examples)
-        judge = Judge(kind, tokenizer)
+        judge = Judge(data_task, tokenizer)
         examples = judge.observed(chain([first], examples))
-        limit = draft.data.max_tokens
+        max_tokens = draft.data.max_tokens
         write_shards = shard_writer_for(draft.task_definition, draft.data)
-        written = write_shards(examples, kind, tokenizer, length, files.data, limit, held_out)
+        written = write_shards(
+            examples, data_task, tokenizer, length, files.data, max_tokens, held_out
+        )
     _warn_about_data(inputs, model, judge, trainable)
     inputs.warnings += written.warnings()
     facts = _data_facts(inputs, data_set, written, first)
     # The owner has only a sample of members' own data, so a member may have longer examples.
     if draft.data.source != "own":
-        tokens_max = written.example_tokens_max
-    return draft.task or kind, facts, tokens_max
+        example_tokens_max = written.example_tokens_max
+    return draft.task or data_task, facts, example_tokens_max
 
 
 def _warn_about_data(
