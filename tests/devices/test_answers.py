@@ -36,7 +36,10 @@ def test_a_small_card_answers_in_4_bits(
         (tmp_path / name).mkdir()
         task.export(weights, tmp_path / name, adapter_only=name == "adapter")
     config = AutoConfig.from_pretrained(tmp_path / "merged")
-    free = {DEVICE: generate.weight_bytes(config, room.Placement(DEVICE, "bf16")), "cpu": 10**10}
+    free = {
+        DEVICE: generate.weight_bytes(config, room.ModelPlacement(DEVICE, "bf16")),
+        "cpu": 10**10,
+    }
     for module in (room, generate):
         monkeypatch.setattr(module, "choose_device", lambda _: DEVICE)
     monkeypatch.setattr(room, "free_memory_bytes", free.get)
@@ -46,7 +49,7 @@ def test_a_small_card_answers_in_4_bits(
         gc.collect()
         before, merged = ledger.used_bytes, generate.Sampler(tmp_path / "merged", 3, 0, 0)
         gc.collect()
-        planned = generate.weight_bytes(config, room.Placement(DEVICE, "4bit"))
+        planned = generate.weight_bytes(config, room.ModelPlacement(DEVICE, "4bit"))
         assert 0.9 * planned < ledger.used_bytes - before < free[DEVICE]
         assert f"rounded to 4bit, to fit the memory of {DEVICE}" in caplog.text
         set_weights(model := task.model("4bit", DEVICE), run.spec, weights)

@@ -135,7 +135,7 @@ def test_the_next_learner_keeps_the_4_bits_and_its_memory_plan(
 
 def test_a_score_of_a_4_bit_base_is_finite(run: SampleRun) -> None:
     task = run.task()
-    model = room.load_to_evaluate(task, room.Placement(DEVICE, "4bit"))
+    model = room.load_to_evaluate(task, room.ModelPlacement(DEVICE, "4bit"))
     assert math.isfinite(task.score_part(model, 0.1).nats_per_token)
 
 

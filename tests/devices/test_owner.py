@@ -87,7 +87,7 @@ def test_a_card_without_room_for_a_context_leaves_the_host(
 
     monkeypatch.setattr(room, "choose_device", lambda _: device)
     monkeypatch.setattr(room, "free_memory_bytes", free_bytes)
-    assert room.find_placement(["bf16"], lambda _: 10**6) == room.Placement("cpu", "bf16")
+    assert room.find_placement(["bf16"], lambda _: 10**6) == room.ModelPlacement("cpu", "bf16")
 
 
 @pytest.fixture

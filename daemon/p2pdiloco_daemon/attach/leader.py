@@ -4,7 +4,7 @@ A script that has called `attach` takes the place of the node's learner. It inst
 fragments that the node has sent, and copies out those that the node asks for. Their values pass
 through shared memory.
 
-If the connection to the node breaks, the script trains on alone and tries to attach again, and the
+If the session with the node breaks, the script trains on alone and tries to attach again, and the
 run's weights then replace the steps in between. When the script's loop has ended, it lingers until
 its last steps are merged.
 """

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from p2pdiloco.tasks.base import Task
-    from p2pdiloco_daemon.preflight.room import Placement
+    from p2pdiloco_daemon.preflight.room import ModelPlacement
 
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
 """The time limit of a child that only checks whether the model fits in memory."""
@@ -330,7 +330,7 @@ def _evaluate_loss(task: "Task", model: "PreTrainedModel", sample_share: float) 
 
 
 def _evaluate_reward(
-    task: "Task", placement: "Placement", anchors: Sequence[Vector]
+    task: "Task", placement: "ModelPlacement", anchors: Sequence[Vector]
 ) -> HeldOutScore:
     """Plays the held-out tasks, and returns the negated mean reward as the loss.
 

@@ -7,7 +7,7 @@ peers that cannot be dialed directly are tried through the tunnel. Then one peer
 is asked for the run's spec, is sent timed uploads, and is asked to dial us back, or else to relay
 for us.
 
-The doctor starts its own processes of p2pd, the libp2p daemon, and needs no running node.
+The doctor starts its own processes of p2pd, and needs no running node.
 """
 
 import asyncio

@@ -44,7 +44,7 @@ from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco_daemon.learner.device import choose_device
-from p2pdiloco_daemon.preflight.room import NoRoom, Placement, find_placement
+from p2pdiloco_daemon.preflight.room import ModelPlacement, NoRoom, find_placement
 
 logger = logging.getLogger(__name__)
 
@@ -256,7 +256,7 @@ def _stored_precision(config: PretrainedConfig) -> Precision:
     return "bf16" if getattr(config.dtype, "itemsize", 4) < 4 else "float32"
 
 
-def _place_model(config: PretrainedConfig, wanted: str) -> Placement | None:
+def _place_model(config: PretrainedConfig, wanted: str) -> ModelPlacement | None:
     """Chooses the device and precision, with the same fallbacks as a learner.
 
     Returns None if nothing fits. The weights then stay mapped from their files, and the system
@@ -281,7 +281,7 @@ def _place_model(config: PretrainedConfig, wanted: str) -> Placement | None:
     return placement
 
 
-def weight_bytes(config: PretrainedConfig, placement: Placement) -> int:
+def weight_bytes(config: PretrainedConfig, placement: ModelPlacement) -> int:
     """Returns the memory that a model's weights take on the placement's device."""
     model = meta_model(config).requires_grad_(False)
     if placement.precision != "4bit":

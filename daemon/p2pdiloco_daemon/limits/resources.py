@@ -3,7 +3,7 @@
 A failed check raises ShortageError, a UserError that states what is needed and what is free.
 
 The module checks both a member's node and a bootstrap peer that follows the merges. For each, it
-also decides how much spare memory is used as a write cache. It is also the child process that
+also decides how much spare memory is used as a write cache. Run as a child process, the module
 measures a GPU's free memory.
 """
 

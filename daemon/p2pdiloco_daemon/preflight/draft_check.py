@@ -65,7 +65,7 @@ from p2pdiloco_daemon.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.preflight.inputs import Inputs
 from p2pdiloco_daemon.preflight.launch import DRAFT_CHECK, OUT_OF_MEMORY, CheckRequest, OwnNode
 from p2pdiloco_daemon.preflight.own_machine import OwnMachine, TooLong
-from p2pdiloco_daemon.preflight.room import NoRoom, Placement, load_model
+from p2pdiloco_daemon.preflight.room import ModelPlacement, NoRoom, load_model
 from p2pdiloco_daemon.preflight.run_writing import Built
 from p2pdiloco_daemon.preflight.step_room import (
     fit_on_cpu,
@@ -249,7 +249,7 @@ def _try_with_placement(
     built: Built,
     workload: WorkloadChecks,
     request: CheckRequest,
-    placement: Placement,
+    placement: ModelPlacement,
     precision: Precision | None,
 ) -> Tried:
     """Compares the rebuilt model's logits with the original's, and takes a test step.
@@ -369,7 +369,7 @@ def _take_test_step(
     workload: WorkloadChecks,
     files: RunFiles,
     model: PreTrainedModel,
-    placement: Placement,
+    placement: ModelPlacement,
     precision: Precision | None,
 ) -> _TestStep:
     """Takes the test step, and returns its loss and its time, scaled to a whole batch.

@@ -27,7 +27,7 @@ from p2pdiloco_daemon.system.memory import free_memory_bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class ModelPlacement:
     """A device, and the precision in which it holds the weights. bf16 stands for any 16 bits."""
 
     device: str
@@ -55,11 +55,11 @@ def free_bytes_on(device: str) -> int:
 
 def find_placement(
     precisions: Sequence[Precision],
-    needed_bytes: Callable[[Placement], int],
+    needed_bytes: Callable[[ModelPlacement], int],
     wanted: str = "auto",
     *,
     may_fill: bool = False,
-) -> Placement:
+) -> ModelPlacement:
     """Returns the first of `precisions` that fits the GPU, or else the first that fits the host.
 
     With `may_fill`, a device's last precision need leave no memory spare, like a learner's smallest
@@ -73,7 +73,7 @@ def find_placement(
         if device == "cpu" and "4bit" in usable[1:]:
             usable.remove("4bit")
         for precision in usable:
-            placement = Placement(device, precision)
+            placement = ModelPlacement(device, precision)
             share = 1.0 if may_fill and precision == usable[-1] else USABLE_SHARE
             needed = round(needed_bytes(placement) / share)
             if needed <= free:
@@ -83,7 +83,7 @@ def find_placement(
     raise NoRoom(f"needs {' or '.join(shortages.values())}")
 
 
-def place_for_evaluation(spec: RunSpec, device: str = "auto") -> Placement:
+def place_for_evaluation(spec: RunSpec, device: str = "auto") -> ModelPlacement:
     """Finds a device to evaluate the model on, in its stored precision. Raises NoRoom.
 
     There is no fallback to fewer bits, because the losses are compared with each other.
@@ -92,7 +92,7 @@ def place_for_evaluation(spec: RunSpec, device: str = "auto") -> Placement:
     return find_placement([stored_precision(spec)], lambda _: needed_bytes, device)
 
 
-def load_to_evaluate(task: Task, placement: Placement) -> PreTrainedModel:
+def load_to_evaluate(task: Task, placement: ModelPlacement) -> PreTrainedModel:
     """Loads the model for an evaluation.
 
     It computes in float32 on any device, so that rounding does not decide which model is best. A
@@ -104,7 +104,7 @@ def load_to_evaluate(task: Task, placement: Placement) -> PreTrainedModel:
 
 
 def load_model(
-    task: Task, placement: Placement, may_round: bool = True
+    task: Task, placement: ModelPlacement, may_round: bool = True
 ) -> tuple[PreTrainedModel, Precision]:
     """Returns the run's model, and the precision in which it computes.
 

@@ -21,10 +21,10 @@ from p2pdiloco.models.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.learner.fitting import measure_device
 from p2pdiloco_daemon.preflight.own_machine import OwnMachine
-from p2pdiloco_daemon.preflight.room import NoRoom, Placement, find_placement, free_bytes_on
+from p2pdiloco_daemon.preflight.room import ModelPlacement, NoRoom, find_placement, free_bytes_on
 
 
-def place_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) -> Placement:
+def place_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) -> ModelPlacement:
     """Returns the machine's GPU with the fit that a learner would plan for it. Raises NoRoom."""
     options = machine.options
     gpu = options.device
@@ -41,10 +41,10 @@ def place_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) -
             f"a step needs about {decimal(needed_bytes)} of memory on {gpu} "
             f"({decimal(device.free_bytes)} are free)"
         )
-    return Placement(gpu, _held(fit.precision) if spec.adapter else "float32", fit)
+    return ModelPlacement(gpu, _held(fit.precision) if spec.adapter else "float32", fit)
 
 
-def place_on_cpu(spec: RunSpec, wanted: Precision | None) -> Placement:
+def place_on_cpu(spec: RunSpec, wanted: Precision | None) -> ModelPlacement:
     """Finds the precision in which the host can hold an adapter's base for a step. Raises NoRoom.
 
     It tries only the `wanted` precision if there is one. Otherwise it tries the stored precision,
@@ -58,7 +58,7 @@ def place_on_cpu(spec: RunSpec, wanted: Precision | None) -> Placement:
     if wanted or spec.rolls_out_exactly:
         precisions = [_held(wanted or stored)]
 
-    def needed_bytes(placement: Placement) -> int:
+    def needed_bytes(placement: ModelPlacement) -> int:
         smallest_fit = Fit(wanted or placement.precision, 1, gradient_checkpointing=True)
         return learner_bytes(spec, smallest_fit)
 
@@ -70,12 +70,12 @@ def place_on_cpu(spec: RunSpec, wanted: Precision | None) -> Placement:
     return placement
 
 
-def place_in_float32(spec: RunSpec) -> Placement:
+def place_in_float32(spec: RunSpec) -> ModelPlacement:
     """Returns the CPU for a model that is always held in float32. Raises NoRoom."""
     return find_placement(["float32"], lambda _: state_bytes(spec, "float32"), "cpu", may_fill=True)
 
 
-def fit_on_cpu(spec: RunSpec, placement: Placement, precision: Precision | None) -> Fit:
+def fit_on_cpu(spec: RunSpec, placement: ModelPlacement, precision: Precision | None) -> Fit:
     """Plans the step on the CPU. Weights that are held below float32 need checkpointing there."""
     checkpointing = None if placement.precision == "float32" else True
     wanted = Preferences(precision=precision, gradient_checkpointing=checkpointing)
@@ -83,5 +83,5 @@ def fit_on_cpu(spec: RunSpec, placement: Placement, precision: Precision | None)
 
 
 def _held(precision: Precision) -> Precision:
-    """Returns the precision as a `Placement` names it, which calls any 16-bit type bf16."""
+    """Returns the precision as a `ModelPlacement` names it, which calls any 16-bit type bf16."""
     return "bf16" if precision in HALVES else precision

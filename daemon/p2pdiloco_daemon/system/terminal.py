@@ -1,8 +1,8 @@
 """Decides how much `train` and `join` print.
 
 By default they print only warnings, and what a person needs in order to act. With `--verbose`,
-under a supervisor, and in every other command, all of it is printed. The log file always gets all
-of it.
+under a supervisor, and in every other command, everything is printed. The log file always gets
+everything.
 """
 
 import argparse

@@ -6,10 +6,11 @@ gets which turn. This module sends those requests, and polls the workers.
 The step begins with what the workers already hold (`takeover.py`). One task then owns the
 placement, and each placed turn runs as a task that ends by posting an event.
 
-A peer's result counts only if it answers the request, extends the episode so far and has a valid
-transcript: the environment must give the same prompt, replies and reward here. A random sample is
-also replayed on our own model. A worker that fails these checks is suspended, and its turns of this
-step are regenerated. A turn whose transcript cannot be confirmed here ends its episode as failed.
+A peer's result counts only if it answers the request, extends `history` (the packed episode so far)
+and has a valid transcript: the environment must give the same prompt, replies and reward here. A
+random sample is also replayed on our own model. A worker that fails these checks is suspended, and
+its turns of this step are regenerated. A turn whose transcript cannot be confirmed here ends its
+episode as failed.
 
 Unless `rl.verification` is "exact", rounding may change a turn that is generated twice. The first
 result counts.

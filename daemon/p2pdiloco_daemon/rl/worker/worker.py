@@ -1,7 +1,7 @@
 """Supervises the rollout process, updates its policy, and relays its completions.
 
-That child (`process.py`) generates text with the merged model, which is copied to it through shared
-memory whenever there is a newer one.
+The rollout process (`process.py`) generates text with the merged model, which is copied to it
+through shared memory whenever there is a newer one.
 
 The process is restarted when it dies or hangs, for example in an environment that never returns.
 Pending requests then fail, and are not retried. The work of RL runs is in `trajectories.py`.
