@@ -58,7 +58,6 @@ class P2pdClient:
         await self._query("CONNECT", timeout_s=None, connect=request)
 
     async def disconnect(self, peer: str) -> None:
-        """Closes all connections to `peer`."""
         request = p2pd_pb2.DisconnectRequest(peer=base58_decode(peer))
         await self._query("DISCONNECT", disconnect=request)
 

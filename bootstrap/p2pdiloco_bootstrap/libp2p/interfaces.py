@@ -31,8 +31,6 @@ _SHARED_SPACE = ipaddress.ip_network("100.64.0.0/10")
 
 @dataclass(frozen=True, slots=True)
 class Interface:
-    """One address of a network interface."""
-
     name: str
     ip: multiaddrs.IpAddress
     netmask: str | None = None

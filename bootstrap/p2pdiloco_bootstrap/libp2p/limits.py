@@ -24,7 +24,6 @@ class HostLimits:
     """Above this number, p2pd closes the least used connections until half are left."""
 
     def flags(self) -> dict[str, int]:
-        """Returns p2pd's flags for these limits."""
         return {
             "relayMaxReservations": self.reservations,
             "relayMaxCircuits": self.circuits_per_peer,

@@ -27,7 +27,6 @@ class UnsupportedProtocolError(ConnectionError):
 
 
 def error_of(message: str) -> ConnectionError:
-    """Returns the error for the message in a response of p2pd."""
     reasons = {
         address: None if reason == "dial backoff" else reason
         for address, reason in _FAILED_ADDRESS.findall(message)

@@ -39,8 +39,6 @@ class PathKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PeerPath:
-    """The path that the traffic to one peer takes."""
-
     kind: PathKind
     words: str
     """A description that names the relay, or the cause if there is no path."""

@@ -171,7 +171,6 @@ class Gate:
         return None
 
     def count(self, peer: str, refusal: Refusal) -> None:
-        """Counts a refused request."""
         self.refusals[refusal.value] += 1
         by_peer = self.refusals_by_peer
         # The table is bounded. A member may still enter it after strangers have filled their part.

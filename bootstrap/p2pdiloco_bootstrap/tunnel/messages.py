@@ -22,8 +22,6 @@ PUNCH_S = 2.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
-    """The first message to the child."""
-
     secret: str
     listen_host: str
     listen_port: int

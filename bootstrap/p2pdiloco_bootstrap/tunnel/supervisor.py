@@ -95,8 +95,6 @@ class OwnRelays:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TunnelPath:
-    """The path of a link to a peer."""
-
     peer: str
     relay: str | None
     """None for a direct path, and otherwise a URL that the run names or a meeting point's peer

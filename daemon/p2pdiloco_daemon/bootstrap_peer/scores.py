@@ -159,7 +159,6 @@ def _as_rewards(losses: Evaluation) -> Evaluation:
 
 
 def _comparison(base: HeldOutScore | None, final: ScoredModel, scale: Scale) -> str:
-    """Returns the sentence that compares the final model with the base."""
     what = scale.title if final.precision == "float32" else f"{scale.title} in {final.precision}"
     if base is None:
         return f"{what}: {scale.of(final.loss):.4f} after training{final.sample_words}"

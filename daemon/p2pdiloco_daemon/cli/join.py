@@ -207,7 +207,6 @@ def add_serving_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_device_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that choose the devices to train on."""
     group = parser.add_argument_group("devices")
     group.add_argument(
         "--device",

@@ -9,8 +9,6 @@ from p2pdiloco_daemon.status.view import JsonObject
 
 @dataclass(frozen=True, slots=True)
 class NodeOutcome:
-    """One node at the end of a demo."""
-
     name: str
     status: JsonObject
     """The last status that was read from the node."""

@@ -90,7 +90,6 @@ async def bootstrap_peer(
 async def start_node(
     directory: Path, port: int, invite: str, home: Home = HERE, options: Sequence[str] = ()
 ) -> NodeProcess:
-    """Starts one `p2pdiloco join`."""
     where = ["--dir", str(directory), "--port", str(port), "--listen", f"{home.listen}:0"]
     # Each node gets one thread, because they all share this machine.
     arguments = ["join", *where, "--threads", "1", *options]

@@ -128,7 +128,6 @@ def _as_memory_error() -> Iterator[None]:
 
 @_as_memory_error()
 def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
-    """Runs a learner on a single device."""
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start, task.prefix_tokens())
     model = task.fitted_model(fit, start.device)

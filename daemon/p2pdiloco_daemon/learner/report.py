@@ -138,7 +138,6 @@ class LearnerReport(view.Learner):
     shares: ShareReport = field(default_factory=ShareReport)
 
     def take(self, event: learners.LearnerEvent, now: float) -> None:
-        """Updates the report with one event of the learner."""
         match event:
             case messages.Ready():
                 self.state = view.LearnerState.WAITING

@@ -70,8 +70,6 @@ class MemberNames:
 
 
 class MemberTable:
-    """Builds the rows of one status's table of members."""
-
     def __init__(self, node: Node, names: MemberNames, now: float) -> None:
         self._node = node
         self._names = names

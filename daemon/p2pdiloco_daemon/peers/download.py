@@ -252,7 +252,6 @@ class _ChunkScheduler:
                 await self._changed.wait()
 
     async def _fetch(self, donor: str, chunk: int) -> bool:
-        """Fetches one chunk from a donor, and returns whether that succeeded."""
         started_at = self._now()
         under_way = self._under_way.setdefault(chunk, _UnderWay(started_at, started_at))
         under_way.donors.append(donor)

@@ -79,7 +79,6 @@ class Inputs:
 
     @cached_property
     def processor(self) -> PictureProcessor:
-        """The processor of a run with pictures."""
         return PictureProcessor(self.tokenizer, self.draft.data.image_size)
 
     def _default_system_message(self, tokenizer: PreTrainedTokenizerBase) -> str | None:

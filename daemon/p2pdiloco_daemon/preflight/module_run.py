@@ -25,8 +25,6 @@ from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 
 class ModuleReport(BaseModel):
-    """The report on a script's run."""
-
     name: str
     task: str = "script"
     class_name: str

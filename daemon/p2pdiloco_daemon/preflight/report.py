@@ -38,8 +38,6 @@ CLASSES_SHOWN = 12
 
 
 class ModelFacts(BaseModel):
-    """Facts about the run's model."""
-
     source: str
     architecture: str
     num_trained_parameters: int
@@ -197,8 +195,6 @@ class Method(BaseModel):
 
 
 class EndFacts(BaseModel):
-    """The end of the run."""
-
     tokens: int | None
     epoch_tokens: int | None
     """The target tokens in the training data, where that is known."""
@@ -261,7 +257,6 @@ class Report(BaseModel):
     warnings: list[str]
 
     def lines(self) -> list[str]:
-        """Renders the report as text."""
         sections = {
             "verdict": self._verdict_lines(),
             "run": [f"{self.name}, task {self.task}"],
@@ -413,7 +408,6 @@ def _end_line(end: EndFacts, unit: str) -> str:
 
 
 def _significant(value: float, num_digits: int) -> float:
-    """Rounds the value to this many significant digits."""
     return float(f"{value:.{num_digits}g}")
 
 

@@ -32,8 +32,6 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Waits:
-    """The supervisor's timing."""
-
     first_s: float = 10.0
     """The wait after the first crash. It doubles after each further one."""
     longest_s: float = 1800.0

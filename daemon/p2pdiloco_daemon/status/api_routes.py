@@ -18,7 +18,6 @@ NO_WORKER = (
 
 
 def add_api(router: web.UrlDispatcher, handler: Handler) -> None:
-    """Routes all paths of the API to `handler`."""
     router.add_post(COMPLETIONS_PATH, handler)
     router.add_post(CHAT_PATH, handler)
     router.add_get(MODELS_PATH, handler)

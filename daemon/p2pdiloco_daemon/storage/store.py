@@ -286,7 +286,6 @@ class Store:
         self.num_bytes_written += FILE_BYTES + sum(map(len, (head, *body)))
 
     def save_merge(self, fragment: int, version: int, payload: Buffer, record: bytes) -> None:
-        """Saves a committed merge."""
         path = self._path(fragment, version, "merge")
         head = pack_head(fragment, version, record, [payload], payload_digest(payload))
         self._write(path, head, [payload])

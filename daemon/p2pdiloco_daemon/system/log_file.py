@@ -54,8 +54,6 @@ class _LogQueue(OutputQueue):
 
 
 class LogFileHandler(logging.Handler):
-    """Passes log records to the file."""
-
     def emit(self, record: logging.LogRecord) -> None:
         try:
             write_to_log_file(f"{record.levelname} {self.format(record)}")

@@ -21,7 +21,6 @@ class Changes:
 
 
 async def is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
-    """Waits for the event for at most `timeout_s`, and returns whether it is set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -8,7 +8,6 @@ class WorkloadReport:
     """Completes the status that the node's reporter has built."""
 
     def add_sections(self, status: view.Status, now: float) -> view.Status:
-        """Returns the status with the workload's own sections."""
         return status
 
     def add_facts(self, facts: Facts) -> Facts:

@@ -74,8 +74,6 @@ class _JsonSchema(_Object):
 
 
 class _ResponseFormat(_Object):
-    """A request's `response_format`."""
-
     type: Literal["text", "json_object", "json_schema"]
     json_schema: _JsonSchema | None = None
     inline: dict[str, JsonValue] | None = Field(default=None, alias="schema")

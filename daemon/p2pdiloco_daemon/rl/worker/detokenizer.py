@@ -20,8 +20,6 @@ _NO_CHATS = "the model has no chat template; use /v1/completions, or train an in
 
 @dataclass(frozen=True, slots=True)
 class ChatTools:
-    """The tools of a chat."""
-
     format: ToolFormat
     tools: Sequence[JsonValue]
     begun: str = ""

@@ -175,8 +175,6 @@ class Echoed:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """An answer is complete."""
-
     id: int
     reason: str
     """"stop" or "length"."""
@@ -238,8 +236,6 @@ class Checked:
 
 @dataclass(frozen=True, slots=True)
 class RequestRefused:
-    """A request was rejected."""
-
     id: int
     reason: str
     is_busy: bool

@@ -74,7 +74,6 @@ def fill(target: Vector, parts: Iterable[Vector]) -> None:
 
 
 def memory_bytes(fragment_sizes: Sequence[int]) -> int:
-    """Returns the size of the memory file."""
     return 2 * 4 * sum(fragment_sizes)
 
 
