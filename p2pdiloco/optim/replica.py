@@ -55,6 +55,7 @@ from p2pdiloco.optim.paging import Allocator, Buffer, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
 from p2pdiloco.optim.screening import cosine_of
 from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences
+from p2pdiloco.optim.weighting import outer_gain
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.group_record import GroupRecord
@@ -242,6 +243,10 @@ class Replica:
     def weighting_of(self, fragment: int) -> scaling.Weighting:
         """Returns how contributions are weighted. Buffers do not grow with their steps."""
         return "tokens" if self.fragments[fragment].holds_buffers else self._weighting
+
+    def gain_of(self, fragment: int, parts: Sequence[Contributor]) -> float:
+        """Returns the factor on the outer step that follows from the weights of these parts."""
+        return outer_gain(parts, self.weighting_of(fragment))
 
     def lookahead_after(self, record: Record) -> float:
         """Returns the share of its error buffer that a contributor keeps in its weights after this
@@ -447,17 +452,18 @@ class Replica:
         period_steps: int | None = None,
         rate: float | None = None,
         members: float = 1.0,
+        gain: float = 1.0,
     ) -> FragmentState:
         """Returns the state after a merge, for the caller to `put`.
 
-        `rate` replaces the spec's outer learning rate, and `members` is the result of `members_of`.
-        A run whose periods vary must pass the record's `period_steps`. Raises as `_base` does for
-        `version - 1`. Raises PayloadError if the payload is malformed, exceeds the norm limit, or
-        leads to values that are not finite.
+        `rate` replaces the spec's outer learning rate. `members` and `gain` are the results of
+        `members_of` and `gain_of`. A run whose periods vary must pass the record's `period_steps`.
+
+        Raises as `_base` does for `version - 1`. Raises PayloadError if the payload is malformed,
+        exceeds the norm limit, or leads to values that are not finite.
         """
-        return self._apply_to(
-            self._base(fragment, version - 1), payload, period_steps, rate, members
-        )
+        base = self._base(fragment, version - 1)
+        return self._apply_to(base, payload, period_steps, rate, members, gain)
 
     def follow(self, record: Record, payload: Buffer) -> FragmentState:
         """Works like `apply`, for a merge whose record is known.
@@ -470,8 +476,10 @@ class Replica:
         rate = amendment_of(record.amendment).outer_learning_rate
         declared = record.norm if self.is_robust else None
         members = self.members_of(record.contributors, record.groups)
+        gain = self.gain_of(record.fragment, record.contributors)
+        period_steps = record.period_steps
         try:
-            state = self._apply_to(base, payload, record.period_steps, rate, members, declared)
+            state = self._apply_to(base, payload, period_steps, rate, members, gain, declared)
         finally:
             if state is None or state.digest != record.state_digest:
                 verify_digest(base)  # This raises StateDamagedError if our own state is to blame.
@@ -484,6 +492,7 @@ class Replica:
         period_steps: int | None,
         rate: float | None,
         members: float,
+        gain: float,
         declared_norm: float | None = None,
     ) -> FragmentState:
         fragment = base.fragment
@@ -494,7 +503,7 @@ class Replica:
         is_mean = self.fragments[fragment].holds_buffers or is_last
         if rate is None:
             rate = self._outer_learning_rate
-        rate = 1.0 if is_mean else rate * self._outer_factor(members)
+        rate = 1.0 if is_mean else rate * self._outer_factor(members) * gain
         if is_mean or not self.stores_momentum:
             step = OuterStep.usual(rate, 0.0)
         else:

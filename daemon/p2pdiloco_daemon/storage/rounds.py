@@ -182,9 +182,9 @@ def make_merge(
         norm = 0.0
         discounted = 0
     delta = replica.open(p, payload)
-    state = replica.apply(
-        p, round_id.version, payload, period_of(parts), rate, replica.members_of(parts, groups)
-    )
+    members = replica.members_of(parts, groups)
+    gain = replica.gain_of(p, parts)
+    state = replica.apply(p, round_id.version, payload, period_of(parts), rate, members, gain)
     return Merge(payload, payload_digest(payload), state, delta, norm, discounted)
 
 

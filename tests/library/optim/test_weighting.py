@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from p2pdiloco.optim.bounds import LENGTH_SLACK, STEPS_SLACK, Size, bounds_of
-from p2pdiloco.optim.weighting import SIZE_FACTOR_MAX, STEPS_FACTOR_MAX, weights_of
+from p2pdiloco.optim.weighting import SIZE_FACTOR_MAX, STEPS_FACTOR_MAX, outer_gain, weights_of
 from p2pdiloco.planning import scaling
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.lineage import EXAMPLES_MAX, Contributor
@@ -62,6 +62,22 @@ def test_many_keys_of_one_member_do_not_move_the_medians() -> None:
     honest = [part(member, 100, 500) for member in range(3)]
     key = part(3, 1, EXAMPLES_MAX)
     assert weights_of([*honest, *[key] * 9], "members")[:4] == weights_of([*honest, key], "members")
+
+
+def test_the_outer_step_is_longer_only_for_unequal_members_with_their_own_data() -> None:
+    unequal = [part(0, 16), part(1, 4)]
+    # Their harmonic mean of 6.4 steps becomes the geometric mean.
+    assert 6.4 * outer_gain(unequal, "members") == pytest.approx(8)
+    assert outer_gain(unequal, "tokens") == 1
+    assert outer_gain([part(member, 7) for member in range(3)], "members") == pytest.approx(1)
+
+
+@pytest.mark.parametrize(("num_honest", "limit"), [(1, 1.6), (2, 1.25), (20, 1.1)])
+def test_no_member_lengthens_the_outer_step_by_much(num_honest: int, limit: float) -> None:
+    honest = [part(member, 100) for member in range(num_honest)]
+    for claims in product((0, 1, 25, 400, 2**39), repeat=3):
+        keys = [part(num_honest, steps) for steps in claims] * 5
+        assert 1 - 1e-9 <= outer_gain([*honest, *keys], "members") <= limit
 
 
 def test_inflated_steps_are_discounted_as_on_shared_data() -> None:
