@@ -26,8 +26,6 @@ TREE_TOKENS = 512
 """The most tokens by which a prefix tree may exceed the longest example. This keeps its mask small.
 """
 
-_Collate = Callable[[Sequence[Row]], Batch]
-
 
 class Graded(NamedTuple):
     """A model's loss on one example, and whether it would write exactly that answer."""
@@ -36,10 +34,8 @@ class Graded(NamedTuple):
     is_match: bool
 
 
-class _Outcome(NamedTuple):
-    example: Example
-    loss: float
-    is_match: bool
+_GradedById = dict[int, Graded]
+"""The results by each example's `id`, because the passes take the examples in another order."""
 
 
 def loss_and_matches(
@@ -49,72 +45,68 @@ def loss_and_matches(
 
     Short examples share a pass of at most `pass_tokens`, which computes their common prefix once.
     """
-    make_batch = partial(collate, model)
     if objection_to_trees(model):
-        return padded_loss_and_matches(model, examples, pass_tokens, make_batch)
+        return padded_loss_and_matches(model, examples, pass_tokens, partial(collate, model))
     longest = max(len(each.tokens) for each in examples)
     width = min(pass_tokens, longest + TREE_TOKENS, nodes_max(model))
-    outcomes = []
+    graded: _GradedById = {}
     with evaluation_kernels(model):
         for tree, _ in fill(branches_of(examples), width):
-            outcomes += _in_passes(model, tree, len(tree), _as_one_tree, make_batch)
-    return _in_order(examples, outcomes)
+            graded |= _grade_tree(model, tree)
+    return [graded[id(each)] for each in examples]
 
 
 def padded_loss_and_matches(
-    model: PreTrainedModel, examples: list[Example], pass_tokens: int, make_batch: _Collate
+    model: PreTrainedModel,
+    examples: list[Example],
+    pass_tokens: int,
+    make_batch: Callable[[Sequence[Row]], Batch],
 ) -> list[Graded]:
     """Works like `loss_and_matches`, but `make_batch` collates each example in a row of its own."""
-    ordered = sorted(examples, key=lambda each: len(each.tokens))
-    size = max(1, pass_tokens // len(ordered[-1].tokens))
-    return _in_order(examples, _in_passes(model, ordered, size, _as_separate_rows, make_batch))
+    by_length = sorted(examples, key=lambda each: len(each.tokens))
+    longest = len(by_length[-1].tokens)
+    rows_per_pass = max(1, pass_tokens // longest)
+
+    def grade(piece: slice) -> _GradedById:
+        rows = [[each] for each in by_length[piece]]
+        return _grade_batch(model, rows, make_batch(rows))
+
+    graded: _GradedById = {}
+    for of_pass in in_pieces(model, grade, count=len(by_length), size=rows_per_pass):
+        graded |= of_pass
+    return [graded[id(each)] for each in examples]
 
 
-def _in_order(examples: Sequence[Example], outcomes: Sequence[_Outcome]) -> list[Graded]:
-    """Undoes the sorting of the passes, so that losses pair up however they were computed."""
-    by_identity = {
-        id(example): Graded(ExampleLoss(loss, example.num_targets), is_match)
-        for example, loss, is_match in outcomes
-    }
-    return [by_identity[id(each)] for each in examples]
+def _grade_tree(model: PreTrainedModel, tree: Tree) -> _GradedById:
+    """Grades a tree's examples in one pass, or as several smaller trees if memory runs out."""
+
+    def grade(piece: slice) -> _GradedById:
+        examples = tree[piece]
+        row = Tree(examples) if len(examples) > 1 else examples
+        return _grade_batch(model, [row], collate(model, [row]))
+
+    graded: _GradedById = {}
+    for of_pass in in_pieces(model, grade, count=len(tree), size=len(tree)):
+        graded |= of_pass
+    return graded
 
 
-def _as_separate_rows(examples: Sequence[Example]) -> list[Row]:
-    return [[each] for each in examples]
-
-
-def _as_one_tree(examples: Sequence[Example]) -> list[Row]:
-    return [Tree(examples) if len(examples) > 1 else examples]
-
-
-def _in_passes(
-    model: PreTrainedModel,
-    examples: Sequence[Example],
-    size: int,
-    as_rows: Callable[[Sequence[Example]], Sequence[Row]],
-    make_batch: _Collate,
-) -> list[_Outcome]:
-    """Evaluates the examples `size` at a time."""
-
-    def evaluate(piece: slice) -> list[_Outcome]:
-        rows = as_rows(examples[piece])
-        return _one_pass(model, rows, make_batch(rows))
-
-    return [each for piece in in_pieces(model, evaluate, len(examples), size) for each in piece]
-
-
-def _one_pass(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> list[_Outcome]:
-    """Returns the outcome of each example of one batch."""
+def _grade_batch(model: PreTrainedModel, rows: Sequence[Row], batch: Batch) -> _GradedById:
+    """Grades the examples in `rows` with one pass over `batch`, which is their collated form."""
     examples = [each for row in rows for each in row]
     counts = [each.num_targets for each in examples]
     head = head_of(model)
     if head and is_streamable(head):
         nats, is_right, _ = streamed_scores(model, head, batch)
-        losses = [each.mean() for each in nats.split_with_sizes(counts)]
+        loss_tensors = [each.mean() for each in nats.split_with_sizes(counts)]
     else:
-        losses, is_right = _scores_from_logits(model, head, batch, counts)
+        loss_tensors, is_right = _scores_from_logits(model, head, batch, counts)
     matches = [bool(answer.all()) for answer in is_right.cpu().split_with_sizes(counts)]
-    return list(map(_Outcome, examples, torch.stack(losses).tolist(), matches))
+    losses = torch.stack(loss_tensors).tolist()
+    return {
+        id(example): Graded(ExampleLoss(loss, example.num_targets), is_match)
+        for example, loss, is_match in zip(examples, losses, matches, strict=True)
+    }
 
 
 def _scores_from_logits(
