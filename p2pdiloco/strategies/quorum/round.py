@@ -11,15 +11,15 @@ The round is given up if it gets no quorum in time, or if less than a quorum cou
 Every decision comes with a sentence that explains it. The same sentence goes into the merge record,
 the log and the status page.
 
-To be *invited* to a round has nothing to do with an *invite*, which is the owner's permission to
-join the run. A merge is *witnessed* if members of two invites have signed it, so a round may need a
-"second member" beside its quorum. In a round of two stages, *aggregators* first merge groups of
-members, each in a `Round` of its own.
+A merge is witnessed only if members of two invites sign it, so a round may need a second member
+beside its quorum. In a two-stage merge, each aggregator first merges its group of members in a
+`Round` of its own.
 """
 
 import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple, Self
 
 from p2pdiloco.protocol.group_record import GroupRecord
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
@@ -56,19 +56,51 @@ class Pulled:
     """The size of its data. It is fixed here, so that the merge and its record have the same."""
 
 
+class Decision(NamedTuple):
+    """What a gathering round does next, and why: it waits, gives up or closes."""
+
+    admitted: Sequence[PeerId] | None
+    """The members to merge if the round closes. Otherwise, ask `waits` and `gives_up`."""
+    reason: str
+
+    @classmethod
+    def wait(cls, reason: str) -> Self:
+        return cls(None, reason)
+
+    @classmethod
+    def give_up(cls, reason: str) -> Self:
+        return cls((), reason)
+
+    @classmethod
+    def close(cls, admitted: Collection[PeerId], reason: str) -> Self:
+        return cls(sorted(admitted), reason)
+
+    @property
+    def waits(self) -> bool:
+        return self.admitted is None
+
+    @property
+    def gives_up(self) -> bool:
+        return not self.waits and not self.admitted
+
+
 @dataclass
 class Round:
-    """The state of one round. `invited` are the members that were ready at its opening."""
+    """The state of one round. Its methods follow in the order of the stages."""
 
+    # These are set when the round opens.
     id: RoundId
     parent: str
     """The digest of the record on which the round builds."""
     invited: tuple[PeerId, ...]
+    """The members that are asked to contribute, which are those that were ready at the opening."""
     quorum: int
     opening: int
     """A random number that distinguishes openings of rounds with the same id."""
     opened: float
     gather_deadline: float
+
+    # These record the round's progress.
     stage: RoundStage = RoundStage.GATHERING
     reports: dict[PeerId, ContributionReady] = field(default_factory=dict)
     """The reports of the members whose contributions are ready."""
@@ -84,12 +116,11 @@ class Round:
     closed: float = 0.0
     """When the gathering ended."""
     reason: str = "just opened"
-    groups: Mapping[PeerId, tuple[PeerId, ...]] = field(default_factory=dict)
-    """The members of each aggregator's group. In a two-stage round only aggregators are invited."""
-    upstream: PeerId | None = None
-    """In the round of one group: the synchronizer, to which the aggregator reports the `result`."""
-    result: ContributionReady | None = None
-    """The aggregator's report of its group's merge, once that is made."""
+    """The sentence that explains the newest decision."""
+    requested: set[PeerId] = field(default_factory=set)
+    """The members whose contributions we have begun to pull, possibly before the round closed."""
+
+    # These say how the merge is made.
     is_final: bool = False
     """Whether the round merges the last work of the run, and therefore waits for everybody."""
     is_dense: bool = False
@@ -97,65 +128,42 @@ class Round:
     density: float | None = None
     amendment: Order | None = None
     """The amendment in force. Like `density`, it is set when the merge begins."""
+
+    # These matter only in a run that counts members by invite.
     count_members: Callable[[Collection[PeerId]], int] = len
-    """Counts the members behind some keys, for the quorum."""
+    """Counts the members behind some peer ids, for the quorum."""
     invites: Mapping[PeerId, str] = field(default_factory=dict)
-    """The invite of each invited key, if the round needs two members."""
+    """The invite with which each invited peer joined the run, if the round needs two members."""
     bystanders: dict[PeerId, Attestation] = field(default_factory=dict)
     """The signatures of the members that have declined the round, but witness it."""
-    requested: set[PeerId] = field(default_factory=set)
-    """The members whose contributions we have begun to pull, possibly before the round closed."""
 
-    def is_enough(self, peers: Collection[PeerId]) -> bool:
-        """Returns whether these peers make a quorum, with a second member if one is needed."""
-        has_two = len({self.invites.get(peer) for peer in (*peers, *self.bystanders)}) > 1
-        return self.count_members(peers) >= self.quorum and (has_two or not self.invites)
-
-    @property
-    def parts(self) -> tuple[Contributor, ...]:
-        """The contributors that were pulled and not left out."""
-        invites = sorted({got.invite for got in self.pulled.values()})
-        return tuple(
-            Contributor(
-                peer=peer,
-                tokens=got.tokens,
-                steps=got.steps,
-                attestation=self.reports[peer].attestation,
-                # Contributors of the same invite get the same number.
-                member=invites.index(got.invite),
-                examples=got.examples,
-            )
-            for peer, got in sorted(self.pulled.items())
-        )
-
-    @property
-    def group_records(self) -> tuple[GroupRecord, ...]:
-        """The group behind each of the `parts`. Empty unless the round has two stages."""
-        return tuple(filter(None, (self.reports[peer].group for peer in sorted(self.pulled))))
-
-    def leave_out(self, peer: PeerId, reason: str) -> None:
-        """Excludes a pulled contribution from the merge."""
-        del self.pulled[peer]
-        self.refused[peer] = reason
-
-    def invitation(self, peer: PeerId) -> RoundOpened | GroupOpened:
-        """Returns the message that invites this peer to the round."""
-        head = self.id, self.parent, self.opening
-        if self.groups:
-            return GroupOpened(*head, self.groups[peer], is_dense=self.is_dense)
-        return RoundOpened(*head, upstream=self.upstream, is_dense=self.is_dense)
-
-    @property
-    def num_members(self) -> int:
-        """The number of learners whose work is in the pulled contributions."""
-        groups = (self.reports[peer].group for peer in self.pulled)
-        return sum(group.num_members if group else 1 for group in groups)
+    # These matter only in a two-stage merge.
+    groups: Mapping[PeerId, tuple[PeerId, ...]] = field(default_factory=dict)
+    """The members of each aggregator's group. In a two-stage round only aggregators are invited."""
+    upstream: PeerId | None = None
+    """In the round of one group: the synchronizer, to which the aggregator reports the `result`."""
+    result: ContributionReady | None = None
+    """The aggregator's report of its group's merge, once that is made."""
 
     @property
     def deadline(self) -> float | None:
+        """When the current stage ends at the latest. Merging has no deadline."""
         if self.stage is RoundStage.GATHERING:
             return self.gather_deadline if self.grace_until is None else self.grace_until
-        return self.pull_deadline if self.stage is RoundStage.PULLING else None
+        if self.stage is RoundStage.PULLING:
+            return self.pull_deadline
+        return None
+
+    # ---------------------------------------------------------------- gathering
+
+    def invitation(self, peer: PeerId) -> RoundOpened | GroupOpened:
+        """Returns the message that invites this peer to the round."""
+        if self.groups:
+            members = self.groups[peer]
+            return GroupOpened(self.id, self.parent, self.opening, members, is_dense=self.is_dense)
+        return RoundOpened(
+            self.id, self.parent, self.opening, upstream=self.upstream, is_dense=self.is_dense
+        )
 
     @property
     def waiting_for(self) -> list[PeerId]:
@@ -178,6 +186,19 @@ class Round:
         self.bystanders.pop(peer, None)
         return self.reaches_quorum(now)
 
+    def decline(self, peer: PeerId, reason: str, witness: Attestation | None = None) -> None:
+        """Records that a member will not contribute, which may cost the round its quorum."""
+        if self.stage is not RoundStage.GATHERING or peer not in self.invited:
+            return
+        if witness:
+            self.bystanders[peer] = witness
+        self.refused[peer] = reason
+        self.reports.pop(peer, None)
+        self.pulled.pop(peer, None)
+        if not self.is_enough(self.reports):
+            self.quorum_at = None
+            self.grace_until = None
+
     def reaches_quorum(self, now: float) -> bool:
         """Returns whether the quorum has been reached just now, and records the time if so."""
         if self.quorum_at is None and self.is_enough(self.reports):
@@ -185,47 +206,47 @@ class Round:
             return True
         return False
 
-    def decline(self, peer: PeerId, reason: str, witness: Attestation | None = None) -> None:
-        """Records that a member will not contribute, which may cost the round its quorum."""
-        if self.stage is RoundStage.GATHERING and peer in self.invited:
-            if witness:
-                self.bystanders[peer] = witness
-            self.refused[peer] = reason
-            self.reports.pop(peer, None)
-            self.pulled.pop(peer, None)
-            if not self.is_enough(self.reports):
-                self.quorum_at = self.grace_until = None
+    def is_enough(self, peers: Collection[PeerId]) -> bool:
+        """Returns whether these peers make a quorum, with a second member if one is needed."""
+        signing_invites = {self.invites.get(peer) for peer in (*peers, *self.bystanders)}
+        lacks_second_member = bool(self.invites) and len(signing_invites) < 2
+        return self.count_members(peers) >= self.quorum and not lacks_second_member
 
-    def decide(self, now: float) -> tuple[Sequence[PeerId] | None, str]:
-        """Decides whether to close the round, and returns the members to merge and the reason.
+    def decide(self, now: float) -> Decision:
+        """Decides whether the gathering goes on, ends with a quorum, or has failed."""
+        num_ready = self.count_members(self.reports)
+        num_invited = len(self.invited)
+        num_waiting = len(self.waiting_for)
+        if self.is_enough(self.reports) and num_waiting == 0:
+            reason = f"all invited have answered: {num_ready} of {num_invited} ready"
+            return Decision.close(self.reports, reason)
+        if self.quorum_at is None:
+            if num_waiting == 0 or now >= self.gather_deadline:
+                return Decision.give_up(self._why_no_quorum(num_ready))
+            return Decision.wait(
+                f"quorum {num_ready}/{self.quorum}, waiting for {num_waiting} of {num_invited}"
+            )
+        assert self.grace_until is not None
+        if now < self.grace_until:
+            left_s = self.grace_until - now
+            return Decision.wait(
+                f"{num_ready}/{num_invited} ready, {left_s:.2f} s of grace for {num_waiting} more"
+            )
+        grace_s = self.grace_until - self.quorum_at
+        reason = (
+            f"quorum {self.quorum} met, {num_ready} of {num_invited} ready "
+            f"when the grace window of {grace_s:.2f} s closed"
+        )
+        return Decision.close(self.reports, reason)
 
-        In place of the members, None means to keep waiting, and an empty sequence means to give up.
-        """
-        num = self.count_members(self.reports)
-        waiting = self.waiting_for
-        if self.is_enough(self.reports) and not waiting:
-            reason = f"all invited have answered: {num} of {len(self.invited)} ready"
-            return sorted(self.reports), reason
-        if self.quorum_at is not None:
-            assert self.grace_until is not None
-            waited = self.grace_until - self.quorum_at
-            if now >= self.grace_until:
-                return sorted(self.reports), (
-                    f"quorum {self.quorum} met, {num} of {len(self.invited)} ready "
-                    f"when the grace window of {waited:.2f} s closed"
-                )
-            left = self.grace_until - now
-            ready = f"{num}/{len(self.invited)} ready"
-            return None, f"{ready}, {left:.2f} s of grace for {len(waiting)} more"
-        if not waiting or now >= self.gather_deadline:
-            why = next(iter(self.refused.values()), "")
-            lack = f"{num} of {self.quorum} needed were ready"
-            if num >= self.quorum:
-                lack = "no second member was ready"
-            detail = f" ({why})" if why else ""
-            return (), sentence(f"no quorum: {lack}{detail}")
-        missing = f"{len(waiting)} of {len(self.invited)}"
-        return None, f"quorum {num}/{self.quorum}, waiting for {missing}"
+    def _why_no_quorum(self, num_ready: int) -> str:
+        if num_ready < self.quorum:
+            lack = f"{num_ready} of {self.quorum} needed were ready"
+        else:
+            lack = "no second member was ready"
+        first_refusal = next(iter(self.refused.values()), "")
+        detail = f" ({first_refusal})" if first_refusal else ""
+        return sentence(f"no quorum: {lack}{detail}")
 
     def close(self, admitted: Sequence[PeerId], reason: str, now: float, pull_s: float) -> None:
         """Stops gathering, and allows `pull_s` for the admitted contributions to arrive."""
@@ -235,6 +256,8 @@ class Round:
         self.admitted = tuple(admitted)
         self.requested.update(admitted)
         self.pull_deadline = now + pull_s
+
+    # ---------------------------------------------------------------- pulling
 
     def pull_done(self, peer: PeerId, pulled: Pulled) -> None:
         if self._is_pulling(peer) and peer not in self.refused:
@@ -250,3 +273,39 @@ class Round:
     def pulls_open(self) -> list[PeerId]:
         """Returns the admitted members whose contributions have neither arrived nor failed."""
         return [p for p in self.admitted if p not in self.pulled and p not in self.refused]
+
+    # ---------------------------------------------------------------- merging
+
+    def leave_out(self, peer: PeerId, reason: str) -> None:
+        """Excludes a pulled contribution from the merge."""
+        del self.pulled[peer]
+        self.refused[peer] = reason
+
+    @property
+    def parts(self) -> tuple[Contributor, ...]:
+        """The contributors that were pulled and not left out."""
+        invites = sorted({pulled.invite for pulled in self.pulled.values()})
+        return tuple(
+            Contributor(
+                peer=peer,
+                tokens=pulled.tokens,
+                steps=pulled.steps,
+                attestation=self.reports[peer].attestation,
+                # Contributors of the same invite get the same number.
+                member=invites.index(pulled.invite),
+                examples=pulled.examples,
+            )
+            for peer, pulled in sorted(self.pulled.items())
+        )
+
+    @property
+    def group_records(self) -> tuple[GroupRecord, ...]:
+        """The group behind each of the `parts`. Empty unless the round has two stages."""
+        groups = (self.reports[peer].group for peer in sorted(self.pulled))
+        return tuple(group for group in groups if group)
+
+    @property
+    def num_members(self) -> int:
+        """The number of learners whose work is in the pulled contributions."""
+        groups = (self.reports[peer].group for peer in self.pulled)
+        return sum(group.num_members if group else 1 for group in groups)

@@ -393,15 +393,15 @@ class Synchronizer:
         # A member that declines but signs as a witness may have completed the quorum.
         if round_.bystanders and round_.reaches_quorum(node.now):
             self._begin_grace(round_)
-        admitted, round_.reason = round_.decide(node.now)
-        if admitted is None:
-            if round_.quorum_at is not None and node.config.features.streams_merges:
-                self._pull(round_, list(round_.reports))  # Downloads overlap the grace window.
-        elif not admitted:
-            self._fail_round(register, round_, round_.reason)
-        else:
-            self._pull(round_, admitted)
-            round_.close(admitted, round_.reason, node.now, self.timing.pull_s(round_))
+        decision = round_.decide(node.now)
+        round_.reason = decision.reason
+        if decision.admitted:
+            self._pull(round_, decision.admitted)
+            round_.close(decision.admitted, decision.reason, node.now, self.timing.pull_s(round_))
+        elif decision.gives_up:
+            self._fail_round(register, round_, decision.reason)
+        elif round_.quorum_at is not None and node.config.features.streams_merges:
+            self._pull(round_, list(round_.reports))  # Downloads overlap the grace window.
 
     def _is_orphaned(self, register: QuorumRegister, group: Round) -> bool:
         """Returns whether the group's synchronizer was replaced, perhaps by this node."""

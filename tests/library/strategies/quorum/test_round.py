@@ -63,6 +63,16 @@ def test_without_anybody_left_to_wait_for_it_is_given_up_at_once() -> None:
     assert round_.decide(1) == ((), "no quorum: 1 of 2 needed were ready (no)")
 
 
+def test_a_decision_says_whether_the_round_waits_or_gives_up() -> None:
+    decisions = [
+        with_reports(A).decide(19),
+        with_reports(A).decide(20),
+        with_reports(A, B).decide(4),
+    ]
+    assert [each.waits for each in decisions] == [True, False, False]
+    assert [each.gives_up for each in decisions] == [False, True, False]
+
+
 def test_a_quorum_that_is_lost_again_closes_the_grace_window() -> None:
     round_ = with_reports(A, B)
     round_.decline(B, "the learner died")
