@@ -1,32 +1,20 @@
 """The whole run spec, and the validation rules that span several of its tables.
 
-`toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange. A
-spec is a *draft* until it has the table [genesis], which describes the initial weights. From then
-on it is a *run*. The rules of a single task are in that task's definition.
+`toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange. The
+rules of a single task are in that task's definition.
 
-A *release*, such as 0.5.0, is a version of the program. Drafts and runs must mean the same under
-every later release, and three keys of the spec see to that:
+Drafts and runs must mean the same under every later release. Three keys see to that:
 
-- `defaults` names the release whose *recipe*, a table of tuned settings, fills in the keys that a
-  draft leaves out. It matters only until signing, because a run keeps the resulting values.
+- `defaults` names the release whose recipe fills in the keys that a draft leaves out. It matters
+  only until signing, because a run keeps the resulting values.
 - `sync.rules` names the release whose way of timing rounds the run keeps. It is an ordinary signed
   key, which a recipe may set.
-- `protocol_version` is a whole number that says which nodes can join. It is computed at signing, as
-  the lowest protocol that supports everything the run uses, including its rules. Older nodes
-  therefore join if they can, and otherwise tell their users to update. The default,
-  `PROTOCOL_VERSION`, is the oldest protocol, and `PROTOCOL_VERSION_MAX` is the newest.
-  `versions.py` says what needs which.
+- `protocol_version` says which nodes can join. It is computed at signing, as the lowest protocol
+  that supports everything the run uses, including its rules (`versions.py`). Older nodes therefore
+  join if they can, and otherwise tell their users to update.
 
-So a release chooses `defaults`, its recipe chooses the rules and other keys, and those decide the
-protocol. `RunSpec.features` turns the rules and the protocol into named behaviours.
-
-To add a key:
-
-1. Declare it in its table with `section.added`, and with the default that means what runs did
-   before. If new runs should get another value, set that in the newest recipe.
-2. Give it a row in `versions.py`, with the protocol of the first release that knows the key.
-
-A change of behaviour that has no key of its own belongs in `features.py` instead.
+`RunSpec.features` turns the rules and the protocol into named behaviours. To add a key or a
+behaviour, follow "Compatibility" in CONTRIBUTING.md.
 """
 
 import math
@@ -108,6 +96,8 @@ class RunSpec(Section):
     security: SecuritySpec = added(SecuritySpec())
     end: EndSpec = added(EndSpec())
     genesis: GenesisSpec | None = None
+
+    # ---------------------------------------------------------------- validation
 
     @field_validator("defaults", mode="before")
     @classmethod
@@ -245,10 +235,10 @@ class RunSpec(Section):
     def _mix2_wait_has_adaptive_rounds(self) -> Self:
         """Refuses `sync.mix2_wait_share` in fixed rounds.
 
-        *Mix2* is the part of a gossip round in which learners stop and wait for each other's outer
-        gradients. The key limits that wait to a share of the training time, by skipping the Mix2 of
-        some rounds, and only adaptive rounds can skip one. A draft with `defaults` from "0.3" on is
-        not checked until its recipe has filled in the keys that decide this.
+        The key limits the learners' wait for each other's outer gradients to a share of the
+        training time, by skipping the Mix2 of some rounds, and only adaptive rounds can skip one. A
+        draft with `defaults` from "0.3" on is not checked until its recipe has filled in the keys
+        that decide this.
         """
         awaits_recipe = self.defaults not in (None, "0.2")
         if awaits_recipe or not self.sync.tunes_mix2:
@@ -258,7 +248,8 @@ class RunSpec(Section):
                 "sync.mix2_wait_share needs sync.adaptive = true, because fixed rounds all have a "
                 "Mix2; remove the key"
             )
-        if not self.steers_learners:  # Gossip has adaptive rounds only from protocol 6 on.
+        # Gossip has adaptive rounds only from protocol 6 on.
+        if not self.inner_needs_protocol_6:
             raise ValueError(
                 'sync.mix2_wait_share needs inner.autoscale = true or inner.schedule = "linear", '
                 "without which the rounds of gossip are fixed and all have a Mix2; remove the key"
@@ -270,51 +261,12 @@ class RunSpec(Section):
         # A draft may get its rules only later, from the recipe.
         awaits_rules = self.defaults == DEFAULTS and "rules" not in self.sync.model_fields_set
         may_keep_roster = self.keeps_roster or (awaits_rules and self._reads_own_files)
-        if self.end.epochs and not (self.shares_data or may_keep_roster):
-            if self.rl:
-                reason = "an RL run has no data"
-            else:
-                reason = "the size of the members' data is unknown"
-            raise ValueError(
-                f"end.epochs cannot be counted, because {reason}; set end.tokens instead"
-            )
-        return self
+        if not self.end.epochs or self.shares_data or may_keep_roster:
+            return self
+        reason = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
+        raise ValueError(f"end.epochs cannot be counted, because {reason}; set end.tokens instead")
 
-    def _code_files(self) -> list[RunFile]:
-        files = self.manifest.files if self.manifest else ()
-        return [file for file in files if file.name == CODE_FILE]
-
-    @property
-    def architecture(self) -> ModelSpec:
-        """The model that a node builds.
-
-        A run that began with a checkpoint is built from the config that its genesis has stored.
-        Nodes get the weights from the run, so they do not need the checkpoint itself.
-        """
-        config = self.genesis.config if self.genesis else None
-        return ModelSpec(config=config) if config is not None else self.model
-
-    @property
-    def manifest(self) -> Manifest | None:
-        """The run's files and needs. It is None in a draft, and in a run of protocol 1."""
-        return self.genesis.manifest if self.genesis else None
-
-    @property
-    def code_digest(self) -> str | None:
-        """The SHA-256 of `rl.code`, to which members agree; None in a draft or without code."""
-        return next((file.sha256 for file in self._code_files()), None)
-
-    @property
-    def footprint(self) -> Footprint | None:
-        return self.manifest.footprint if self.manifest else None
-
-    @property
-    def needs_manifest(self) -> bool:
-        """Whether the draft needs more than the built-in text and models, which every node has."""
-        built_in_data = DataSpec(sequence_length=self.data.sequence_length)
-        has_other_data = dict(self.data) != dict(built_in_data)
-        has_own_rl = self.rl is not None and bool(self.rl.format or self.rl.code)
-        return bool(self.task or self.model.checkpoint) or has_other_data or has_own_rl
+    # ---------------------------------------------------------------- the task
 
     @property
     def task_name(self) -> str:
@@ -326,11 +278,6 @@ class RunSpec(Section):
         if self.manifest:
             return self.manifest.task
         return self.task or "text"
-
-    @property
-    def data_format(self) -> DataFormat | None:
-        """The format of the task's shards, or None if the task's nodes read no data."""
-        return data_format_of(self.task_name)
 
     @property
     def task_definition(self) -> TaskDefinition:
@@ -355,6 +302,56 @@ class RunSpec(Section):
         return self.rl.code if self.rl else None
 
     @property
+    def rolls_out_exactly(self) -> bool:
+        """Whether rollouts are verified token for token, so that all nodes compute in float32."""
+        return self.rl is not None and not self.rl.is_tolerant
+
+    # ---------------------------------------------------------------- the model and the files
+
+    @property
+    def architecture(self) -> ModelSpec:
+        """The model that a node builds.
+
+        A run that began with a checkpoint is built from the config that its genesis has stored.
+        Nodes get the weights from the run, so they do not need the checkpoint itself.
+        """
+        config = self.genesis.config if self.genesis else None
+        return ModelSpec(config=config) if config is not None else self.model
+
+    @property
+    def manifest(self) -> Manifest | None:
+        """The run's files and needs. It is None in a draft, and in a run of protocol 1."""
+        return self.genesis.manifest if self.genesis else None
+
+    @property
+    def needs_manifest(self) -> bool:
+        """Whether the draft needs more than the built-in text and models, which every node has."""
+        built_in_data = DataSpec(sequence_length=self.data.sequence_length)
+        has_other_data = dict(self.data) != dict(built_in_data)
+        has_own_rl = self.rl is not None and bool(self.rl.format or self.rl.code)
+        return bool(self.task or self.model.checkpoint) or has_other_data or has_own_rl
+
+    @property
+    def footprint(self) -> Footprint | None:
+        return self.manifest.footprint if self.manifest else None
+
+    @property
+    def code_digest(self) -> str | None:
+        """The SHA-256 of `rl.code`, to which members agree; None in a draft or without code."""
+        return next((file.sha256 for file in self._code_files()), None)
+
+    def _code_files(self) -> list[RunFile]:
+        files = self.manifest.files if self.manifest else ()
+        return [file for file in files if file.name == CODE_FILE]
+
+    # ---------------------------------------------------------------- the data and the run's length
+
+    @property
+    def data_format(self) -> DataFormat | None:
+        """The format of the task's shards, or None if the task's nodes read no data."""
+        return data_format_of(self.task_name)
+
+    @property
     def shares_data(self) -> bool:
         """Whether all members learn from one set of data, which has epochs and a held-out part."""
         return not self.traits.rolls_out and self.data.source != "own"
@@ -369,18 +366,6 @@ class RunSpec(Section):
         return self.data.source == "own" and not self.model.module
 
     @property
-    def overlaps_merges(self) -> bool:
-        """Whether learners keep training while a quorum merges."""
-        return self.sync.strategy == "quorum" and not self.traits.rolls_out
-
-    @property
-    def plans_rounds(self) -> bool:
-        """Whether a quorum's rounds adapt to the links. In RL, that needs the rules of 0.4 or
-        later."""
-        is_planned_rl = self.traits.rolls_out and features_of(rules=self.sync.rules).plans_rl
-        return self.sync.adaptive and (self.overlaps_merges or is_planned_rl)
-
-    @property
     def step_tokens_max(self) -> int:
         """The most tokens that an honest learner can have in one inner step."""
         if self.limits.max_step_tokens:
@@ -393,39 +378,24 @@ class RunSpec(Section):
         return num_examples * self.traits.num_sequences * sequence_tokens
 
     @property
-    def directions_agree(self) -> bool:
-        """Whether honest contributions point the same way, so that screening may compare them."""
-        return self.data.source != "own" and self.traits.directions_agree
+    def end_tokens(self) -> int | None:
+        """The number of merged tokens at which the run ends, unless the owner amends it."""
+        if self.end.epochs and self.genesis and self.genesis.epoch_tokens:
+            return math.ceil(self.end.epochs * self.genesis.epoch_tokens)
+        return self.end.tokens
+
+    # ---------------------------------------------------------------- rounds and merges
 
     @property
-    def needs_protocol_3(self) -> bool:
-        """Whether the draft has sparse payloads, adaptive rounds, `sync.keep_in_flight` or Muon.
-
-        `takes_orders` and `steers_learners` are the same kind of test, for protocols 4 and 6.
-        """
-        sync = self.sync
-        is_sparse = "sparse" in (sync.wire, sync.mix_wire) or sync.merge == "senders"
-        uses_muon = self.inner.optimizer == "muon"
-        return is_sparse or sync.adaptive or sync.keep_in_flight > 0 or uses_muon
+    def overlaps_merges(self) -> bool:
+        """Whether learners keep training while a quorum merges."""
+        return self.sync.strategy == "quorum" and not self.traits.rolls_out
 
     @property
-    def features(self) -> Features:
-        """The behaviours that follow from the rules and the protocol.
-
-        A draft's protocol is not computed yet, so a draft has only the features of its rules.
-        """
-        return features_of(self.protocol_version, self.sync.rules, self.plans_rounds)
-
-    @property
-    def training_protocol_version(self) -> int:
-        """The protocol that the task and the settings of training and merging need."""
-        return max(self.task_definition.least_protocol, least_protocol(self, OF_TRAINING))
-
-    @property
-    def rounds_protocol_version(self) -> int:
-        """`training_protocol_version` if that needs 0.4.0 or later, and otherwise 1."""
-        version = self.training_protocol_version
-        return version if version >= COMMON_START_PROTOCOL_VERSION else PROTOCOL_VERSION
+    def plans_rounds(self) -> bool:
+        """Whether a quorum's rounds adapt to the links, as those of RL do from the rules 0.4 on."""
+        is_planned_rl = self.traits.rolls_out and features_of(rules=self.sync.rules).plans_rl
+        return self.sync.adaptive and (self.overlaps_merges or is_planned_rl)
 
     @property
     def can_autoscale(self) -> bool:
@@ -459,22 +429,9 @@ class RunSpec(Section):
         return self.autoscales and has_fitted_payloads and has_adapter_with_ema
 
     @property
-    def rolls_out_exactly(self) -> bool:
-        """Whether rollouts are verified token for token, so that all nodes compute in float32."""
-        return self.rl is not None and not self.rl.is_tolerant
-
-    @property
-    def steers_learners(self) -> bool:
-        """Whether the draft has a key of [inner] that needs protocol 6.
-
-        The name comes from the linear schedule and autoscale, with which a node changes its
-        learner's rates during the run. Muon's momentum only came with the same protocol. Whether a
-        task lets its node do that at all is `traits.is_steered`.
-        """
-        inner = self.inner
-        default_momentum = InnerSpec.model_fields["muon_momentum"].default
-        has_own_momentum = inner.muon_momentum != default_momentum
-        return inner.schedule == "linear" or inner.autoscale or has_own_momentum
+    def directions_agree(self) -> bool:
+        """Whether honest contributions point the same way, so that screening may compare them."""
+        return self.data.source != "own" and self.traits.directions_agree
 
     @property
     def stores_momentum(self) -> bool:
@@ -482,20 +439,47 @@ class RunSpec(Section):
         has_momentum = self.outer.momentum > 0 or self.outer.trend_decay > 0
         return has_momentum or self.sync.gossips or not self.needs_protocol_3
 
+    # ---------------------------------------------------------------- the protocol
+
+    @property
+    def features(self) -> Features:
+        """The behaviours that follow from the rules and the protocol.
+
+        A draft's protocol is not computed yet, so a draft has only the features of its rules.
+        """
+        return features_of(self.protocol_version, self.sync.rules, self.plans_rounds)
+
     @property
     def takes_orders(self) -> bool:
         """Whether the run needs protocol 4 or later, so that members obey the owner's orders."""
         return self.training_protocol_version >= ORDERS_PROTOCOL_VERSION
 
     @property
-    def end_tokens(self) -> int | None:
-        """The number of merged tokens at which the run ends, unless the owner amends it.
+    def needs_protocol_3(self) -> bool:
+        """Whether the draft has sparse payloads, adaptive rounds, `keep_in_flight` or Muon."""
+        sync = self.sync
+        is_sparse = "sparse" in (sync.wire, sync.mix_wire) or sync.merge == "senders"
+        uses_muon = self.inner.optimizer == "muon"
+        return is_sparse or sync.adaptive or sync.keep_in_flight > 0 or uses_muon
 
-        It has nothing to do with `manifest.end_tokens`, the ids of the tokens that end an answer.
-        """
-        if self.end.epochs and self.genesis and self.genesis.epoch_tokens:
-            return math.ceil(self.end.epochs * self.genesis.epoch_tokens)
-        return self.end.tokens
+    @property
+    def inner_needs_protocol_6(self) -> bool:
+        """Whether the draft has the linear schedule, autoscale, or its own momentum for Muon."""
+        inner = self.inner
+        default_momentum = InnerSpec.model_fields["muon_momentum"].default
+        has_own_momentum = inner.muon_momentum != default_momentum
+        return inner.schedule == "linear" or inner.autoscale or has_own_momentum
+
+    @property
+    def training_protocol_version(self) -> int:
+        """The protocol that the task and the settings of training and merging need."""
+        return max(self.task_definition.least_protocol, least_protocol(self, OF_TRAINING))
+
+    @property
+    def rounds_protocol_version(self) -> int:
+        """`training_protocol_version` if that needs 0.4.0 or later, and otherwise 1."""
+        version = self.training_protocol_version
+        return version if version >= COMMON_START_PROTOCOL_VERSION else PROTOCOL_VERSION
 
     def protocol_version_with(self, genesis: GenesisSpec) -> int:
         """Returns the lowest protocol version that the draft needs once it has this genesis."""
@@ -504,17 +488,21 @@ class RunSpec(Section):
         # A draft that needs nothing keeps the version that its file states.
         return needed if needed > PROTOCOL_VERSION else self.protocol_version
 
+    # ---------------------------------------------------------------- from a draft to a run
+
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
         """Returns the run that this draft becomes with these initial weights."""
         version = self.protocol_version_with(genesis)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)
-        unsigned: dict[str, tuple[str, ...]] = {}
+        return run.model_copy(update={"data": self._data_without_owners_paths()})
+
+    def _data_without_owners_paths(self) -> DataSpec:
+        changes: dict[str, tuple[str, ...]] = {}
         if self.data.eval_paths:
             # Members need only the held-out shard, and nodes of 0.3.0 would refuse the key.
-            unsigned["eval_paths"] = ()
+            changes["eval_paths"] = ()
         if self.data.source == "own" and self.data.paths:
             # The owner's paths are private. A run of images is invalid without any path.
-            unsigned["paths"] = ("private",) if self.traits.classifies_images else ()
-        data = self.data.model_copy(update=unsigned)
-        return run.model_copy(update={"data": data})
+            changes["paths"] = ("private",) if self.traits.classifies_images else ()
+        return self.data.model_copy(update=changes)

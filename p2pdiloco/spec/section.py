@@ -32,7 +32,7 @@ def added(default: object, **bounds: Any) -> Any:
     """Declares a key that was added after 0.1.0.
 
     The key is serialized only if it differs from its default, so that older nodes can join a run
-    that does not use it.
+    that does not use it. That default must therefore mean what runs did before.
     """
     return Field(default=default, exclude_if=lambda value: value == default, **bounds)
 

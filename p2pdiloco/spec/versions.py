@@ -47,7 +47,7 @@ class Run(Protocol):
     @property
     def needs_protocol_3(self) -> bool: ...
     @property
-    def steers_learners(self) -> bool: ...
+    def inner_needs_protocol_6(self) -> bool: ...
 
 
 class Requirement(NamedTuple):
@@ -85,7 +85,7 @@ OF_TRAINING = (
     Requirement(
         STEERING_PROTOCOL_VERSION,
         "`inner.autoscale`, `inner.muon_momentum` or the schedule `linear`",
-        lambda run: run.steers_learners,
+        lambda run: run.inner_needs_protocol_6,
     ),
     Requirement(
         INVITES_PROTOCOL_VERSION, "`security.by_invite`", lambda run: run.security.by_invite

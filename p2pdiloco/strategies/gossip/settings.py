@@ -41,7 +41,7 @@ the consensus step size of CHOCO-SGD (arXiv 1902.00340)."""
 def follows_links(spec: RunSpec) -> bool:
     """Whether the run gossips in adaptive rounds. Before protocol 6, gossip had fixed rounds even
     with `sync.adaptive`."""
-    return spec.sync.gossips and spec.sync.adaptive and spec.steers_learners
+    return spec.sync.gossips and spec.sync.adaptive and spec.inner_needs_protocol_6
 
 
 def gossip_autoscales(spec: RunSpec) -> bool:
