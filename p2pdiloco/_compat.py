@@ -119,6 +119,7 @@ RENAMED = {
     "strategies.quorum.round:Stage": "RoundStage",
     "strategies.quorum.synchronizer:IMPATIENT_MIN_S": "strategies.quorum.timing:IMPATIENT_MIN_S",
     "strategies.quorum.synchronizer:INVITED_FROM": "strategies.quorum.timing:INVITED_FROM",
+    "strategies.quorum.synchronizer:WITNESSES_MAX": "TIMEOUT_SAMPLE_MAX",
     "tasks.rl.checks:Rulebook": "RolloutConfig",
     "tasks.rl.checks:story": "check_transcript",
     "tasks.rl.dispatch.concurrency:Window": "ConcurrencyLimit",

@@ -1,12 +1,11 @@
 """Attention for training on a CPU, which calls torch's fused kernel only where it has work.
 
-By itself, that kernel computes every pair of a masked row. But in a *packed* row of several
-examples, or in a *tree* of examples with common prefixes, a token attends to few others. We
-therefore call the kernel for blocks of queries, each with only the keys that it attends to.
+By itself, that kernel computes every pair of a masked row. But in a packed row or a prefix tree, a
+token attends to few others. We therefore call the kernel for blocks of queries, each with only the
+keys that it attends to.
 
 In 16 bits, the kernel's backward pass has a high cost for each of its small products, so short
-blocks are *widened*: they take that pass in float32. Like the kernel, this module keeps no
-attention weights.
+blocks are upcast to float32 for that pass. Like the kernel, this module keeps no attention weights.
 
 Shapes, as the suffixes of tensors' names give them: B rows, H heads of queries, G heads of keys, S
 tokens, D values in a head, and in a block Q queries and K keys.
@@ -74,7 +73,7 @@ class CpuAttention:
     """Replaces transformers' `sdpa`, and falls back to it for calls that it cannot speed up."""
 
     def __init__(self) -> None:
-        self.widened_pairs_max: float = TIMED_LENGTHS[1] ** 2
+        self.upcast_pairs_max: float = TIMED_LENGTHS[1] ** 2
         """The most pairs of queries and keys in a block whose backward pass runs in float32."""
         self._blocks = WeakTensorKeyDictionary()
         """The blocks of each mask that is in use. All layers of a pass get the same masks."""
@@ -99,12 +98,12 @@ class CpuAttention:
     def tune(self, dtype: torch.dtype, clock: Callable[[], float]) -> None:
         """Measures up to which length the backward pass is faster in float32 than in `dtype`.
 
-        The result is kept in `widened_pairs_max`. `clock` returns seconds.
+        The result is kept in `upcast_pairs_max`. `clock` returns seconds.
         """
 
-        def seconds(length: int, widened_pairs_max: float) -> float:
+        def seconds(length: int, upcast_pairs_max: float) -> float:
             values = torch.ones(1, 1, length, _TIMED_HEAD_SIZE, dtype=dtype, requires_grad=True)
-            output = _attention(values, values, values, _CAUSAL_ROW, None, widened_pairs_max)
+            output = _attention(values, values, values, _CAUSAL_ROW, None, upcast_pairs_max)
             times_s = []
             for _ in range(_TIMED_REPEATS):
                 started = clock()
@@ -112,14 +111,14 @@ class CpuAttention:
                 times_s.append(clock() - started)
             return min(times_s)
 
-        self.widened_pairs_max = 0
+        self.upcast_pairs_max = 0
         for length in TIMED_LENGTHS:
-            narrow_s = seconds(length, widened_pairs_max=0)
-            widened_s = seconds(length, widened_pairs_max=math.inf)
-            if narrow_s < widened_s:
+            half_precision_s = seconds(length, upcast_pairs_max=0)
+            upcast_s = seconds(length, upcast_pairs_max=math.inf)
+            if half_precision_s < upcast_s:
                 return
-            self.widened_pairs_max = length**2
-        self.widened_pairs_max = math.inf
+            self.upcast_pairs_max = length**2
+        self.upcast_pairs_max = math.inf
 
     def _attend(
         self,
@@ -145,7 +144,7 @@ class CpuAttention:
             is_causal = getattr(module, "is_causal", True)
         blocks: Sequence[_Block]
         if attention_mask is None:
-            # Without a mask there is nothing to skip, so only widening a 16-bit pass can gain time.
+            # Without a mask there is nothing to skip, so only upcasting from 16 bits can gain time.
             blocks = _CAUSAL_ROW if is_causal and dtype.itemsize == 2 else ()
         else:
             blocks = self._blocks_of(attention_mask, query.shape[2])
@@ -156,7 +155,7 @@ class CpuAttention:
             key = key.repeat_interleave(repeats, 1)
             value = value.repeat_interleave(repeats, 1)
         query, key, value = (_with_contiguous_heads(each.to(dtype)) for each in (query, key, value))
-        return _attention(query, key, value, blocks, scaling, self.widened_pairs_max)
+        return _attention(query, key, value, blocks, scaling, self.upcast_pairs_max)
 
     def _blocks_of(self, mask: Tensor, length: int) -> Sequence[_Block]:
         """Returns the cached blocks of a mask, or none if masks of its kind are not supported."""
@@ -201,11 +200,11 @@ def _attention(
     value_bgsd: Tensor,
     blocks: Sequence[_Block],
     scale: float | None,
-    widened_pairs_max: float,
+    upcast_pairs_max: float,
 ) -> Tensor:
     """Calls `_BlockAttention`, and returns its output [B, S, H, D]."""
     output_bshd: Tensor = _BlockAttention.apply(  # type: ignore[no-untyped-call]
-        query_bhsd, key_bgsd, value_bgsd, blocks, scale, widened_pairs_max
+        query_bhsd, key_bgsd, value_bgsd, blocks, scale, upcast_pairs_max
     )
     return output_bshd
 
@@ -225,7 +224,7 @@ class _BlockAttention(torch.autograd.Function):
         value_bgsd: Tensor,
         blocks: Sequence[_Block],
         scale: float | None,
-        widened_pairs_max: float,
+        upcast_pairs_max: float,
     ) -> Tensor:
         outputs = []
         log_sums = []
@@ -242,13 +241,13 @@ class _BlockAttention(torch.autograd.Function):
             log_sums.append(log_sum_bhq)
         output_bshd = torch.cat(outputs, 1)
         context.save_for_backward(query_bhsd, key_bgsd, value_bgsd, output_bshd, *log_sums)
-        context.settings = blocks, scale, widened_pairs_max
+        context.settings = blocks, scale, upcast_pairs_max
         return output_bshd
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         query_bhsd, key_bgsd, value_bgsd, output_bshd, *log_sums = context.saved_tensors
-        blocks, scale, widened_pairs_max = context.settings
+        blocks, scale, upcast_pairs_max = context.settings
         kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
         grad_query = torch.empty_like(query_bhsd)
         # Several blocks add to a key's gradient, so the sums are kept in at least float32.
@@ -265,7 +264,7 @@ class _BlockAttention(torch.autograd.Function):
                 block.keys_of(value_bgsd),
                 output_bshd[:, block.queries].transpose(1, 2),
             ]
-            if query_bhqd.shape[2] * key_bgkd.shape[2] <= widened_pairs_max:
+            if query_bhqd.shape[2] * key_bgkd.shape[2] <= upcast_pairs_max:
                 tensors = [each.to(sum_type) for each in tensors]
             is_causal = block.keys_k is None
             # The 0.0 is the dropout. `parts` holds the gradients of the block's keys and values.

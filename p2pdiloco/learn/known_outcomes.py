@@ -1,8 +1,7 @@
 """Remembers how models did on held-out examples, so that each is evaluated once per model.
 
 Every sample is the first of the held-out examples. A smaller sample of a known model therefore
-costs nothing, and a larger one only its further examples. An *outcome* is whatever a task finds for
-one example, such as its loss.
+costs nothing, and a larger one only its further examples.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -13,11 +12,11 @@ MODELS_MAX = 16
 """This covers the base and the whole curve of a short run, where a repetition matters most."""
 
 E = TypeVar("E")
-Outcome = TypeVar("Outcome")
+Result = TypeVar("Result")
 
 
-class KnownOutcomes:
-    """The outcomes of a few models, by the digests of their weights."""
+class EvaluationCache:
+    """A few models' results on each example, such as its loss, by the digests of their weights."""
 
     def __init__(self) -> None:
         self.was_reused = False
@@ -36,9 +35,9 @@ class KnownOutcomes:
             self._digest = ""
 
     def complete(
-        self, sample: Sequence[E], evaluate: Callable[[list[E]], list[Outcome]]
-    ) -> list[Outcome]:
-        """Returns the outcome of each example, and calls `evaluate` only on the unknown ones."""
+        self, sample: Sequence[E], evaluate: Callable[[list[E]], list[Result]]
+    ) -> list[Result]:
+        """Returns the result of each example, and calls `evaluate` only on the unknown ones."""
         digest = self._digest
         if not digest:
             return evaluate(list(sample))
@@ -50,9 +49,9 @@ class KnownOutcomes:
             self._keep(digest, known)
         return known[: len(sample)]
 
-    def _keep(self, digest: str, outcomes: list[Any]) -> None:
-        """Stores the outcomes, if need be in place of the oldest that are cheapest to repeat."""
+    def _keep(self, digest: str, results: list[Any]) -> None:
+        """Stores the results, if need be in place of the oldest that are cheapest to repeat."""
         kept = self._by_digest
         if digest not in kept and len(kept) == MODELS_MAX:
             del kept[min(kept, key=lambda each: len(kept[each]))]
-        kept[digest] = outcomes
+        kept[digest] = results

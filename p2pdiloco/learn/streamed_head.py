@@ -4,10 +4,10 @@ On a CPU, whole logits cost half as much again as the head's products, because e
 size is fresh memory that no cache holds. Here, only those of one block of the vocabulary exist at a
 time. Running sums replace the softmax, as in FlashAttention (arXiv 2205.14135).
 
-A target's *rivals* are all other tokens. If r is the log of the sum of their exponentiated logits,
-less the target's logit, then the loss is softplus(r). The gradient of r is the rivals' mean row of
-the head, weighted by their probabilities, less the target's row. Unlike a sum that includes the
-target, this loses no digits when the model is almost certain.
+Let r be the log-odds against a target: the log of the sum of all other tokens' exponentiated
+logits, less the target's logit. The loss is then softplus(r). The gradient of r is the other
+tokens' mean row of the head, weighted by their probabilities, less the target's row. Unlike a sum
+that includes the target, this loses no digits when the model is almost certain.
 
 Shapes: N targets, H hidden, V vocabulary, K tokens in a block of the vocabulary.
 """
@@ -39,7 +39,7 @@ def is_streamable(head: Head) -> bool:
 
 
 def score_targets(head: Head, hidden_nh: Tensor, targets_n: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns each target's nats, and whether it is likelier than each of its rivals."""
+    """Returns each target's nats, and whether it is likelier than every other token."""
     sweep = _Sweep(head)
     chunks = zip(
         torch.split(hidden_nh, BLOCK_TOKENS), torch.split(targets_n, BLOCK_TOKENS), strict=True
@@ -58,11 +58,11 @@ class _Sweep(torch.nn.Module):
 
     def forward(self, hidden_nh: Tensor, targets_n: Tensor) -> tuple[Tensor, Tensor]:
         scaled_nh = hidden_nh * self._scale
-        log_odds_n, is_likeliest_n = _RivalOdds.apply(scaled_nh, self._weight_vh, targets_n)  # type: ignore[no-untyped-call]
+        log_odds_n, is_likeliest_n = _LogOddsAgainst.apply(scaled_nh, self._weight_vh, targets_n)  # type: ignore[no-untyped-call]
         return softplus(log_odds_n), is_likeliest_n
 
 
-class _RivalOdds(torch.autograd.Function):
+class _LogOddsAgainst(torch.autograd.Function):
     """Computes r for each target, and whether the target has the largest logit."""
 
     @staticmethod
@@ -74,7 +74,7 @@ class _RivalOdds(torch.autograd.Function):
         target_logit_n = torch.linalg.vecdot(hidden_nh, target_rows_nh)
         target_block_n = targets_n // BLOCK_TOKENS
         target_column_n = targets_n % BLOCK_TOKENS
-        # Both sums are relative to the largest logit of a rival so far, so they cannot overflow.
+        # Both sums are relative to the largest other logit so far, so they cannot overflow.
         largest_n1 = hidden_nh.new_full((len(hidden_nh), 1), -torch.inf)
         sum_n1 = torch.zeros_like(largest_n1)
         sum_rows_nh = torch.zeros_like(hidden_nh)

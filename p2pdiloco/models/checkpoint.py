@@ -37,7 +37,7 @@ from p2pdiloco.models.frozen_ends import (
     LAYER_TABLE,
     compute_in_float32,
     look_up_tables_on_host,
-    widen_products,
+    upcast_products,
 )
 from p2pdiloco.models.frozen_experts import packing_experts
 from p2pdiloco.models.loader import load_model, sparing_device, unmapped_files
@@ -204,7 +204,7 @@ def load_weights(
     elif is_stored_in_4bit:
         four_bit.cast_others(model, dtype)
     if precision == "bf16" and device == "cpu" and not has_native_bf16(torch.device(device)):
-        widen_products(model)
+        upcast_products(model)
     if has_host_tables:
         look_up_tables_on_host(model)
     trim(model)

@@ -1,8 +1,8 @@
 """Saves memory on frozen matrices, by storing them in 16 bits or on the host.
 
-A matrix in 16 bits can still be multiplied in float32, by *widening* one block of it at a time. In
-a 4-bit base, this concerns the two *ends*: the embedding and the head. They are not quantized, and
-at 8 B each has a quarter of the bytes of all other layers together.
+A matrix in 16 bits can still be multiplied in float32, by upcasting one block of it at a time. In a
+4-bit base, this concerns the embedding and the head. They are not quantized, and at 8 B each has a
+quarter of the bytes of all other layers together.
 
 Shapes: H hidden, V vocabulary.
 """
@@ -18,10 +18,10 @@ LAYER_TABLE = "embed_tokens_per_layer"
 """The name of an embedding with a vector for each token and layer: 5.6 GB in Gemma 4 E4B."""
 
 BLOCK_VALUES = 1 << 24
-"""The most values of a matrix that are widened to float32 at once."""
+"""The most values of a matrix that are upcast to float32 at once."""
 
-WIDENED_ROWS_MIN = 32
-"""The fewest input rows for which widening the weights pays. With fewer, bf16 is faster."""
+UPCAST_ROWS_MIN = 32
+"""The fewest input rows for which upcasting the weights pays. With fewer, bf16 is faster."""
 
 
 def compute_in_float32(model: PreTrainedModel) -> None:
@@ -33,11 +33,11 @@ def compute_in_float32(model: PreTrainedModel) -> None:
     kept_in_half: set[Tensor] = set()
     if type(head) is torch.nn.Linear:
         embedding = model.get_input_embeddings()
-        embedding.register_forward_hook(_widen_output)
-        head.forward = partial(_apply_widened, head)  # type: ignore[method-assign]
+        embedding.register_forward_hook(_upcast_output)
+        head.forward = partial(_apply_in_float32, head)  # type: ignore[method-assign]
         kept_in_half = {embedding.weight, head.weight}
     for table in _layer_tables(model).values():
-        table.register_forward_hook(_widen_output)
+        table.register_forward_hook(_upcast_output)
         kept_in_half.add(table.weight)
     for tensor in (*model.parameters(), *model.buffers()):
         keeps_type = tensor in kept_in_half or hasattr(tensor, "quant_state")
@@ -45,7 +45,7 @@ def compute_in_float32(model: PreTrainedModel) -> None:
             tensor.data = tensor.data.float()
 
 
-def widen_products(model: PreTrainedModel) -> None:
+def upcast_products(model: PreTrainedModel) -> None:
     """Makes the frozen linear layers of a bf16 model multiply in float32.
 
     On a CPU without bf16, torch has only a plain loop for their backward pass, which takes a
@@ -91,24 +91,24 @@ def _layer_tables(model: PreTrainedModel) -> dict[str, torch.nn.Embedding]:
     return {name: each for name, each in model.named_modules() if name.endswith(LAYER_TABLE)}
 
 
-def _widen_output(_layer: object, _inputs: object, output: Tensor) -> Tensor:
+def _upcast_output(_layer: object, _inputs: object, output: Tensor) -> Tensor:
     return output.float()
 
 
-def _apply_widened(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
+def _apply_in_float32(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
     output_v: Tensor = _BlockProduct.apply(hidden_h.float(), layer.weight)  # type: ignore[no-untyped-call]
     return output_v if layer.bias is None else output_v + layer.bias
 
 
 def _apply_rounded(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
-    is_short = hidden_h.numel() < WIDENED_ROWS_MIN * layer.in_features
+    is_short = hidden_h.numel() < UPCAST_ROWS_MIN * layer.in_features
     if layer.weight.requires_grad or (is_short and not hidden_h.requires_grad):
         return torch.nn.Linear.forward(layer, hidden_h)
-    return _apply_widened(layer, hidden_h).to(layer.weight.dtype)
+    return _apply_in_float32(layer, hidden_h).to(layer.weight.dtype)
 
 
 class _BlockProduct(torch.autograd.Function):
-    """Multiplies by a frozen matrix. Both passes widen it to float32 block by block."""
+    """Multiplies by a frozen matrix. Both passes upcast it to float32 block by block."""
 
     @staticmethod
     def forward(context: Any, hidden_h: Tensor, weight_vh: Tensor) -> Tensor:

@@ -45,7 +45,7 @@ OPPOSED_BELOW = -0.5
 a share between 0 and 1, and a member that flips its sign has the negative of that."""
 UNRELATED_ABOVE = -0.2
 """Like `HELPFUL_ABOVE`, for the changes that `Responses` compares."""
-OPPOSED_CLARITY = 2.0
+OPPOSED_SIGNIFICANCE = 2.0
 """An opposing cosine must be this many times the smallest significant cosine. If members agree only
 in pairs, an honest member opposes a partner with a flipped sign, but hardly opposes the median."""
 RESPONSE_VERSIONS = 16
@@ -80,8 +80,8 @@ def direction_findings(
     """
     cosines, num_values = _cosines(_sampled(deltas, rng))
     findings = []
-    for peer, (own, usual), clarity in _agreements(parts, sizes, cosines, num_values):
-        if clarity.usual > 1 and own < HARMFUL_BELOW * usual:
+    for peer, (own, usual), significance in _agreements(parts, sizes, cosines, num_values):
+        if significance.usual > 1 and own < HARMFUL_BELOW * usual:
             findings.append(Finding(peer, "harmful", EVIDENCE))
         elif own > max(0, HELPFUL_ABOVE * usual):
             findings.append(Finding(peer, "harmful", -EVIDENCE))
@@ -120,8 +120,8 @@ class Responses:
         sizes = [sizes[i] for i in known]
         changes = np.array([now[p.peer] - before[p.peer] for p in parts], np.float64)
         findings = []
-        for peer, (own, usual), clarity in _agreements(parts, sizes, *_cosines([changes])):
-            if clarity.own < -OPPOSED_CLARITY and own < OPPOSED_BELOW * usual < 0:
+        for peer, (own, usual), significance in _agreements(parts, sizes, *_cosines([changes])):
+            if significance.own < -OPPOSED_SIGNIFICANCE and own < OPPOSED_BELOW * usual < 0:
                 findings.append(Finding(peer, "harmful", EVIDENCE))
             elif own > min(0, UNRELATED_ABOVE * usual):
                 findings.append(Finding(peer, "harmful", -EVIDENCE))
@@ -159,12 +159,11 @@ class _Agreement(NamedTuple):
 def _agreements(
     parts: Sequence[Contributor], sizes: Sequence[Size], cosines: _Matrix, num_values: int
 ) -> Iterator[tuple[PeerId, _Agreement, _Agreement]]:
-    """Yields each peer with its agreement in two forms.
+    """Yields each peer with its agreement corrected for density, and with its significance.
 
-    The first is corrected for density. The second, its *clarity*, is in multiples of the smallest
-    significant cosine.
+    The significance is the agreement in multiples of the smallest significant cosine.
     """
-    clarity = cosines / max(COSINE_MIN, DEVIATIONS_MIN / math.sqrt(num_values))
+    significance = cosines / max(COSINE_MIN, DEVIATIONS_MIN / math.sqrt(num_values))
     overlap = np.array([size.density for size in sizes]) ** 0.25  # sparser payloads agree less
     corrected = cosines / np.outer(overlap, overlap)
     present = [i for i in range(len(parts)) if cosines[i, i]]
@@ -174,7 +173,7 @@ def _agreements(
         voices = voices_on(i, alike, parts)
         if voices:
             peer = PeerId(parts[i].peer)
-            yield peer, _agreement(corrected, i, voices), _agreement(clarity, i, voices)
+            yield peer, _agreement(corrected, i, voices), _agreement(significance, i, voices)
 
 
 def _agreement(matrix: _Matrix, index: int, voices: Sequence[list[int]]) -> _Agreement:

@@ -207,9 +207,9 @@ def _capped(value: float, full: float) -> float:
 class CostHistory:
     """The cost of a sync in each recent second, for estimating what waiting would gain.
 
-    Load comes in bursts. A moment is *dear* if it costs more than the mean, and otherwise *cheap*.
-    The model consists of the mean cost of each kind, and the mean length of a spell of dear
-    moments.
+    Load comes in bursts. Moments that cost more than the mean count as expensive. The model
+    consists of the mean costs of cheap and of expensive moments, and the mean length of a burst of
+    expensive moments.
     """
 
     costs: deque[float] = field(default_factory=lambda: deque(maxlen=COSTS_KEPT))
@@ -221,25 +221,25 @@ class CostHistory:
         self._known = None
 
     def known(self) -> tuple[float, float, float]:
-        """Returns the mean costs of cheap and of dear moments, and a dear spell's mean seconds."""
+        """Returns the mean cheap cost, the mean expensive cost, and a burst's mean seconds."""
         if self._known is None:
             mean = fmean(self.costs)
-            dear = [cost for cost in self.costs if cost > mean]
+            expensive = [cost for cost in self.costs if cost > mean]
             cheap = [cost for cost in self.costs if cost <= mean] or [mean]
-            # A spell ends wherever a cheap moment follows a dear one.
+            # A burst ends wherever a cheap moment follows an expensive one.
             ends = sum(a > mean >= b for a, b in pairwise(self.costs))
-            spell_s = len(dear) / max(1, ends)
-            self._known = fmean(cheap), fmean(dear) if dear else mean, spell_s
+            burst_s = len(expensive) / max(1, ends)
+            self._known = fmean(cheap), fmean(expensive) if expensive else mean, burst_s
         return self._known
 
     def expected(self, left_s: float) -> float:
-        """Returns the expected cost of a sync that waits out a dear spell, for at most `left_s`."""
-        cheap, dear, spell_s = self.known()
-        if not spell_s:
+        """Returns the expected cost of a sync that waits out a burst, for at most `left_s`."""
+        cheap, expensive, burst_s = self.known()
+        if not burst_s:
             return cheap
         # This is the chance that the spell outlasts the wait, if its length is exponential.
-        lasts = exp(-left_s / spell_s)
-        return (1 - lasts) * cheap + lasts * dear
+        lasts = exp(-left_s / burst_s)
+        return (1 - lasts) * cheap + lasts * expensive
 
 
 @dataclass

@@ -9,10 +9,10 @@ time between two openings, the *launch floor*, keeps them apart. See Decoupled D
 where t_p spreads the fragments over the period.
 
 If the run allows *slack*, a round may be put off by that many steps; `policies.py` decides when it
-is. Fixed rounds then still keep *appointments* that are H steps apart: the *offset* by which the
-last merge missed its appointment shortens the next period. Whatever the policy, a period thus has
-between H - slack and H + slack steps, and H on average. The offset follows from the lineage's
-records, so all nodes see the same window.
+is. Fixed rounds then make up for the delay: the offset by which the last merge was behind schedule
+shortens the next period. Whatever the policy, a period thus has between H - slack and H + slack
+steps, and H on average. The offset follows from the lineage's records, so all nodes see the same
+window.
 """
 
 from collections.abc import Sequence

@@ -121,7 +121,7 @@ class NodeConfig:
         return self.autoscales or (self.features.always_fills_links and not self.rolls_out)
 
     @property
-    def keeps_appointments(self) -> bool:
+    def makes_up_delays(self) -> bool:
         """Whether a merge that pacing has put off shortens the next period."""
         return self.times.slack_steps > 0 and not self.fills_links
 

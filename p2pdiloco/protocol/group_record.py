@@ -1,8 +1,8 @@
 """The record of one aggregator's group, which is the first stage of a two-stage merge.
 
 The merge record embeds the records of all groups, so that every member can settle its ledger from
-the lineage alone. Each member takes ten bytes: its token count, and a *tag*, which is a hash of its
-id salted with the digest of the merge's parent.
+the lineage alone. Each member takes ten bytes: its token count, and a hash of its id salted with
+the digest of the merge's parent.
 """
 
 import hashlib
@@ -23,8 +23,8 @@ That allows 1,936 members, whose merge record is still within the size limit.
 COUNTER_LIMIT = 2**32
 """The exclusive limit on a member's tokens and steps in one round."""
 
-_TAG_BYTES = 6
-_ENTRY = struct.Struct(f"<{_TAG_BYTES}sI")
+_HASH_BYTES = 6
+_ENTRY = struct.Struct(f"<{_HASH_BYTES}sI")
 
 
 def _whole_entries(members: bytes) -> bytes:
@@ -58,19 +58,21 @@ class GroupRecord:
     def tokens(self) -> int:
         return sum(self.claims)
 
-    def tokens_of(self, tag: bytes) -> int:
-        """Returns the tokens of the member with this tag, or 0 if it is not in the group."""
-        entries = _ENTRY.iter_unpack(self.members) if tag in self.members else ()
-        return sum(tokens for each, tokens in entries if each == tag)
+    def tokens_of(self, member_hash: bytes) -> int:
+        """Returns the tokens of the member with this hash, or 0 if it is not in the group."""
+        entries = _ENTRY.iter_unpack(self.members) if member_hash in self.members else ()
+        return sum(tokens for each, tokens in entries if each == member_hash)
 
 
-def tag_of(peer: PeerId, parent: str) -> bytes:
-    """Returns the tag that stands for the peer in a merge that follows `parent`."""
-    return hashlib.blake2b(f"{parent}/{peer}".encode(), digest_size=_TAG_BYTES).digest()
+def hash_of_member(peer: PeerId, parent: str) -> bytes:
+    """Returns the hash that stands for the peer in a merge that follows `parent`."""
+    return hashlib.blake2b(f"{parent}/{peer}".encode(), digest_size=_HASH_BYTES).digest()
 
 
 def pack_members(tokens: Mapping[PeerId, int], parent: str) -> bytes:
-    return b"".join(_ENTRY.pack(tag_of(peer, parent), num) for peer, num in sorted(tokens.items()))
+    return b"".join(
+        _ENTRY.pack(hash_of_member(peer, parent), num) for peer, num in sorted(tokens.items())
+    )
 
 
 def bytes_to_sign(run_id: str, parent: str, steps: int, members: bytes) -> bytes:

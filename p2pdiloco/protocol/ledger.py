@@ -35,10 +35,10 @@ BRANCH = "merged on a lineage that lost"
 REASONS_KEPT = 64
 """The most reasons kept. Each merge may bring a new one, so the rarest are counted together."""
 OTHER_REASONS = "other reasons"
-MARKS_MAX = 64
-"""The most marks kept per fragment. They lie `RECORDS_KEPT` versions apart, and so cover days.
+SUBTOTALS_MAX = 64
+"""The most subtotals of merged tokens that are kept per fragment, for use in a rollback.
 
-A *mark* records how many of our tokens had been merged up to an old version, for use in a rollback.
+They lie `RECORDS_KEPT` versions apart, and so cover days.
 """
 
 
@@ -114,7 +114,7 @@ class Totals:
 class Ledger:
     """Accounts for a node's tokens.
 
-    The newest `RECORDS_KEPT` settlements of each fragment can be revised. Older ones are *folded*
+    The newest `RECORDS_KEPT` settlements of each fragment can be revised. Older ones are compacted
     into a single sum.
 
     A settlement changes only between `_withdraw` and `_deposit`, which keep the sums and the saved
@@ -132,11 +132,11 @@ class Ledger:
         self._saved: list[dict[str, Any]] = [{} for _ in range(num_fragments)]
         """`_recent` as plain data."""
         self._old = Settlement()
-        """The sum of all folded settlements."""
-        self._folded_until = [0] * num_fragments
-        """For each fragment, the newest version whose settlement has been folded into `_old`."""
-        self._marks: list[list[tuple[int, int]]] = [[] for _ in range(num_fragments)]
-        """Each fragment's marks, oldest first: a version, and the merged tokens folded up to it."""
+        """The sum of all compacted settlements."""
+        self._compacted_until = [0] * num_fragments
+        """For each fragment, the newest version whose settlement is compacted into `_old`."""
+        self._subtotals: list[list[tuple[int, int]]] = [[] for _ in range(num_fragments)]
+        """Each fragment's subtotals, oldest first: a version, and the merged tokens up to it."""
 
     def step(self, fragment: int, tokens: int) -> None:
         """Adds newly trained tokens to the fragment's pending ones."""
@@ -173,8 +173,8 @@ class Ledger:
         If we never settled that many, the others were trained between the last save and a crash.
         """
         known = self._recent[fragment].get(version)
-        # There is nothing to record, or the settlement has been folded and cannot be revised.
-        if known is None and (not merged or version <= self._folded_until[fragment]):
+        # There is nothing to record, or the settlement has been compacted and cannot be revised.
+        if known is None and (not merged or version <= self._compacted_until[fragment]):
             return
         if known is None or merged != known.merged:
             settlement = self._withdraw(fragment, version)
@@ -209,22 +209,23 @@ class Ledger:
     def go_back(self, fragment: int, version: int) -> None:
         """Counts all tokens that were merged after `version` as lost, for the owner's rollback.
 
-        This also works for versions whose settlements have been folded. Their tokens are
-        interpolated between two marks.
+        This also works for versions whose settlements have been compacted. Their tokens are
+        interpolated between two subtotals.
         """
         self.lose_after(fragment, version, BRANCH)
-        if version >= self._folded_until[fragment]:
+        if version >= self._compacted_until[fragment]:
             return
-        staying = _interpolated(self._marks[fragment], version)
+        staying = _interpolated(self._subtotals[fragment], version)
         while self._recent[fragment]:  # They would crowd out the lower versions that follow.
-            self._fold_oldest(fragment)
-        marks = self._marks[fragment]
-        lost = min(marks[-1][1] - staying, self._old.merged) if marks else 0
+            self._compact_oldest(fragment)
+        subtotals = self._subtotals[fragment]
+        lost = min(subtotals[-1][1] - staying, self._old.merged) if subtotals else 0
         self._old.revise(self._old.merged - lost)
         self._merged -= lost
         self._fates += {("lost", BRANCH): lost}
-        marks[:] = [*(mark for mark in marks if mark[0] < version), (version, staying)]
-        self._folded_until[fragment] = version
+        earlier = [subtotal for subtotal in subtotals if subtotal[0] < version]
+        subtotals[:] = [*earlier, (version, staying)]
+        self._compacted_until[fragment] = version
 
     def lose_carried(self, fragment: int, version: int, reason: str) -> None:
         """Counts the tokens that are carried in later versions as lost."""
@@ -257,7 +258,7 @@ class Ledger:
         return settlement
 
     def _deposit(self, fragment: int, version: int, settlement: Settlement) -> None:
-        """Puts a settlement into the sums, and folds the oldest ones if there are too many."""
+        """Puts a settlement into the sums, and compacts the oldest ones if there are too many."""
         self._merged += settlement.merged
         self._fates += settlement.fates
         recent = self._recent[fragment]
@@ -265,23 +266,24 @@ class Ledger:
         recent[version] = settlement
         saved[str(version)] = _saved(settlement)
         while len(recent) > RECORDS_KEPT:
-            self._fold_oldest(fragment)
+            self._compact_oldest(fragment)
 
-    def _fold_oldest(self, fragment: int) -> None:
-        """Adds the fragment's oldest settlement to `_old`, and moves or adds a mark for it."""
-        oldest = self._folded_until[fragment] = min(self._recent[fragment])
+    def _compact_oldest(self, fragment: int) -> None:
+        """Adds the fragment's oldest settlement to `_old`, and moves or adds a subtotal."""
+        oldest = self._compacted_until[fragment] = min(self._recent[fragment])
         old = self._recent[fragment].pop(oldest)
         del self._saved[fragment][str(oldest)]
         self._old.tokens += old.tokens
         self._old.merged += old.merged
         self._old.fates.update(old.fates)
         self._put_rare_reasons_together()
-        marks = self._marks[fragment] = self._marks[fragment][-MARKS_MAX:] or [(oldest - 1, 0)]
-        newest = max(oldest, marks[-1][0]), marks[-1][1] + old.merged
-        # The newest mark moves along until it lies `RECORDS_KEPT` versions after the one before.
-        if len(marks) > 1 and oldest <= marks[-2][0] + RECORDS_KEPT:
-            marks.pop()
-        marks.append(newest)
+        subtotals = self._subtotals[fragment][-SUBTOTALS_MAX:] or [(oldest - 1, 0)]
+        self._subtotals[fragment] = subtotals
+        newest = max(oldest, subtotals[-1][0]), subtotals[-1][1] + old.merged
+        # The newest subtotal moves along until it is `RECORDS_KEPT` versions after the one before.
+        if len(subtotals) > 1 and oldest <= subtotals[-2][0] + RECORDS_KEPT:
+            subtotals.pop()
+        subtotals.append(newest)
 
     def _put_rare_reasons_together(self) -> None:
         old = self._old.fates
@@ -300,8 +302,10 @@ class Ledger:
             "processed": self._processed,
             "pending": list(self.pending),
             "carried": [{str(v): n for v, n in each.items()} for each in self.carried],
-            "forgotten": list(self._folded_until),
-            "marks": [[number for mark in each for number in mark] for each in self._marks],
+            "forgotten": list(self._compacted_until),
+            "marks": [
+                [number for subtotal in each for number in subtotal] for each in self._subtotals
+            ],
             "old": _saved(self._old),
             "recent": [dict(saved) for saved in self._saved],
         }
@@ -316,10 +320,10 @@ class Ledger:
             {int(version): int(tokens) for version, tokens in each.items()}
             for each in saved["carried"]
         ]
-        ledger._folded_until = [int(version) for version in saved["forgotten"]]
+        ledger._compacted_until = [int(version) for version in saved["forgotten"]]
         for fragment, flat in enumerate(saved.get("marks", ())[: len(ledger.pending)]):
             # Zipping one iterator with itself turns the flat list back into pairs.
-            ledger._marks[fragment] = list(zip(*[map(int, flat)] * 2, strict=True))
+            ledger._subtotals[fragment] = list(zip(*[map(int, flat)] * 2, strict=True))
         ledger._old = _loaded(saved["old"])
         ledger._merged = ledger._old.merged
         ledger._fates = Counter(ledger._old.fates)
@@ -333,12 +337,12 @@ class Ledger:
         return ledger
 
 
-def _interpolated(marks: Sequence[tuple[int, int]], version: int) -> int:
-    """Estimates the merged tokens up to `version` from the two marks around it."""
-    for (start, before), (stop, after) in pairwise(marks):
+def _interpolated(subtotals: Sequence[tuple[int, int]], version: int) -> int:
+    """Estimates the merged tokens up to `version` from the two subtotals around it."""
+    for (start, before), (stop, after) in pairwise(subtotals):
         if version < stop:
             return before + (after - before) * max(0, version - start) // max(1, stop - start)
-    return marks[-1][1] if marks else 0
+    return subtotals[-1][1] if subtotals else 0
 
 
 def _saved(settlement: Settlement) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.credentials import Credential
-from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord, bytes_to_sign, tag_of
+from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord, bytes_to_sign, hash_of_member
 from p2pdiloco.protocol.ids import (
     OMITTED_IF_EMPTY,
     Count,
@@ -295,8 +295,8 @@ class Record:
     def tokens_of(self, peer: PeerId) -> int:
         """Returns the tokens that the peer has claimed."""
         if self.groups:
-            tag = tag_of(peer, self.parent)
-            return sum(group.tokens_of(tag) for group in self.groups)
+            member_hash = hash_of_member(peer, self.parent)
+            return sum(group.tokens_of(member_hash) for group in self.groups)
         return sum(c.tokens for c in self.contributors if c.peer == peer)
 
     def refusal_of(self, peer: PeerId) -> str | None:

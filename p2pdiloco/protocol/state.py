@@ -543,7 +543,7 @@ class CoreState:
         """
         times = self.config.times
         chain = register.chain
-        if chain is None or not self.config.keeps_appointments:
+        if chain is None or not self.config.makes_up_delays:
             return 0
         if register.paced[0] != chain.digest:
             offset = 0
@@ -562,7 +562,7 @@ class CoreState:
         """
         times = self.times
         p = register.index
-        if self.plan and not self.config.keeps_appointments:
+        if self.plan and not self.config.makes_up_delays:
             early = self.plan.lead_steps
         else:
             early = self.offset(register)

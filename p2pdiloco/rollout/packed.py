@@ -5,9 +5,8 @@ with explicit positions. Its matrix products therefore see no padding. Only atte
 sequences apart: our attention function (`ATTENTION`, installed by `prepare`) writes the new keys
 and values into the cache, and attends group by group.
 
-Each sequence has a *row* of the KV cache, with one *slot* for each token (rows.py), and its new
-tokens are a *segment*. A *group* is a span of rows whose queries are padded to one width, and a
-*place* is one entry of that padded grid.
+Each sequence has a row of the KV cache (rows.py). Neighbouring rows attend as a group, whose
+queries are padded to one width and so form a grid.
 
 An architecture works if its tokens interact only through causal attention, with or without a
 sliding window. model_check.py refuses all others.
@@ -15,7 +14,7 @@ sliding window. model_check.py refuses all others.
 Called without a `packed` argument, the same model is a plain causal model.
 
 Shapes: T new tokens of the pass, R rows of a group, W its width, L its longest context, H heads,
-K key-value heads, D head size, V vocabulary, P = R * W places of a group.
+K key-value heads, D head size, V vocabulary, P = R * W cells of a group.
 """
 
 import sys
@@ -63,12 +62,12 @@ class _Group:
     length: int
     """L, the group's longest context."""
     source_RW: Tensor | None
-    """Index of the token of the pass at each padded place. None if there is no padding and the
+    """Index of the token of the pass in each cell of the grid. None if there is no padding and the
     tokens come in the order of the rows."""
-    place_T: Tensor
-    """Flat padded place of each token of the group, in the order of the pass."""
+    cell_T: Tensor
+    """The flat index of the cell of each token of the group, in the order of the pass."""
     positions: list[list[int]]
-    """The position of each padded place. Padding has the lowest position of the group."""
+    """The position of each cell. Padding has the lowest position of the group."""
     _views: dict[Window | None, tuple[slice, Tensor | None]] = field(default_factory=dict)
 
     def view(self, window: Window | None, like: Tensor) -> tuple[slice, Tensor | None]:
@@ -143,23 +142,23 @@ class Packed:
         source = [[0] * width for _ in range(num_rows)]
         lowest = min(s.start for s in segments)
         position = [[lowest] * width for _ in range(num_rows)]
-        place: list[int] = []
+        cells: list[int] = []
         start = offset
         for segment in segments:
             row = segment.row - first
             num_tokens = len(segment.tokens)
             source[row][:num_tokens] = range(offset, offset + num_tokens)
             position[row][:num_tokens] = range(segment.start, segment.end)
-            place += range(row * width, row * width + num_tokens)
+            cells += range(row * width, row * width + num_tokens)
             offset += num_tokens
-        is_whole = place == list(range(num_rows * width))
+        is_whole = cells == list(range(num_rows * width))
         return _Group(
             first,
             num_rows,
             slice(start, offset),
             max(s.end for s in segments),
             None if is_whole else torch.tensor(source, device=device),
-            torch.tensor(place, device=device),
+            torch.tensor(cells, device=device),
             position,
         )
 
@@ -259,4 +258,4 @@ def _attend_group(
     seen = keys[rows, :, slots], values[rows, :, slots]
     output_RHWD = attend(query_RWHD.transpose(1, 2), *seen, mask, scaling, softcap)
     output_PHD = output_RHWD.transpose(1, 2).flatten(0, 1)
-    return output_PHD if group.source_RW is None else output_PHD[group.place_T]
+    return output_PHD if group.source_RW is None else output_PHD[group.cell_T]

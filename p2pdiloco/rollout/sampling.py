@@ -22,7 +22,8 @@ short. Neither needs float64.
 Log-probabilities are those of a trainer that divides logits by the temperature (as TRL does):
 log softmax(z / T), with neither top-k nor top-p; for T = 0 those of T = 1.
 
-Shapes: N decisions, V tokens in the vocabulary, C contenders among them, R largest logits in order.
+Shapes: N decisions, V tokens in the vocabulary, C candidates that could win, R largest logits in
+order.
 """
 
 import math
@@ -166,7 +167,7 @@ def _decide(
 ) -> list[Choice]:
     """Implements `decide` for one chunk of rows.
 
-    To save time, the noise is computed only for the *contenders*, the tokens that could win.
+    To save time, the noise is computed only for the tokens that could win.
     """
     cut = _Cut.of(samplings, logits_NV)
     keys_N = torch.tensor(keys, dtype=torch.int64, device=logits_NV.device)
@@ -174,7 +175,7 @@ def _decide(
     largest_N = logits_NV.amax(dim=1)
     # Below this floor, the largest quiet noise cannot make up for the distance to the top logit.
     floor_N = largest_N - cut.temperature_N * (_QUIET_MAX - _NOISE_MIN) - 2 * margin
-    tokens_C = _contenders(logits_NV, mixed_NV, floor_N)
+    tokens_C = _candidates(logits_NV, mixed_NV, floor_N)
     logits_NC = logits_NV[:, tokens_C]
     noise_NC = _noise(mixed_NV[:, tokens_C], logits_NV.dtype)
     scores_NC = noise_NC.mul_(cut.temperature_N[:, None]).add_(logits_NC)
@@ -196,7 +197,7 @@ def _decide(
     ]
 
 
-def _contenders(logits_NV: Tensor, mixed_NV: Tensor, floor_N: Tensor) -> Tensor:
+def _candidates(logits_NV: Tensor, mixed_NV: Tensor, floor_N: Tensor) -> Tensor:
     """Returns the tokens that can win or nearly win in some row.
 
     A token with quiet noise and a logit below the floor clearly loses to the largest logit,

@@ -29,7 +29,7 @@ from p2pdiloco.export.same_tokens import differences, probes
 from p2pdiloco.export.streaming import trained_model
 from p2pdiloco.export.weights import write_beside_adapter, write_model, write_run_adapter
 from p2pdiloco.learn.evaluate import greedy_tokens
-from p2pdiloco.learn.known_outcomes import KnownOutcomes
+from p2pdiloco.learn.known_outcomes import EvaluationCache
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.models.accelerators import float_type, traits_of
@@ -153,13 +153,15 @@ class Task(ABC):
 
     def score_once(self, model: PreTrainedModel, sample_share: float, digest: str) -> Score | None:
         """Works like `score_part`, but reuses what is known of the weights with this digest."""
-        with self._known.of_model(digest):
+        with self._evaluation_cache.of_model(digest):
             score = self.score_part(model, sample_share)
-        return replace(score, has_reused=True) if score and self._known.was_reused else score
+        if score and self._evaluation_cache.was_reused:
+            return replace(score, has_reused=True)
+        return score
 
     @cached_property
-    def _known(self) -> KnownOutcomes:
-        return KnownOutcomes()
+    def _evaluation_cache(self) -> EvaluationCache:
+        return EvaluationCache()
 
     def held_out_size(self) -> HeldOutSize:
         """Counts the held-out examples. Without this, no sample exceeds the standard one."""

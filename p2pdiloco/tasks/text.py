@@ -91,7 +91,7 @@ class TextTask(Task):
     ) -> tuple[list[ExampleLoss], float]:
         if self._cuts_sample:
             return example_losses(model, examples), math.nan
-        return self._known.complete(examples, partial(example_losses, model)), math.nan
+        return self._evaluation_cache.complete(examples, partial(example_losses, model)), math.nan
 
     def prompts(self) -> Iterator[Prompt]:
         return (self._opening(example.tokens) for example in self.held_out)

@@ -1,24 +1,24 @@
 """Computes this learner's share of the tokens that the run has left; see `allowance.py`.
 
-A learner's *part* is its fraction of the tokens in recent merges, and its share is that fraction of
-the remaining tokens. The counts and speeds in heartbeats are not used. A member can therefore lower
-the others' shares only by being online, or by work that is merged.
+A learner gets the same fraction of the remaining tokens as it had of the tokens in recent merges.
+The counts and speeds in heartbeats are not used. A member can therefore lower the others' shares
+only by being online, or by work that is merged.
 """
 
 from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 FRAGMENTS_READ = 4
-"""Parts are read from this many fragments, because a single merge may lack some members."""
+"""Fractions are read from this many fragments, because a single merge may lack some members."""
 RECORDS_READ = 2
 """The number of newest records that are read of each of those fragments."""
 NEWCOMERS_SHARE = 1 / 12
-"""Until a late joiner's work is merged, it gets a part of only this fraction of the run.
+"""Until a late joiner's work is merged, it gets its fraction of only this much of the run.
 
 The other members may already have shared out all that is left.
 """
-EVEN_PART_MIN = 1 / 32
-"""The smallest part, as a fraction of an even part.
+FRACTION_OF_EVEN_MIN = 1 / 32
+"""The smallest fraction that a learner gets, relative to an even split.
 
 After an outage, the newest merges may hold just one step of a member. Without this floor, that
 member would rest long before the end.
@@ -29,35 +29,35 @@ def share_left(node: QuorumState, tokens: float) -> float:
     """Returns how many more tokens this learner may train until a fragment reaches `tokens`."""
     chains = [register.chain for register in node.registers[:FRAGMENTS_READ] if register.chain]
     records = [record for chain in chains for record in chain.records[-RECORDS_READ:]]
-    part = _part_in(records, node)
+    fraction = _fraction_in(records, node)
     most = tokens
-    if not part:
+    if not fraction:
         is_late = records or any(register.newest_seen > 0 for register in node.registers)
-        part = 1 / node.num_learners
+        fraction = 1 / node.num_learners
         most = tokens * (NEWCOMERS_SHARE if is_late else 1.0)
         others = [h for _, h in node.membership.ready(node.now) if h.step_s]
         if is_late and others and all(heartbeat.is_resting for heartbeat in others):
             most = 1.0  # They have trained all that is left, but one step makes us a witness.
     shares = (
-        part * min(most, tokens - (r.chain.tokens_total if r.chain else 0)) - _unmerged(node, r)
+        fraction * min(most, tokens - (r.chain.tokens_total if r.chain else 0)) - _unmerged(node, r)
         for r in node.registers
         if not node.has_reached_end(r)
     )
     return min(shares, default=0.0)
 
 
-def _part_in(records: list[Record], node: QuorumState) -> float:
-    """Returns our part of these merges, less an even part for each learner that they lack."""
+def _fraction_in(records: list[Record], node: QuorumState) -> float:
+    """Returns our fraction of these merges, less an even one for each learner that they lack."""
     own = sum(record.tokens_of(node.me) for record in records)
     if not own:
         return 0.0
-    part = min(1.0, own / max(1, sum(record.tokens for record in records)))
-    part = max(part, EVEN_PART_MIN / node.num_learners)
+    fraction = min(1.0, own / max(1, sum(record.tokens for record in records)))
+    fraction = max(fraction, FRACTION_OF_EVEN_MIN / node.num_learners)
     if any(record.groups for record in records):  # Two-stage records do not name their members.
-        return part
+        return fraction
     merged = {each.peer for record in records for each in record.contributors}
     stepping = {m.peer for m, h in node.membership.ready(node.now) if h.step_s}
-    return part * len(merged) / len(merged | stepping)
+    return fraction * len(merged) / len(merged | stepping)
 
 
 def _unmerged(node: QuorumState, register: QuorumRegister) -> int:

@@ -566,7 +566,7 @@ class QuorumState(CoreState):
         ready = self.with_capped_speeds(keys)
         if self._is_due_for_end(register, ready):
             return True
-        if self.plan and not (self.config.keeps_appointments or self.config.rolls_out):
+        if self.plan and not (self.config.makes_up_delays or self.config.rolls_out):
             return self._is_due_by_plan(self.plan, register, ready)
         learners = self.learners(register, ready)
         times = self.config.times

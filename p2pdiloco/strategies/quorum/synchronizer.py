@@ -43,11 +43,8 @@ from p2pdiloco.strategies.quorum.round import Pulled, Round, RoundStage
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.timing import GROUP_PATIENCE, timing_of
 
-WITNESSES_MAX = 16
-"""The number of members whose steps start the timeout. A rough median will do, as that is long.
-
-These members have nothing to do with the witnesses that sign a merge.
-"""
+TIMEOUT_SAMPLE_MAX = 16
+"""The number of members whose steps start the timeout. A rough median will do, as that is long."""
 REPEAT_S = 2.0
 """A member that has not answered for this long is invited again at each of its heartbeats."""
 REOPEN_S = 1.0
@@ -106,7 +103,7 @@ class Synchronizer:
         """
         node = self.node
         timeout_s = self.timing.stall_timeout_s()
-        ready = node.membership.ready(node.now, WITNESSES_MAX)
+        ready = node.membership.ready(node.now, TIMEOUT_SAMPLE_MAX)
         may_merge = node.ready and (node.is_ending or not node.lacks_quorum)
         if node.ready:
             for register in node.registers:

@@ -21,11 +21,11 @@ MASKS = {
 }
 
 
-@pytest.mark.parametrize("widened_pairs_max", [0, math.inf])
+@pytest.mark.parametrize("upcast_pairs_max", [0, math.inf])
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-5), (torch.bfloat16, 1e-2)])
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
 def test_output_and_gradients_are_those_of_torch(
-    mask: torch.Tensor | None, dtype: torch.dtype, tolerance: float, widened_pairs_max: float
+    mask: torch.Tensor | None, dtype: torch.dtype, tolerance: float, upcast_pairs_max: float
 ) -> None:
     generator = torch.Generator().manual_seed(0)
     *inputs, gradient = (
@@ -39,7 +39,7 @@ def test_output_and_gradients_are_those_of_torch(
     layer = torch.nn.Module()
     layer.num_key_value_groups = 2
     attention = CpuAttention()
-    attention.widened_pairs_max = widened_pairs_max
+    attention.upcast_pairs_max = upcast_pairs_max
     with attention.applied():
         found, _ = ALL_ATTENTION_FUNCTIONS["sdpa"](layer, *heads_first, mask, scaling=0.3)
     results = [(each, *torch.autograd.grad(each, inputs, gradient)) for each in (found, expected)]
@@ -63,7 +63,7 @@ def test_float32_is_taken_up_to_the_length_at_which_it_is_faster(
     readings = [each for seconds in float32_times_s for each in [0, 5] * 3 + [0, seconds] * 3]
     attention = CpuAttention()
     attention.tune(torch.bfloat16, iter(readings).__next__)
-    assert attention.widened_pairs_max == expected
+    assert attention.upcast_pairs_max == expected
 
 
 def test_an_older_kernel_gets_keys_for_each_head(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -159,7 +159,7 @@ def history_of(*costs: float) -> CostHistory:
     return history
 
 
-def test_a_history_knows_cheap_and_dear_and_how_long_dear_spells_last() -> None:
+def test_a_history_knows_both_costs_and_how_long_bursts_last() -> None:
     spells = ((0.1,) * 6 + (1.0,) * 4) * 5 + (0.1,) * 10
     assert history_of(*spells).known() == pytest.approx((0.1, 1.0, 4.0))
     assert history_of(2.0, 2.0).known() == (2.0, 2.0, 0.0)
@@ -174,7 +174,7 @@ def test_the_longer_a_sync_may_wait_the_likelier_the_spell_ends_first() -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(costs=st.lists(st.floats(0, 10), min_size=1, max_size=50), left_s=st.floats(0, 100))
-def test_waiting_promises_something_between_cheap_and_dear(
+def test_waiting_promises_something_between_cheap_and_expensive(
     costs: list[float], left_s: float
 ) -> None:
     history = history_of(*costs)

@@ -168,7 +168,7 @@ def test_a_run_without_slack_asks_nobody() -> None:
     assert script.node.state.pacer.decisions == {}
 
 
-def test_a_late_merge_brings_the_next_appointment_nearer() -> None:
+def test_a_late_merge_shortens_the_next_period() -> None:
     script = paced(B)
     state, register = script.node.state, script.node.state.registers[0]
     assert register.chain
