@@ -4,9 +4,7 @@
 
 `now` is a monotonic time in seconds. `Node` handles what every run needs: membership, heartbeats,
 the owner's orders, the token ledger, and the start and end of the run. It passes everything else to
-the run's `Strategy`, which decides how the learners' work is combined. *Orders* are the owner's
-signed commands, such as a revocation or a rollback. A *register* is what the node knows about one
-fragment, and its *chain* holds that fragment's merge records.
+the run's `Strategy`, which decides how the learners' work is combined.
 
 The core does no I/O and never blocks. When it has to wait, it either sets a deadline or expects an
 event that answers one of its actions. The daemon and the simulator both drive it.

@@ -64,8 +64,6 @@ class Registry(UserDict[str, Any]):
 
 
 class OptimizerEntry(NamedTuple):
-    """An inner optimizer."""
-
     factory: str
     """The "module:name" of a function from parameters and `InnerSpec` to a torch optimizer."""
     state_keys: tuple[str, ...]

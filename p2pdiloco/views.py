@@ -56,8 +56,6 @@ class ProgressView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FragmentView:
-    """One fragment of the model."""
-
     index: int
     chain: Chain | None
     """A copy of the merge records, or None while this node holds no state of the fragment."""

@@ -1,13 +1,12 @@
 """Measures the uplink's capacity, which a run's small payloads do not reveal.
 
 A `Probe` times uploads of growing size to one peer. A slow peer, a relay or a busy CPU can only
-make the link look slower, so the `CapacityMeter` takes the best of several probes before it changes
-its estimate. The probes that lead to one such decision are a *measurement*. The meter also decides
-when to probe, and which peer, and keeps the probes' bytes within a budget.
+make the link look slower, so the `CapacityMeter` takes the best of several probes as one
+measurement, before it changes its estimate. The meter also decides when to probe, and which peer,
+and keeps the probes' bytes within a budget.
 
-A traffic shaper, such as a provider's, lets a first *burst* of bytes through faster than the link's
-lasting rate, so a probe must outlast it. *Bodies* are the large HTTP messages that `uplink.py`
-paces by the result.
+A traffic shaper, such as a provider's, lets a first burst of bytes through faster than the link's
+lasting rate, so a probe must outlast it. `uplink.py` paces large HTTP bodies by the result.
 
 A probe to one peer cannot show more than that peer's downlink. A relay needs to know more, because
 it serves many peers. It therefore splits each upload among several, whose downlinks add up.

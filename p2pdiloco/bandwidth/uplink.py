@@ -1,17 +1,17 @@
-"""Paces HTTP bodies, so that control messages do not queue behind them.
+"""Paces large HTTP bodies, so that control messages do not queue behind them.
 
-A *body* is a large transfer, such as a contribution or a merge, and a *message* is a small one,
-such as a heartbeat. Until the link is measured, a token bucket limits the bodies.
+Until the link is measured, a token bucket limits the bodies, such as contributions and merges.
+Control messages, such as heartbeats, are small and do not wait for it.
 
 The uplink's capacity may change, so the bucket's rate follows the round trips of our own messages.
 While they stay within `DELAY_S` of the best round trip, the rate grows. Once they do not, the link
 is saturated, and the rate is set below the recent throughput. LEDBAT (RFC 6817) does the same with
 one-way delays. Round trips are enough here, because it is our own bodies that fill the link.
 
-Once `capacity.py` has measured the link, bodies leave in short *turns*, and only as fast as the
-link drains. The router's queue then stays short for everybody who shares it. *Bulk* bodies, such as
-snapshots, take the turns that the bodies of rounds leave free. A slow link cannot be kept that
-responsive, so there a small payload leaves at once.
+Once `capacity.py` has measured the link, bodies take short turns on it, and leave only as fast as
+the link drains. The router's queue then stays short for everybody who shares it. Bulk transfers,
+such as snapshots, take the turns that the bodies of rounds leave free. A slow link cannot be kept
+that responsive, so there a small payload leaves at once.
 
 The caller owns the clock and the sockets, and waits for `wait_s` before it writes.
 """

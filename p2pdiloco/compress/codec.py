@@ -1,8 +1,8 @@
-"""Encodes a vector of float32 as a *payload*, the bytes that peers exchange, and decodes it.
+"""Encodes a vector of float32 as a payload for peers, and decodes it.
 
-The argument `wire` names the codec, whose `Quantizer` *packs* one piece of the vector into bytes. A
-dense codec packs every value, and the sparse one only a share of them, the *density*. A payload is
-a header, followed by one zstd frame for each piece:
+The argument `wire` names the codec, whose `Quantizer` packs one piece of the vector into bytes. A
+dense codec packs every value, and the sparse one only the share `density` of them. A payload is a
+header, followed by one zstd frame for each piece:
 
     header   magic "PDG1", format u8, 3 zero bytes, number of values u64          (little-endian)
     piece    length of its frame u32, zstd frame of `PIECE_VALUES` packed values (last: the rest)
@@ -38,8 +38,11 @@ from p2pdiloco.compress.yield_points import yield_point
 from p2pdiloco.errors import PayloadError
 
 PIECE_VALUES = 1 << 17
-"""The number of values in a piece. It is a multiple of every codec's *block*, the values that share
-a scale. A piece is 512 KiB of float32, a size that was chosen with benchmarks/network/codec.py."""
+"""The number of values in a piece.
+
+It is a multiple of every codec's quantization block. A piece is 512 KiB of float32, a size that was
+chosen with benchmarks/network/codec.py.
+"""
 
 SPARSE_CODECS: dict[WireFormat, Sparse | Grid] = {"sparse": SPARSE, GRID_WIRE: GRID}
 """The two forms of a sparse payload."""

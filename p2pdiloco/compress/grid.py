@@ -1,4 +1,4 @@
-"""The *grid*, the form of a sparse payload at a high density.
+"""Encodes a sparse payload of high density as a grid of digits.
 
 It keeps the same values as sparse.py, but has a digit for every value instead of a list of gaps.
 Coding then needs no indexing, only elementwise operations, which numpy runs many times faster.

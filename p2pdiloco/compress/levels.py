@@ -1,7 +1,7 @@
-"""The *levels* of a sparse payload: the low and the high magnitude of each chunk, as bf16.
+"""Chooses the two quantization levels of each chunk of a sparse payload, as bf16.
 
-A *split* gives the largest magnitudes of a chunk the high level, and the other nonzero ones the low
-level. Each level is the mean of its magnitudes. All arrays have one row for each chunk.
+A chunk's magnitudes are split in two. The largest get the high level, and the other nonzero ones
+the low level. Each level is the mean of its magnitudes. All arrays have one row for each chunk.
 """
 
 from typing import NamedTuple, TypeAlias

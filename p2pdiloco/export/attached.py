@@ -1,9 +1,9 @@
 """Exports a model that the members' scripts build (docs/how-to/attach.md).
 
 The owner's `ModuleLayout` describes such a model: its tensors, and for a model of transformers also
-its `config` and the checkpoint that it was loaded from (`source`). The run *carries* the trained
-tensors and the small frozen ones. Of a large frozen tensor it has only a digest, so an export
-includes that only if this machine has the checkpoint.
+its `config` and the checkpoint that it was loaded from (`source`). The run holds the values of the
+trained tensors and the small frozen ones. Of a large frozen tensor it has only a digest, so an
+export includes that only if this machine has the checkpoint.
 
 `model.safetensors` is the script's state dict. A model of transformers gets the small files of its
 checkpoint, the `Origin`, beside it, and one of peft its adapter.

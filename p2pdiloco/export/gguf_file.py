@@ -4,8 +4,7 @@ The package `gguf` has the format, the names of the tensors and the quantizer, b
 models. This module converts the few architectures in `ARCHITECTURES`, each compared with llama.cpp
 by `benchmarks.finetuning.gguf_families`.
 
-A tensor is passed around in *blocks* of rows, so that a large one need not be in memory at once.
-GGUF's own "blocks" are something else: a model's layers, or the values that share a scale.
+A tensor is passed around some rows at a time, so that a large one need not be in memory at once.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

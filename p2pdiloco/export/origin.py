@@ -1,14 +1,13 @@
 """Keeps the files of a run's original checkpoint, so that any member can export them.
 
 A run trains only the tensors that its model loads, whereas an export should look like the
-checkpoint that the run began with, its *origin*. On the owner's machine, `keep_origin` therefore
-adds the rest to the run's files, which members download. An export reads them with `Origin`.
+checkpoint that the run began with. On the owner's machine, `keep_origin` therefore adds the rest to
+the run's files, which members download. An export reads them with `Origin`.
 
-`model/origin.zip` holds the checkpoint's small files byte for byte, and a list of its tensors.
-`model/unused.safetensors` holds the tensors that the model does not load, unless the run carries
-the whole checkpoint as the base of an adapter.
-
-The *small files* are those beside the weights, such as the config, the tokenizer and the licence.
+`model/origin.zip` holds the small files beside the weights byte for byte, such as the config, the
+tokenizer and the licence, and a list of the checkpoint's tensors. `model/unused.safetensors` holds
+the tensors that the model does not load, unless the run carries the whole checkpoint as the base of
+an adapter.
 """
 
 import shutil

@@ -1,9 +1,9 @@
 """Attention for prefix trees on a GPU, in one causal call for each branch and without a mask.
 
-With a mask, torch computes every pair of a row, and cannot use FlashAttention. A *segment* is a run
-of nodes without a fork, and a *branch* is the segments that one sequence adds to its tree. A branch
-attends to all its ancestors, and causally to itself. That is `causal_lower_right`, which both
-FlashAttention and the memory-efficient kernel compute without a mask.
+With a mask, torch computes every pair of a row, and cannot use FlashAttention. Here, each sequence
+adds one branch to its tree, which later forks cut into segments. A branch attends to all its
+ancestors, and causally to itself. That is `causal_lower_right`, which both FlashAttention and the
+memory-efficient kernel compute without a mask.
 
 Shapes: B rows, S nodes, H heads of queries, G heads of keys, D values in a head, and in a branch Q
 queries and K keys.

@@ -1,7 +1,8 @@
 """Computes peft's LoRA layers in half as many operations, and leaves their tensors as they are.
 
-Projections that share an input, such as those of queries, keys and values, form a *group*. Its A
-matrices make one product, all its matrices are cast at once, and every sum is part of a product.
+Projections that share an input, such as those of queries, keys and values, are computed as a group.
+Its A matrices make one product, all its matrices are cast at once, and every sum is part of a
+product.
 
 Shapes: N tokens, I inputs, O outputs of one projection, R the ranks of a group together.
 """

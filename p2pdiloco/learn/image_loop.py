@@ -61,7 +61,6 @@ class ImageLoop(MicroBatchLoop[ImageExample]):
 
     @property
     def cursor(self) -> int:
-        """The position in the stream."""
         return self._stream.cursor
 
     @cursor.setter

@@ -1,13 +1,13 @@
 """The inner loops, which take training steps in micro-batches that fit the device's memory.
 
-A step draws one batch, computes its gradient in one or more *passes* (a micro-batch, forward and
-backward), and updates the weights. The `Fit` holds the precision, the micro-batch size and whether
-to use gradient checkpointing. It may have a token *budget*, which lets a pass take more rows if
-they are short. A learner with several devices has one *rank* on each, and they share each batch.
+A step draws one batch, computes its gradient in one forward and backward pass for each micro-batch,
+and updates the weights. The `Fit` holds the precision, the micro-batch size and whether to use
+gradient checkpointing. It may have a token budget, which lets a pass take more rows if they are
+short. A learner with several devices has one rank on each, and they share each batch.
 
 `FittedLoop` adapts the `Fit` when memory runs out, `MicroBatchLoop` adds gradient accumulation, and
 `InnerLoop` is the loop for text and chats. `InnerLoop` tests whether the model allows fused
-kernels, packed rows and prefix trees. A test's *objection* is the reason why it does not.
+kernels, packed rows and prefix trees.
 
 Shapes: B sequences, S tokens.
 """
@@ -338,7 +338,6 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     @property
     def cursor(self) -> int:
-        """The position in the stream."""
         return self._stream.cursor
 
     @cursor.setter

@@ -1,9 +1,9 @@
 """Divides a step's rows into passes, and merges them into prefix trees where that costs less.
 
-A *row* is one sequence of a batch, and holds one or more examples. A *pass* takes some rows forward
-and backward together, padded to one *width*. Its size is limited by a `TokenBudget`, the most
-tokens that fit the memory. In a *tree*, examples share the tokens of their common prefix, so those
-are computed once; its tokens are called *nodes*. A *plain* row or pass has no tree.
+A forward and backward pass takes some rows of the batch, each with one or more examples, and pads
+them to one width. Its size is limited by a `TokenBudget`, the most tokens that fit the memory.
+Unlike a plain row, a prefix tree computes the tokens that its examples share only once
+(`prefix_tree.py`).
 
 A tree saves the products of shared tokens and of padding. However, where attention computes every
 pair of tokens in a row, a wide tree costs more than it saves. The examples then form several
@@ -82,7 +82,6 @@ class TreeRules:
     """Whether trees may take `branch_attention.py` instead of a mask."""
 
     def cost(self, passes: Sequence[Pass]) -> float:
-        """Returns the estimated cost of these passes."""
         total = 0.0
         for each in passes:
             num_tokens = len(each.rows) * each.width

@@ -5,8 +5,8 @@ update, and the checkpoint of the optimizer. A subclass supplies the batches and
 node calls `follow`, `set_peaks`, `steer` and `deal` between steps, to adjust this learner to the
 run.
 
-Steps are counted in *inner steps* of `InnerSpec.step_examples` examples, so one update on a larger
-batch counts as several. A *fragment* is a set of tensors that the swarm merges together.
+Steps are counted in inner steps of `InnerSpec.step_examples` examples, so one update on a larger
+batch counts as several.
 
 Fragments are read and written as f32 [n]. Decoupled DiLoCo (arXiv 2604.21428) leaves two choices
 open. Here, the optimizer's moments are kept when a fragment is overwritten, and the learning rate

@@ -1,8 +1,8 @@
 """Packs examples into rows, and runs a model on them.
 
-A *row* is one sequence of a batch, and a *packed* row holds several short examples end to end,
-which saves padding. `pack` forms the rows, `collate` turns them into tensors, and `forward` runs
-the model. `objection_to_packing` tests whether a model keeps the examples of a row apart.
+Packing puts several short examples end to end in one row of a batch, which saves padding. `pack`
+forms the rows, `collate` turns them into tensors, and `forward` runs the model.
+`objection_to_packing` tests whether a model keeps the examples of a row apart.
 
 transformers keeps the examples of a row apart where their `position_ids` start again at 0, as long
 as it gets no `attention_mask`. Padding is on the right, where a causal model never looks.

@@ -150,7 +150,6 @@ class Shards(_Group):
 
 
 def _sum_over_ranks(values: Sequence[float]) -> list[float]:
-    """Returns the sum of each value over the ranks."""
     sums = torch.tensor(values, dtype=torch.float64)
     dist.all_reduce(sums)
     return sums.tolist()

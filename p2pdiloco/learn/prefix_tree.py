@@ -1,6 +1,6 @@
 """Merges sequences into a prefix tree, so that a model computes their common beginnings once.
 
-A tree is one row of a batch. Each of its *nodes* is a token at the position that it has in its
+A tree is one row of a batch. Each of its nodes is a token at the position that it has in its
 sequences, and attends to its ancestors only. A node therefore has the same activations as in each
 separate sequence, and its gradient is the sum over those sequences. Sequences that have nothing in
 common lie side by side.

@@ -1,13 +1,13 @@
 """Faster ways to run a language model's passes, and the probes that show them to be exact.
 
 There are two shortcuts. `Kernels` replaces attention on a CPU, and the LoRA layers, norms and
-rotary embeddings of a model with an adapter, by faster forms. A *prefix tree* computes the common
+rotary embeddings of a model with an adapter, by faster forms. A prefix tree computes the common
 beginning of several examples once, which `objection_to_trees` allows or forbids. On a GPU,
 `objection_to_branches` decides whether such a tree can do without a mask.
 
-A *probe* compares the logits and gradients of a short pass with those of transformers' own pass. It
-returns an *objection*, a reason for the log, or None if they agree. A model that fails the probe
-takes the plain path. All ranks of a sharded model must run a probe together.
+Each shortcut is first probed, by comparing the logits and gradients of a short pass with those of
+transformers' own pass. A model that fails the probe takes the plain path, and the reason is logged.
+All ranks of a sharded model must run a probe together.
 """
 
 import math
@@ -347,8 +347,6 @@ def _branches(model: PreTrainedModel) -> tuple[Example, Example]:
 
 @dataclass(frozen=True, slots=True)
 class _ProbePass:
-    """The logits and gradients of one probe pass."""
-
     logits: Tensor
     """The logits at the positions that predict a target."""
     gradients: list[Tensor]

@@ -1,14 +1,14 @@
 """Reads, tokenizes and streams the text of a run without a manifest.
 
-A *manifest* lists the files that a run hands to its members, including its tokenized data. Runs
-that have one use `data/`. In a run without one, each node reads the text by itself. Such a run
-keeps the meaning that 0.1.0 gave it, so its files are read byte for byte.
+A run with a `Manifest` hands tokenized data to its members, who read it with `data/`. In a run
+without one, each node reads the text by itself. Such a run keeps the meaning that 0.1.0 gave it, so
+its files are read byte for byte.
 
-The bytes are split in blocks of 4 KiB and every 50th block is held out. Training sequences, the
-*windows*, never touch a held-out block. Every node draws from the whole training text, in an order
-of its own that follows from (seed, node, cursor) alone, so that a stream can be resumed anywhere at
-once. If the members divide the data, `p2pdiloco.data.dealt_stream` reads the windows in an order
-that they all share.
+The bytes are split in blocks of 4 KiB and every 50th block is held out. The windows of text on
+which a node trains never touch a held-out block. Every node draws from the whole training text, in
+an order of its own that follows from (seed, node, cursor) alone, so that a stream can be resumed
+anywhere at once. If the members divide the data, `p2pdiloco.data.dealt_stream` reads the windows in
+an order that they all share.
 
 The whole text is held in memory: its bytes while it is read, then 1, 2 or 4 bytes per token.
 """

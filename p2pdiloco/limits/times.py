@@ -1,7 +1,6 @@
 """Parses times of day, daily hours and the length of a pause, as people type them.
 
-An *instant* is a time in seconds since 1970. A `zone` of None is the machine's own, as in
-`datetime`.
+Instants are Unix timestamps. A `zone` of None is the machine's own, as in `datetime`.
 """
 
 import re

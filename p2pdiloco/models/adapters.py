@@ -1,9 +1,8 @@
 """Adds a LoRA adapter to a model with `peft`. Only the adapter is trained, merged and sent.
 
 LoRA leaves a layer's weight frozen, and adds the product of two small matrices, A and B, to it. The
-*targets* are the layers that get such a pair: those that `adapter.targets` names, or by default the
-linear layers and the experts. A *stack* is a tensor with one matrix for each expert of a layer. The
-two *ends* of a language model are its embedding and its head.
+layers that `adapter.targets` names get such a pair, or by default the linear layers and the
+experts, whose matrices are stacked in one tensor for each layer.
 
 The swarm's merges average the A and B matrices separately. When all members start from the same
 values, the error of that is the covariance of their changes, which is of second order if there are
@@ -304,12 +303,10 @@ def _is_named(name: str, target: str) -> bool:
 
 
 def _is_targeted(name: str, targets: Sequence[str]) -> bool:
-    """Returns whether one of the targets names this module."""
     return any(_is_named(name, target) for target in targets)
 
 
 def _names_any(target: str, names: Sequence[str]) -> bool:
-    """Returns whether the target names one of these modules."""
     return any(_is_named(name, target) for name in names)
 
 

@@ -1,9 +1,9 @@
 """Loads pretrained checkpoints from a folder or the Hugging Face hub.
 
 A checkpoint's `source` is that folder or name. `load_checkpoint` returns a language model in the
-precision that the node has planned. Of a multimodal model it drops the *towers*, the parts that
-text does not use, such as an encoder of pictures. The module also reads configs, downloads and
-locates a checkpoint's files, and turns the errors of all this into advice for the user.
+precision that the node has planned. Of a multimodal model it drops the parts that text does not
+use, such as a vision tower. The module also reads configs, downloads and locates a checkpoint's
+files, and turns the errors of all this into advice for the user.
 
 transformers fills missing tensors with random numbers and only logs it; here that is an error.
 Only safetensors weights are read, and no code from a checkpoint is run.

@@ -1,7 +1,7 @@
 """Finds the parts of a mixture of experts, by transformers 5's conventions.
 
-A module whose class is named `...Experts` holds the experts of one layer. Each of its weights is a
-*stack*: one tensor of shape [experts, rows, columns].
+A module whose class is named `...Experts` holds the experts of one layer. Each of its weights
+stacks their matrices in one tensor of shape [experts, rows, columns].
 """
 
 import torch

@@ -5,13 +5,11 @@ node has its own. A lower precision rounds the gradient, and the rest does not c
 under batch normalization. The estimate is computed from the spec alone, so a node knows its needs
 before it downloads anything.
 
-The estimate adds the *state* (weights, gradients and moments) to the peak of one *pass*, which
-takes a micro-batch forward and backward. It relies on the spec's *footprint*, the memory that the
-run's owner has measured. The *base* is the frozen model under an adapter, and a *tower* is the
-frozen part that encodes pictures.
+The estimate adds the training state (weights, gradients and moments) to the peak of one
+micro-batch's forward and backward pass, and includes a frozen base model or vision tower. It relies
+on the spec's `Footprint`, which the run's owner has measured.
 
-`traits` describes the device, and `spec.traits` the task: `rolls_out` means RL, `marks_answers`
-means whole examples of different lengths, and a task without `has_sequences` classifies images.
+`traits` describes the device, and `spec.traits` the task.
 """
 
 import sys

@@ -6,7 +6,6 @@
 4. More and more frozen layers streamed from RAM.
 
 `fit.py` estimates the memory of each, and `capacity.py` decides whether a machine has room for any.
-An *objection* is the reason why a learner cannot take a step of the ladder.
 """
 
 from collections.abc import Sequence

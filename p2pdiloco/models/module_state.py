@@ -1,8 +1,8 @@
 """The tensors of any `nn.Module`, under the names that a run knows them by.
 
 Wrappers (DDP, torch.compile, activation checkpointing) are left out of the names, and a tied tensor
-counts once, under its first name. Each tensor has one role: *trained* if it requires a gradient,
-*buffer* if it is a persistent buffer of finite floats, and otherwise *fixed*.
+counts once, under its first name. A tensor is trained if it requires a gradient, and merged as a
+buffer if it is a persistent buffer of finite floats. All others stay fixed.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,13 +1,13 @@
 """Measures the memory of a language model's passes, whatever its architecture.
 
-A *pass* takes a micro-batch forward and backward. The run's owner measures it once, and the result
-goes into the spec, from which each node plans its micro-batches. A pass's *kept* memory is the
-activations that wait for the backward pass, and its *peak* includes the temporary tensors.
+The run's owner measures a micro-batch's forward and backward pass once, and the result goes into
+the spec, from which each node plans its micro-batches. It covers the activations that are kept for
+the backward pass, and the peak, which includes the temporary tensors.
 
-A *dry run* (`dry_run.py`) counts the memory of tensors without computing large ones. Dry runs of
-three shapes give a fixed cost, a cost for each token, and a cost for each pair of tokens in a row.
-Each dry run takes one layer of every kind forward and backward, which shows the peak both with and
-without gradient checkpointing. `fit.py` adds the memory of the loss.
+`dry_run.py` counts the memory of tensors without computing large ones. Dry runs of three shapes
+give a fixed cost, a cost for each token, and a cost for each pair of tokens in a row. Each dry run
+takes one layer of every kind forward and backward, which shows the peak both with and without
+gradient checkpointing. `fit.py` adds the memory of the loss.
 """
 
 from collections.abc import Callable, Iterator, Sequence

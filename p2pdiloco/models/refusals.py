@@ -1,8 +1,7 @@
 """Explains why a supposed checkpoint cannot be trained, and what the user can do instead.
 
-Each function returns an *objection*, which continues a sentence that begins with the checkpoint's
-name, or None if it finds no problem. In an objection, "name X" asks the user to give X as the
-checkpoint instead.
+Each function returns the rest of a sentence that begins with the checkpoint's name, or None if it
+finds no problem. There, "name X" asks the user to give X as the checkpoint instead.
 """
 
 from collections.abc import Collection, Mapping

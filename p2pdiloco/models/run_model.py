@@ -1,7 +1,8 @@
 """Rebuilds a run's model from the signed spec and the run's files.
 
 A model is its trained tensors, which travel as fragments, and the rest: the frozen base under an
-adapter, *fixed* tensors (persistent buffers, frozen A matrices), and generation settings.
+adapter, other fixed tensors such as persistent buffers and frozen A matrices, and generation
+settings.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

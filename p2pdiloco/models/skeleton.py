@@ -1,8 +1,8 @@
-"""Builds a *skeleton*: a checkpoint's model without its weights, from the headers of its files.
+"""Builds a checkpoint's model without its weights, from the headers of its files.
 
-A skeleton equals the float32 model on the CPU in everything but its values. Its weights are views
-of one block of zeros, whose pages take no memory while nothing writes to them. Unlike a model on
-the meta device, it runs with the real kernels. It thus shows which parts text uses, where an
+This skeleton equals the float32 model on the CPU in everything but its values. Its weights are
+views of one block of zeros, whose pages take no memory while nothing writes to them. Unlike a model
+on the meta device, it runs with the real kernels. It thus shows which parts text uses, where an
 adapter goes and what a backward pass keeps, even on a machine that could not hold the model.
 """
 

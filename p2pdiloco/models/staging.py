@@ -1,9 +1,9 @@
 """Copies many tensors between an accelerator and one host vector in few transfers.
 
-Each transfer waits for the device, and an adapter has hundreds of small tensors. They are therefore
-*staged*: they pass through one bounded buffer on each side. If the device has no room for its
-buffer, the tensors are copied one by one, and the host does the arithmetic. A merge thus never
-depends on free memory on the device.
+Each transfer waits for the device, and an adapter has hundreds of small tensors. They therefore
+pass through one bounded staging buffer on each side. If the device has no room for its buffer, the
+tensors are copied one by one, and the host does the arithmetic. A merge thus never depends on free
+memory on the device.
 """
 
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,8 @@ On the owner's machine, these functions choose the size of a new model's images,
 run's classes, and save its configuration in the run's folder `model/`, which also holds the image
 processor. Each member then rebuilds the same model from there with `rebuild_classifier`.
 
-The *head* is the top-level modules behind the backbone, usually `classifier`. A *side* is the width
-and height of a square image, in pixels.
+All top-level modules behind the backbone count as the head, which is usually `classifier`. Images
+are square, and their size is in pixels.
 """
 
 import copy

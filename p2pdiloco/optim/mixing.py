@@ -1,12 +1,11 @@
 """Factored gossip: two mixes and a private outer step in place of a merge.
 
-This module has the arithmetic of gossip, in which there is no synchronizer and each *worker*, or
-node, keeps a model of its own. A *mix* is a weighted average of a worker's vector and those of its
-partners, whose weights are the worker's `Row` of the mixing matrix. `Part` and `end_tensors` let
-the second mix cover only some of the tensors.
+This module has the arithmetic of gossip, in which there is no synchronizer and each node keeps a
+model of its own. It averages its vectors with those of its partners, weighted by its `Row` of the
+mixing matrix. `Part` and `end_tensors` let the second mix cover only some of the tensors.
 
-The method is Factored Gossip DiLoCo (arXiv 2606.22768). In a round, worker i holds its *start*
-theta_i, the parameters from which it trains, and its own outer momentum s_i:
+The method is Factored Gossip DiLoCo (arXiv 2606.22768). Each node, or worker i, starts a round with
+the parameters theta_i and its own outer momentum s_i:
 
     A_i   = Mix1({theta_j})_i        parameters at the start of the round, mixed while it trains
     D_i   = theta_i - local_i        after H inner steps
@@ -48,10 +47,10 @@ def disagreement_limit(
 ) -> float:
     """Returns the mean squared distance of the workers from their mean, in the steady state.
 
-    The distance is taken before the mixes. Its unit is one round's *drift*, which is the change
-    that a worker's inner steps make, modelled as independent noise. `rho1` and `rho2` are the
-    shares of the squared disagreement that Mix1 and Mix2 leave: 0 for an exact average, 1 for no
-    mix. Only tests and benchmarks call this function.
+    The distance is taken before the mixes. Its unit is the drift of a worker in one round's inner
+    steps, modelled as independent noise. `rho1` and `rho2` are the shares of the squared
+    disagreement that Mix1 and Mix2 leave: 0 for an exact average, 1 for no mix. Only tests and
+    benchmarks call this function.
 
     Plain steps of rate 1 give the paper's 1 + rho2 / (1 - rho1). The outer step is derived here:
     private momentum s remembers differences that Mix1 has taken out of the starts x, so with

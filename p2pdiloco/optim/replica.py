@@ -1,16 +1,16 @@
 """The node's copy of the swarm's parameters, and the arithmetic on it.
 
-For each fragment, the replica holds the *anchor*, which is the swarm's current value, and the outer
-optimizer's momentum. A merge passes through it in three steps:
+For each fragment, the replica holds the anchor and the outer optimizer's momentum. A merge passes
+through it in three steps:
 
-- A member encodes its *outer gradient*, the anchor minus its learner's values, as a *contribution*.
+- A member encodes its outer gradient, the anchor minus its learner's values, as a contribution.
 - The synchronizer checks the contributions, merges them, and encodes the result once.
-- Every node applies that payload to its anchor with the *outer step*.
+- Every node applies that payload to its anchor with the outer step.
 
-A *wire* is a codec. A sparse one sends only the share `density` of the values, and the rest stays
-in the member's *error buffer* for its next contribution. The density `DENSE` asks for all values. A
-fragment that `holds_buffers` is unrelated to that: it has state without gradients, such as the
-statistics of batch normalization.
+The argument `wire` names a codec. A sparse one sends only the share `density` of the values, and
+the rest stays in the member's error buffer for its next contribution. The density `DENSE` asks for
+all values. A fragment that `holds_buffers` has state without gradients, such as the statistics of
+batch normalization.
 
 Every replica applies the same payloads in the same order and gets the same bits; `state_digest`
 detects a divergence. The arithmetic may take seconds, so it runs in one worker thread. States are
@@ -262,7 +262,6 @@ class Replica:
         return "mean" if is_last or self.fragments[fragment].holds_buffers else self._merge_rule
 
     def state_bytes(self, fragment: int) -> int:
-        """Returns the length of the fragment's packed state."""
         return packed_state_bytes(self.fragments[fragment].size, self.stores_momentum)
 
     def payload_bytes_max(self, fragment: int) -> int:

@@ -1,11 +1,8 @@
 """Learns how much a sync delays the requests that this machine serves.
 
-A *sync* is this node's part in one round: its transfers and its merge. An answer is *late* if its
-latency exceeds the server's target, and *quiet* describes the answers that met no sync.
-
 Each answered request gives a sample: its latency, the load when it arrived, and whether a sync was
 under way. For a given load, the model predicts a bound on the latency with and without a sync, and
-the share of answers that a sync would make late.
+the share of answers that a sync would push beyond the server's latency target.
 
 The bound is a quantile of the newest samples with a similar load. The level of that quantile
 follows the bound's own errors, by adaptive conformal inference (Gibbs and Candes, 2021):
@@ -13,7 +10,7 @@ follows the bound's own errors, by adaptive conformal inference (Gibbs and Cande
     level <- level + rate * (wanted share of misses - was missed)
 
 In the long run, the share of misses is then right however the latencies behave. The status page
-shows that share. This level is unrelated to the *load levels*, which are bins of similar loads.
+shows that share.
 """
 
 from bisect import bisect_left, bisect_right, insort

@@ -1,7 +1,7 @@
 """Predicts how many answers a sync would make late if it began now, and if it waited.
 
-A *sync* is this node's part in one round. Its *cost* is the number of answers, of a server on this
-machine, that it pushes beyond their latency target. The *window* is the time in which it may begin.
+The cost of a sync is the number of answers, of a server on this machine, that it pushes beyond
+their latency target. The sync may wait until the end of its `schedule.Window`.
 
 A sync disturbs the requests of the coming seconds, not those of the past ones. The paper WA-DiLoCo
 takes them from a known schedule of bursts. We predict them by a regression on the recent load,

@@ -1,8 +1,7 @@
 """Decides whether a sync would disturb this machine now, from its load and the run's policy.
 
 The daemon reports the load once a second, and the core asks for a decision on each fragment. A node
-that wants to wait *asks for time* in its heartbeats. `schedule.is_put_off` decides whether it gets
-any.
+that wants to wait says so in its heartbeats, and `schedule.is_put_off` decides whether it may.
 """
 
 import random

@@ -1,8 +1,8 @@
 """Policies that choose the moment of a sync within its window.
 
-A *sync* is this node's part in one round, which may slow the machine's other work. Its *window* is
-the range of inner steps in which it must come. The window opens when the merge is due, usually
-after H steps, and closes when the run's slack is used up.
+A sync may slow the machine's other work, so it can come at any step of a `schedule.Window`. The
+window opens when the merge is due, usually after H steps, and closes when the run's slack is used
+up.
 
 A policy looks at one moment and answers "sync" or "wait", with a reason. `decide` keeps every
 policy within the window.

@@ -1,18 +1,17 @@
 """The schedule of rounds: when a round is due, how far it may be put off, and its grace window.
 
-A period is H inner steps of the *median* ready learner, counted for each fragment since the learner
+A period is H inner steps of the median ready learner, counted for each fragment since the learner
 last received it. Slow learners therefore do not hold up the swarm, and fast ones do not trigger
 rounds for which the others have nothing.
 
 The first rounds are staggered, with fragment p of P due at step (p + 1) H / P. Afterwards, a least
-time between two openings, the *launch floor*, keeps them apart. See Decoupled DiLoCo 1.2 and 1.4,
+time between two openings (`launch_floor_s`) keeps them apart. See Decoupled DiLoCo 1.2 and 1.4,
 where t_p spreads the fragments over the period.
 
-If the run allows *slack*, a round may be put off by that many steps; `policies.py` decides when it
-is. Fixed rounds then make up for the delay: the offset by which the last merge was behind schedule
-shortens the next period. Whatever the policy, a period thus has between H - slack and H + slack
-steps, and H on average. The offset follows from the lineage's records, so all nodes see the same
-window.
+A round may be put off by up to `sync.slack_steps`; `policies.py` decides when it is. Fixed rounds
+then make up for the delay: the offset by which the last merge was behind schedule shortens the next
+period. Whatever the policy, a period thus has between H - slack and H + slack steps, and H on
+average. The offset follows from the lineage's records, so all nodes see the same window.
 """
 
 from collections.abc import Sequence

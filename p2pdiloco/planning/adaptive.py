@@ -1,28 +1,20 @@
 """Plans adaptive rounds from the measured uplinks and step times.
 
-The *period* is the time between two merges of a fragment. `plan_rounds` takes the shortest period
-that the spec, the duration of a merge, the processors and the uplinks allow, and then the highest
-*density*, the share of the values that a payload carries, that fits into it.
+`plan_rounds` takes the shortest period between two merges of a fragment that the spec, the duration
+of a merge, the processors and the uplinks allow, and then the highest density that fits into it.
 
 A plan consists of H (the steps in a period), tau (the steps that a merge may take), the grace
-window, and the density of the payloads. Steps are counted at the *pace*, which is the step time of
-the fast learners. With `inner.autoscale`, the plan also scales the learner's batch and rates.
+window, and the density of the payloads. Steps are counted at the pace of the fast learners. With
+`inner.autoscale`, the plan also scales the learner's batch and rates.
 
 Every node plans for itself, and the plans need not agree. The synchronizer's plan decides when its
 rounds open and close, and each payload states its own density.
 
-Rounds are sized to fill the uplinks; see `link_budget.py`. Some runs of earlier releases use
+Rounds are sized to fill the uplinks; see `link_budget.py`. Some runs with earlier `sync.rules` use
 `fixed_share.py` instead.
 
-Some terms recur below:
-
-- The *rules* of a release are its way of timing rounds, which a run keeps through `sync.rules`.
-- An *update* is one step of the optimizer, and may count as several inner steps. The batch is
-  *divided* if the spec's batch counts as more than one, so that a learner can take a part of it.
-- A *spreader* is a member that passes a merge on to all others, in place of the synchronizer.
-- A merge is *streamed* if it goes down a tree whose nodes pass it on while it arrives.
-- A run is *paced* if busy machines may put a merge off by `slack_steps`. That has nothing to do
-  with the pace.
+`spec/optimizers.py` shows how `inner.batch_divisor` divides a batch into several steps. A merge
+reaches the members through a spreader or down a streaming tree (`broadcast.py`).
 """
 
 import math
@@ -152,7 +144,7 @@ class Measurements:
     uplinks: Sequence[float]
     own_uplink: float
     sync_s: float
-    """The *sync time*: how long it usually takes from a round's opening until we hold its merge."""
+    """The usual sync time, from a round's opening until we hold its merge."""
     scale: "Scale | None" = None
     """The swarm's size and the run's length, in a run that fills its links."""
     serving_uplinks: Sequence[float] = ()
@@ -313,7 +305,7 @@ def _plan(
     least_s, least_reason = max((fewest_s, "the fewest steps that the run allows"), affordable)
     period_s = least_s
     period_reason = "fixed, because the run paces its merges"
-    # Before the rules of 0.5, a paced run keeps the shortest period.
+    # Before the rules of 0.5, a run with `slack_steps` keeps the shortest period.
     if payloads.features.always_fills_links or not least.slack_steps:
         bounds = _period_bounds(least, budget, payloads, measured, pace_s)
         period_s, period_reason = max((least_s, least_reason), *bounds)

@@ -1,9 +1,10 @@
 """Chooses the batch size with which a learner reaches a given loss soonest.
 
 McCandlish et al. (arXiv 1812.06162) find that the number of updates to reach a loss is proportional
-to 1 + C / B, where B is the batch and C the *critical batch*. If an update takes the time o + c B,
-the total time is least at B = sqrt(C o / c). In a swarm the batches of n members add up, so each
-member uses C / n. We also bound B, because a run ends after a number of examples and not at a loss.
+to 1 + C / B, where B is the batch and C the critical batch size. If an update takes the time
+o + c B, the total time is least at B = sqrt(C o / c). In a swarm the batches of n members add up,
+so each member uses C / n. We also bound B, because a run ends after a number of examples and not at
+a loss.
 
 Batches are counted in inner steps. `scaling.py` enlarges them further if both the period and the
 run are long.

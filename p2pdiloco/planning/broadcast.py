@@ -1,9 +1,9 @@
 """Plans the tree down which a merge is streamed.
 
 Each node passes the bytes on while they are still arriving. A merge therefore takes the time of one
-copy at the tree's *rate*, plus a fixed delay for each level. A node has as many children as its
-uplink can feed at that rate. So a large merge among equal uplinks follows a chain, a small one goes
-straight to everybody, and a slow uplink is a leaf.
+copy at the tree's common rate, plus a fixed delay for each level. A node has as many children as
+its uplink can feed at that rate. So a large merge among equal uplinks follows a chain, a small one
+goes straight to everybody, and a slow uplink is a leaf.
 
 Uplinks and rates are in bytes per second. Node 0 is the root, and an uplink of 0 serves nobody.
 """

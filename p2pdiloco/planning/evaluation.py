@@ -1,13 +1,12 @@
 """Decides which evaluation comes next, and on how many of the held-out examples.
 
-A learner stops training while it evaluates, so its evaluations share a *budget*, which is a share
-of the time since its first step. An evaluation that can wait starts only once the budget covers it,
-so the share is kept whenever the run ends. Only a long run with a known end borrows from its later
-budget, so that a large sample does not delay its first results.
+A learner stops training while it evaluates, so the budget for its evaluations is a share of the
+time since its first step. An evaluation that can wait starts only once the budget covers it, so the
+share is kept whenever the run ends. Only a long run with a known end borrows from its later budget,
+so that a large sample does not delay its first results.
 
-The evaluations of the merged model during a run are the *points* of its *curve*, and the *base* is
-the model before training. A *check* evaluates unwitnessed work, which is merges that no second
-member has signed, before the node accepts it.
+Evaluations measure the base model before training, the points of the merged model's loss curve, and
+the final model. They also check unwitnessed work before the node accepts it.
 
 A sample is always the first of the held-out examples. Checks and members use the task's standard
 sample, which costs a few steps and is the same in every release. Any other sample is given as a
@@ -15,7 +14,7 @@ sample, which costs a few steps and is the same in every release. Any other samp
 
 The bootstrap peer asks `next_evaluation` about the merged model, and each member asks
 `next_local_evaluation` about its own model. The bootstrap peer has no learner. It borrows that of
-the owner's node, which is then *lent*, or else evaluates in a *child* process.
+the owner's node, or else evaluates in a child process.
 """
 
 import enum

@@ -3,12 +3,10 @@
 Do not change its results, since signed runs rely on them. `adaptive.plan_rounds` uses them in two
 steps:
 
-1. It chooses the *period*, the time between two merges of a fragment. That is the longest of the
-   spec's H steps, `hidden_s` and `link_s`. The aim is that training hides a merge, and that a
-   member with the median uplink uses at most 30 % of it.
-2. It chooses our *density*, the share of the values that our contributions carry. `density_for`
-   lowers the spec's density if it would take over 40 % of our own uplink in that period, and raises
-   it while it takes under 5 %.
+1. It chooses the period, as the longest of the spec's H steps, `hidden_s` and `link_s`. The aim is
+   that training hides a merge, and that a member with the median uplink uses at most 30 % of it.
+2. It chooses the density of our contributions. `density_for` lowers the spec's density if it would
+   take over 40 % of our own uplink in that period, and raises it while it takes under 5 %.
 
 A run is planned like this if it has no `inner.autoscale` in effect, and its `sync.rules` are older
 than "0.5". All others fill their uplinks; see `link_budget.py`. They come here only until an uplink
@@ -26,7 +24,7 @@ from p2pdiloco.planning.link_budget import (
 )
 
 SYNCS_PER_PERIOD = 4
-"""The usual period as a multiple of the *sync time*, from opening a round to holding its merge.
+"""The usual period as a multiple of the time from opening a round to holding its merge.
 
 A learner then takes only about a quarter of its steps while a merge is under way. That matters
 because the merge overwrites those steps, except for the share `sync.keep_in_flight`.

@@ -1,10 +1,9 @@
 """Chooses gossip's period and density from measured links and step times.
 
-In gossip, each node averages its parameters with a few partners in the background, which is called
-*Mix1*. In some runs, learners also stop to average their outer gradients, which is *Mix2*. The
-*last mix* averages the members' models at the end of the run. A partner that returns regularly
-keeps a copy of our parameters, and is sent only the *difference* from that copy. The *density* is
-the share of a difference's values that is sent.
+`optim/mixing.py` describes gossip's two mixes: Mix1 of parameters in the background, and in some
+runs Mix2 of outer gradients, for which learners stop. A last mix averages the members' models at
+the end of the run. A partner that returns regularly keeps a copy of our parameters, and is sent
+only a sparse difference from that copy.
 
 The period is the shortest that the spec, the slowest learner and the median uplink allow. Mix1 then
 gets the highest density that fits our own uplink, and Mix2 takes place as often as the run's share

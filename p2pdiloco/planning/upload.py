@@ -2,8 +2,8 @@
 
 A round allows each member the upload time of the planned uplink, plus extra time in proportion to
 the member's share of the work. A member that would take longer sends fewer values. If even the
-sparsest payload takes too long, the member skips rounds. If that is not enough either, it *cannot
-help*, and only follows the merges.
+sparsest payload takes too long, the member skips rounds. If that is not enough either, it only
+follows the merges.
 """
 
 import math

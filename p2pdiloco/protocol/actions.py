@@ -3,10 +3,6 @@
 The shell is the daemon or the simulator, and does all I/O. If an action has a result, its docstring
 names the events with which the shell answers.
 
-The *learner* is the process that takes the inner steps. The *replica* is the node's own copy of the
-merged model, which the shell holds. A *donor* is a peer that serves records or states, and a
-*density* is the share of the values that a sparse payload carries.
-
 A usual merge takes these actions: every member prepares a contribution, and the round's
 synchronizer pulls them, merges them and commits the record. The other nodes then catch up with that
 record, and every node installs the fragment in its learner. The actions from `OpenMix` on belong to
@@ -134,7 +130,7 @@ class DropProof:
 
 @dataclass(frozen=True, slots=True)
 class KeepFallback:
-    """Keep the current state of every fragment on disk as the *fallback*, until DropFallback.
+    """Keep the current state of every fragment on disk as the fallback, until DropFallback.
 
     While the fallback exists, a restart begins from it. A fragment that is reloaded from our own
     disk also gets it, if `CoreState.returns_to_fallback` says so.
@@ -204,7 +200,7 @@ class DealBlocks:
 class MergeGroup:
     """Merge and encode the contributions of our group, so that the synchronizer can pull them.
 
-    This is the first stage of a two-stage merge, in which this node is the group's *aggregator*.
+    This is the first stage of a two-stage merge, which each group's aggregator carries out.
 
     Answer: GroupMerged or MergeFailed.
     """

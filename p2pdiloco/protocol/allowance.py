@@ -1,7 +1,7 @@
 """Limits the learner to its share of the tokens that the run has left.
 
 A run ends when enough tokens have been merged, but a fast learner could train a short run several
-times over while a single merge is under way. The learner therefore *rests* once it has trained its
+times over while a single merge is under way. The learner therefore rests once it has trained its
 share. Its work is then merged at once, and if that does not reach the end, the remaining tokens are
 shared out again. The learner also rests while the run waits for a member; see `attendance.py`.
 

@@ -1,8 +1,7 @@
 """Divides the training data among the members, so that an epoch uses each example once.
 
 There is no coordinator. The `Deck` numbers the data in blocks, counting on from one epoch to the
-next, and a *span* is a range of those numbers. Each member announces a *claim*, which is the blocks
-that it will read next.
+next. Each member claims the spans of blocks that it will read next, by announcing them.
 
 A member starts at a random free block and reads on until it meets blocks that another member has
 read or claimed. It then jumps to another free place in the earliest epoch that still has one.

@@ -2,16 +2,15 @@
 
 A run is at its end once enough tokens are merged, or once the owner has signed the order `finish`.
 Without that order, the owner can resume the run by amending its length or by rolling it back.
-`end_stages.py` lists the stages. A node is *drained* once it has nothing left to merge or to fetch.
-It then compares its *heads*, the newest version of each fragment, with those of the other nodes.
+`end_stages.py` lists the stages. Once a node has drained its merges and fetches, it compares the
+heads of its fragments with those of the other nodes.
 
 A model is *agreed* once any other node was seen to end with it, and *confirmed* once a node on
-another machine was. `finality.py` says when that makes it *final*. The bootstrap peer then seals
-the model, so that members that return later adopt it; see `seal.py`. In the code, `is_observer`
+another machine was. `finality.py` says when that makes it final. The bootstrap peer then seals the
+model, so that members that return later adopt it; see `seal.py`. In the code, `is_observer`
 identifies the bootstrap peer, and `sealed_by == node.me` means that this node has sealed its model.
 
-*Partners* are the members on other machines that this node remembers, however long they are silent;
-see `partners.py`.
+A node remembers its partners on other machines however long they are silent; see `partners.py`.
 """
 
 from typing import Protocol

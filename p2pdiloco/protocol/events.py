@@ -2,10 +2,7 @@
 
 The daemon's shell and the simulator create them. Many answer an action of `actions.py`.
 
-The *core* is the state machine of `node.py`, and the *shell* does its I/O. The *learner* is the
-process that takes the inner steps; an *attached script* is a user's own training loop in its place.
-A *donor* is a peer that serves records or states. The unions at the end group the events by
-subject.
+The unions at the end group the events by subject.
 """
 
 from collections.abc import Mapping
@@ -237,8 +234,6 @@ class ModelEvaluated:
 
     `loss` is infinite if the model has diverged. It is None if the run has no held-out loss, or if
     there is a `failure`.
-
-    A *head* is the newest merge record of a fragment.
     """
 
     loss: float | None
@@ -326,7 +321,7 @@ class MergeFailed:
 class SnapshotInfo:
     """A fragment's full state that a donor can serve.
 
-    Version 0 is the *genesis*, which holds the initial weights and has no record.
+    Version 0 holds the initial weights, and has no record.
     """
 
     version: int
@@ -465,7 +460,7 @@ class ValuesLost:
 class StreamFailed:
     """A streamed merge broke off or had wrong bytes. The CatchUp goes on with a normal download.
 
-    A merge is *streamed* if `peer` passes it on while still receiving it.
+    `peer` was passing the merge on while still receiving it.
     """
 
     peer: PeerId

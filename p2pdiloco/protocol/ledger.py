@@ -3,17 +3,17 @@
     processed = merged + pending + rejected + lost
 
 Fragments are merged independently, so a token can be merged into one fragment and lost from
-another. The ledger therefore counts each token once per fragment, in *token-fragments*.
+another. The ledger therefore counts each token once per fragment, in token-fragments.
 
-Tokens that were trained on version v of a fragment are *pending* until the learner receives another
-version or dies. They are then *settled* under version v + 1, the merge that they could have been
-part of. The tokens that the record of v + 1 credits to this node are *merged*. The others are
-*rejected* or *lost*, each with a reason. If the node changes its *lineage*, the chain of merge
-records that it follows, the settlement is revised. If the learner keeps a share of what it has
-learnt while a merge was under way, that share of the tokens stays pending.
+Tokens that were trained on version v of a fragment are pending until the learner receives another
+version or dies. They are then settled under version v + 1, the merge that they could have been part
+of. The tokens that the record of v + 1 credits to this node count as merged, and the others as
+rejected or lost, each with a reason. If the node changes its lineage, the settlement is revised. If
+the learner keeps a share of what it has learnt while a merge was under way, that share of the
+tokens stays pending.
 
-Gossip has no lineage. There, a round's tokens are *carried* in this node's own state and stay
-pending, until another node has mixed that state into its own. From then on they count as merged.
+Gossip has no lineage. There, this node's own state carries a round's tokens, which stay pending
+until another node has mixed that state into its own. From then on they count as merged.
 """
 
 import heapq

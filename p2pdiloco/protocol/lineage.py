@@ -1,19 +1,19 @@
 """Merge records, the chains that they form, and the rule for which of two chains wins.
 
 A merge record is a synchronizer's signed statement that it has made one version of a fragment. Each
-record names the digest of the one before it. A fragment's records thus form a chain, its *lineage*,
-which goes back to the initial weights, whose digest is in the run spec.
+record names the digest of the one before it. A fragment's records thus form a chain, and this
+lineage goes back to the initial weights, whose digest is in the run spec.
 
 After a network partition there can be two chains. Every node then adopts the one with the greater
 `Weight`. This module only defines and checks records; it fetches and applies nothing.
 
 The fields of a record from `progress` on are optional, and most depend on the kind of run:
 
-- In a *robust* run (`security.robust`), contributors sign their counts, and a merge's norm is
-  limited; see `merge_limits.py`.
-- In a run that *counts by invite* (`security.by_invite`), all keys of one invite are one member. A
-  merge is *witnessed* if members of two invites have signed its `Subject`; see `witnesses.py`.
-- In a *two-stage* merge, *aggregators* first merge a group of members each; see `group_record.py`.
+- With `security.robust`, contributors sign their counts, and a merge's norm is limited; see
+  `merge_limits.py`.
+- With `security.by_invite`, members of two invites witness a merge by signing its `Subject`; see
+  `witnesses.py`.
+- In a two-stage merge, aggregators first merge a group of members each; see `group_record.py`.
 """
 
 import enum

@@ -1,13 +1,12 @@
 """Membership and failure detection: which other nodes there are, and which of them are alive.
 
-News of a member is either a heartbeat from it, or a *sighting* in another node's heartbeat. A
-member times out after the mean interval between its news plus four mean deviations, which is TCP's
-rule for retransmissions (RFC 6298).
+News of a member is either a heartbeat from it, or a second-hand `Sighting` in another node's
+heartbeat. A member times out after the mean interval between its news plus four mean deviations,
+which is TCP's rule for retransmissions (RFC 6298).
 
-This node's *view* is the members that it knows. A member is *ready* if it holds the whole model and
-takes part in rounds, which makes it a *candidate* in the election of a synchronizer. Its
-*incarnation* grows with each restart. This module also picks the recipients of our heartbeats, and
-the sightings that they carry.
+Only members that hold the whole model and take part in rounds are ready, and can be elected as
+synchronizer. This module also picks the recipients of our heartbeats, and the sightings that they
+carry.
 
 Heartbeats slow down as the swarm grows, so no size of swarm needs a setting of its own. The work
 per event is constant, because dictionaries are ordered by recency and large swarms are sampled.

@@ -1,4 +1,4 @@
-"""Spreads *orders*, the owner's signed commands such as a revocation, to peers that lack them.
+"""Spreads the owner's orders to peers that lack them.
 
 A node pushes each new order to a few peers. Its heartbeats also carry the length and checksum of
 its log of orders, so that the others can send what it has missed.

@@ -1,9 +1,9 @@
 """The owner's orders, which form a signed and numbered log that every member passes on.
 
-An *order* is a command with which the owner controls a run after signing its spec. It revokes
-members or invites, amends the learning rates or the run's length, rolls the model back, starts the
-run, finishes it, or lists its members. `OrderLog` verifies orders, and answers which of them are in
-force. `order_gossip.py` spreads them.
+The owner controls a run with orders after signing its spec. An order revokes members or invites,
+amends the learning rates or the run's length, rolls the model back, starts the run, finishes it, or
+lists its members. `OrderLog` verifies orders, and answers which of them are in force.
+`order_gossip.py` spreads them.
 
 Each order has its own signature, and the log is simply the sorted set of all orders. If an owner
 restores a backup and uses a number twice, both orders count, and every node sorts them alike.
@@ -109,7 +109,7 @@ class Target(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """Takes every fragment back to its target. Later merges have the order's number as *epoch*."""
+    """Takes every fragment back to its target. Later merges have the order's number as `epoch`."""
 
     targets: Annotated[tuple[Target, ...], Field(min_length=1, max_length=TARGETS_MAX)]
     kind: Literal["rollback"] = "rollback"

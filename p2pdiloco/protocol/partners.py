@@ -1,4 +1,4 @@
-"""Remembers a node's *partners*: the members on other machines that have not announced leaving.
+"""Remembers the members on other machines that have not announced leaving, as a node's partners.
 
 A node cannot tell whether a silent partner has gone, or whether it was offline itself while the
 partner trained on. At the end of a run, such a partner may hold the final model. So unlike the
@@ -24,8 +24,6 @@ class Partner(NamedTuple):
 
 
 class Partners:
-    """The partners that this node knows."""
-
     def __init__(self, node: CoreState) -> None:
         self._node = node
         self._known: dict[PeerId, Partner] = {}

@@ -1,6 +1,6 @@
 """What a node knows about one fragment.
 
-Each fragment is versioned and merged independently. The code calls its state a *register*.
+Each fragment is versioned and merged independently.
 """
 
 from dataclasses import dataclass
@@ -92,7 +92,7 @@ class Revert:
 
 @dataclass(slots=True)
 class FragmentProgress(Generic[RoundT]):
-    """A node's progress on one fragment, also called the fragment's *register*."""
+    """A node's progress on one fragment. The node's state has one in `registers` for each."""
 
     index: int
     chain: Chain | None = None
@@ -186,7 +186,6 @@ class FragmentProgress(Generic[RoundT]):
         return self.gains_from(head.weight)
 
     def attempt_in(self, term: int) -> int:
-        """Returns the highest attempt seen in this term."""
         return self.fence[1] if self.fence[0] == term else 0
 
     @property

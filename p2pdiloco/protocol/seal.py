@@ -1,8 +1,8 @@
 """Decides whose seal a node obeys at the end of a run.
 
-The bootstrap peer *seals* its model once that is final. A member that returns later adopts the
-sealed model, however much it has trained alone. Only a heavier model that is confirmed breaks the
-seal, because the bootstrap peer may have missed the real end of the run.
+The bootstrap peer seals its model once that is final. A member that returns later adopts the sealed
+model, however much it has trained alone. Only a heavier model that is confirmed breaks the seal,
+because the bootstrap peer may have missed the real end of the run.
 """
 
 from collections.abc import Sequence

@@ -4,11 +4,8 @@
 parts request. The state of single components, such as the learner or the end of the run, is defined
 in `state_parts.py`. A strategy may extend `CoreState`, as `QuorumState` does.
 
-A *register* is what the node knows about one fragment. Its *chain* holds the merge records of the
-*lineage* that the node follows, and the newest of them is the *head*. *Orders* are the owner's
-signed commands. A *key* is a peer id; in a run that *counts by invite*, the keys of one invite are
-one member. H is the number of inner steps between two merges of a fragment, and tau the number that
-a merge may take.
+As in DiLoCo, H is the number of inner steps between two merges of a fragment, and tau the number
+that a merge may take.
 """
 
 import random

@@ -1,9 +1,9 @@
 """Turns a node's noisy findings into suspicions, and the swarm's suspicions into accusations.
 
 A single finding proves little, so each node adds up its own findings about each member (a CUSUM
-test; Page, 1954). Once the sum is high enough, the node announces a *suspicion* in its heartbeats.
-A member is flagged as faulty only if more than a third of the swarm suspects it, so a smaller group
-of faulty members cannot frame an honest one.
+test; Page, 1954). Once the sum is high enough, the node says in its heartbeats that it suspects the
+member. A member is flagged as faulty only if more than a third of the swarm suspects it, so a
+smaller group of faulty members cannot frame an honest one.
 """
 
 from collections import Counter

@@ -6,8 +6,8 @@ authenticates that. Tensors never travel in messages.
 
 Every node sends a `Heartbeat` periodically. In a round, the synchronizer sends `RoundOpened`, each
 member answers with `ContributionReady` or `RoundDeclined`, and `Committed` announces the merge. A
-two-stage merge adds `GroupOpened`, whose receiver is the *aggregator* of a group. Runs that gossip
-send `Mixing` instead. `Ordered` passes on the owner's signed commands, the *orders*.
+two-stage merge adds `GroupOpened`, which goes to the aggregator of each group. Runs that gossip
+send `Mixing` instead. `Ordered` passes on the owner's orders.
 
 Fields that later releases added are mostly `OMITTED_IF_EMPTY`, so that older runs keep their bytes.
 The type `Seconds` also serves for rates, as any bounded number that is not negative.

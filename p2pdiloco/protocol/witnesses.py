@@ -1,12 +1,12 @@
 """Distinguishes merges that two members have signed from those that one member made alone.
 
-In a run that counts by invite, a contributor signs the *subject* of its round: the parent, the
+In a run that counts by invite, a contributor signs the `Subject` of its round: the parent, the
 lineage's version and tokens, and the elected synchronizer. A merge with such signatures from two
-invites is *witnessed*.
+invites is witnessed.
 
 We assume that one of the two witnesses is honest. A witnessed record therefore proves its weight,
 and through its parent's digest every record before it. Only its own merge rests on the
-synchronizer's word. Any other merge is *unwitnessed*, and adds no weight against a witnessed one.
+synchronizer's word. An unwitnessed merge adds no weight against a witnessed one.
 
 One witness may be a *bystander*: a slow member that signs the subject without contributing, so that
 a fast member need not wait for its step.
@@ -104,7 +104,7 @@ def credentials_to_show(
 
 
 def is_of_sibling(voucher: Voucher | None, record: Record) -> bool:
-    """Returns whether the voucher is for a *sibling* of the record: a merge with the same parent.
+    """Returns whether the voucher is for a merge with the same parent as the record.
 
     Witnesses sign only the parent, so a sibling's voucher proves just as much about this record.
     That matters when a synchronizer falls asleep before it can serve a witnessed merge. That merge

@@ -1,7 +1,7 @@
 """The settings that new runs get.
 
 The defaults of the spec itself never change, since signed runs rely on them. Better settings go
-into *recipes* instead.
+into recipes instead.
 
 `current.py` has a recipe for each kind of run, from which `resolve.py` fills in the keys that a
 draft leaves out. `releases/` has the recipes of older values of `defaults`. `sameness.py` decides

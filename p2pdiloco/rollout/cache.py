@@ -1,6 +1,6 @@
 """The KV cache, in which running sequences and reusable prefixes share one memory budget.
 
-A *slot* holds one token's keys and values, and a *row* holds the slots of one running sequence. A
+Each running sequence has a row of the cache, with a slot for each token's keys and values. A
 sequence is admitted only if all rows fit at the greatest reserved length. No sequence is therefore
 preempted within its reservation, as long as the device really has that memory. Prefixes use the
 remaining memory, with LRU eviction. While the rows take more than half of the memory, finished

@@ -1,8 +1,8 @@
 """Infers a model's tool-call syntax by having its chat template render known probe calls.
 
-A *probe* is a call whose name, keys and values are made-up words, which can be found again in the
-rendered text. Everything around them is the model's syntax, from which `CallSyntax` builds a parser
-for the model's answers. A turn with two calls has this form:
+The name, keys and values of such a call are made-up words, which can be found again in the rendered
+text. Everything around them is the model's syntax, from which `CallSyntax` builds a parser for the
+model's answers. A turn with two calls has this form:
 
     before  BODY  between  BODY  after
 
@@ -48,8 +48,6 @@ _PYTHON_CONSTANTS: dict[str, JsonValue] = {"True": True, "False": False, "None":
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call of a tool."""
-
     name: str
     arguments: dict[str, JsonValue]
 

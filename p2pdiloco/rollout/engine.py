@@ -2,13 +2,12 @@
 
 In each step, `schedule` decides which tokens the model sees, `run` computes their logits, and
 `postprocess` commits the tokens that the sampling rule picks. A sequence contributes its pending
-tokens, which are a chunk of its prompt or its newest token. The newest token may be followed by a
-speculative *draft*, which is a guess at the next tokens. The same pass checks the guess, and the
-tokens that were guessed right are committed without passes of their own.
+tokens, which are a chunk of its prompt or its newest token. The newest token may be followed by
+draft tokens. The same pass verifies them, and those that were guessed right are committed without
+passes of their own.
 
-Each running sequence has a *row* of the KV cache, with one *slot* for each token. A *prefix* is the
-keys and values of earlier text, which the cache keeps for later requests that begin with it. To
-*score* a prompt is to report the log-probabilities of its own tokens.
+The KV cache also keeps prefixes for later requests that begin with them (cache.py). A request may
+ask to have its prompt scored, and then gets the log-probabilities of the prompt's own tokens.
 
 In an exact engine, tokens depend only on the weights, prompt, sampling parameters, trajectory and
 position (verify.py). No optimization may change them. An engine that is not exact adds the same
@@ -75,8 +74,6 @@ per step."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The engine's resource limits."""
-
     cache_bytes: int = 1 << 29
     """The size of the KV cache: 11,600 tokens of SmolLM2-135M."""
     num_rows_max: int = 64

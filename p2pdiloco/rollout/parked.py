@@ -2,7 +2,7 @@
 
 The prefix tree holds copies. Once the rows take most of the cache, there is no room for a copy of
 each, and every turn of a trajectory would compute its history again. A finished sequence therefore
-stays *parked* in a spare row, until its next turn continues it or another sequence needs the row.
+stays parked in a spare row, until its next turn continues it or another sequence needs the row.
 
 The running sequences have the first rows, so all parked rows lie after them.
 """

@@ -1,8 +1,8 @@
 """Drafts tokens from earlier text: SuffixDecoding (arXiv 2411.04975).
 
-A *draft* is a guess at a sequence's next tokens, which the engine checks in one pass. If the end of
-a sequence has occurred before, which is a *match*, what followed it then is a good guess at what
-follows now. Each request searches its own text, and the texts that the swarm has finished.
+If the end of a sequence matches earlier text, what followed it then is a good guess at what follows
+now. The engine verifies such a draft in one pass. Each request searches its own text, and the texts
+that the swarm has finished.
 
 A draft follows the most frequent continuation. With count(w) the number of occurrences of w, the
 chance of token t after w is count(wt) / count(w), and the chance of a path is the product over its
@@ -14,7 +14,7 @@ to the request's own text.
 The paper uses a suffix tree. We use a suffix automaton (Blumer et al. 1985), which counts the same
 occurrences with at most two states per token. All matches that one state represents have the same
 continuations, so only the longest is examined. An automaton cannot forget, so the swarm's texts are
-kept in a few *generations* of automata, and the oldest is dropped whole. Counts are not added up
+kept in a few generations of automata, and the oldest is dropped whole. Counts are not added up
 across generations.
 
 Drafts never change the sampled tokens (verify.py), so texts may come from any node and any policy.
@@ -163,7 +163,7 @@ class _Automaton:
         self.next: list[dict[int, int]] = [{}]
         """For each state, the state to which each following token leads."""
         self.link = [-1]
-        """Each state's *suffix link*: the state of its longest suffix that ends in more places."""
+        """Each state's suffix link: the state of its longest suffix that ends in more places."""
         self.length = [0]
         """The length of each state's longest string."""
         self.count = [0]
@@ -241,7 +241,6 @@ class _Cursor:
     length: int = 0
 
     def advance(self, token: int) -> None:
-        """Appends a token to the text."""
         automaton = self.automaton
         self._settle()
         # The match is shortened until the token can follow it.

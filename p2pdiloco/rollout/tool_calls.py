@@ -1,8 +1,8 @@
 """Writes tools into a prompt, and parses their calls, in a model's own format.
 
-A chat template does not declare how it treats tools. `ToolFormat` finds out by rendering *probes*:
-short chats with made-up words, which it then looks for in the text. A template *shows* what appears
-there, and *ignores* the rest.
+A chat template does not declare how it treats tools. `ToolFormat` finds out by rendering short
+probe chats with made-up words. It then looks for those in the text, to see which the template shows
+and which it ignores.
 
 Calls are parsed by the tokenizer's `response_template` if it has one, and otherwise by the syntax
 in which the chat template writes them. Either parser must read a probe call back exactly.

@@ -23,8 +23,7 @@ Their verdicts may differ at about that rate per token.
 Third, in a mixture of experts, a router near a tie moves logits by more than any margin
 (routing.py). From there on, tokens may depend on the batch. Such errors do not widen the margin.
 
-A *draft* is a guess at the next few tokens, which speculative decoding checks in one pass. The
-suffix of a tensor's name gives its shape: V is the vocabulary, and N or T the positions.
+The suffix of a tensor's name gives its shape: V is the vocabulary, and N or T the positions.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -64,7 +63,6 @@ class Position:
 
     @classmethod
     def after(cls, running: Running, draft: Sequence[int] = ()) -> "Position":
-        """Returns the position after a sequence and its `draft`."""
         request = running.request
         key = noise_key(request.sampling.seed, request.trajectory, len(running.tokens) + len(draft))
         return cls(request.sampling, key, lambda: [*running.tokens, *draft])

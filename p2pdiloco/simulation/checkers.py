@@ -6,10 +6,7 @@ show that they are caught.
 `World` calls the first two groups of checks as the nodes run. A simulation run calls those "on
 demand" when it expects them to hold, as after its faults have ended.
 
-A *sight* is what can be observed of a node from outside, and `promises.py` has the rules that need
-no more than that. A *lineage* is a fragment's chain of merge records, whose newest is the *head*.
-Of two lineages, nodes follow the *heavier* one. A *fence* is the (term, attempt) of a round's
-election.
+`promises.py` has the rules that can be checked by observing nodes from outside.
 """
 
 from collections import Counter

@@ -6,7 +6,7 @@ merging. A learner that blocks ends the run with `PromiseBroken`.
 
 The protocol code is too slow for the thousands of failures that a narrow interval needs. Goodput is
 therefore the product of two factors: the share of time that failures leave to M independent
-learners, from a long run of the failure process alone, and the protocol's *efficiency* in a short
+learners, from a long run of the failure process alone, and the protocol's efficiency in a short
 window of the World, where catch-ups and aborted steps are the loss.
 """
 

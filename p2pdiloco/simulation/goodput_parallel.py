@@ -1,10 +1,10 @@
 """Models data-parallel training under failures: when a job runs, and at what speed.
 
-In a *rigid* job, a failure stops all chips until the failed slice is replaced and all have
-restarted. In an *elastic* job, a failure stops all chips briefly. Training then resumes on the
-remaining slices, and slices that return are taken in later. Both kinds keep their state in the
-memory of the remaining slices, so no checkpoint is read. A failure costs only the current step and
-the stop, and a further failure during a stop costs nothing more.
+In a rigid job, a failure stops all chips until the failed slice is replaced and all have restarted.
+In an elastic job, a failure stops all chips briefly. Training then resumes on the remaining slices,
+and slices that return are taken in later. Both kinds keep their state in the memory of the
+remaining slices, so no checkpoint is read. A failure costs only the current step and the stop, and
+a further failure during a stop costs nothing more.
 
 A learner of Decoupled DiLoCo is an elastic job with a share of the chips, so `goodput_decoupled.py`
 builds its swarm from `elastic_runs` too.

@@ -1,8 +1,8 @@
 """Simulates the actions that move data: pulls, merges and catch-ups.
 
-In a round, a member *shelves* its contribution, and the synchronizer *pulls* it, merges it with the
-others, and commits the result. Every other node then *catches up*: it downloads that merge, or a
-snapshot and several merges, from *donors*, which are peers that have them.
+In a round, a member keeps its contribution ready, and the synchronizer pulls it, merges it with the
+others, and commits the result. Every other node then catches up: it downloads that merge, or a
+snapshot and several merges, from donors.
 
 No tensors exist here. States and payloads are digests, and only their sizes and delays are
 modelled. The handlers let virtual time pass, and answer a node with the events that the daemon
@@ -35,7 +35,7 @@ DONORS_AT_ONCE = 4
 
 @dataclass(slots=True)
 class Transfer:
-    """A CatchUp in progress. Its *items* are the snapshot, if there is one, and then the merges.
+    """A CatchUp in progress. It fetches one item at a time: any snapshot, and then the merges.
 
     `donors` have not yet failed on the current item, and `liars` have sent invalid chunks of it.
     """

@@ -3,9 +3,9 @@
 A state is represented by its digest, which is made from the digests of its parent and of the
 payload. So two replicas agree exactly if they applied the same merges in the same order.
 
-A *replica* is the node's copy of the merged state of each fragment. The learner trains on a copy of
-its own, and is modelled only by its counters and its timing. This module also has the cheap
-stand-ins for signatures and credentials. `learner.py` and `world.py` drive all of these.
+The learner trains on its own copy of the replica, and is modelled only by its counters and its
+timing. This module also has the cheap stand-ins for signatures and credentials. `learner.py` and
+`world.py` drive all of these.
 """
 
 import hashlib
@@ -146,10 +146,10 @@ class LearnerModel:
     The learner trains on the states in `held`. At the next step boundary it installs the states in
     `waiting`, and takes snapshots for the rounds in `asked`.
 
-    A *batch* here is a series of updates that is simulated as one event, and a *boundary* is its
-    end. `steps` and `tokens` are counted for each fragment since it was last installed. `life`
-    grows with each start, which cancels the callbacks of the process before. `stalled` is the
-    number of faults that are holding the learner up.
+    A series of updates is simulated as one event, at `next_boundary`. `steps` and `tokens` are
+    counted for each fragment since it was last installed. `life` grows with each start, which
+    cancels the callbacks of the process before. `stalled` is the number of faults that are holding
+    the learner up.
     """
 
     num_fragments: int
@@ -178,11 +178,11 @@ class LearnerModel:
     steps_total: int = 0
     next_boundary: float = 0.0
     pace_s: float = 0.0
-    """Step time in the current batch of steps, which is simulated as one event."""
+    """The step time in the current series of steps."""
     num_ahead: int = 1
-    """Number of steps in the current batch."""
+    """The number of steps in the current series."""
     stretch: int = 0
-    """Serial number of the batch. Shortening a batch invalidates its scheduled event."""
+    """The serial number of the series. Shortening a series invalidates its scheduled event."""
     tokens: list[int] = field(default_factory=list)
     offered: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The steps and tokens of the newest snapshot that was offered."""
@@ -256,7 +256,7 @@ class LearnerModel:
         return tuple(spans)
 
     def cut_short(self, now: float) -> bool:
-        """Ends the batch at the next step boundary. Returns whether that shortened it."""
+        """Ends the series at the next step boundary. Returns whether that shortened it."""
         left = int((self.next_boundary - now) / self.pace_s) if self.stepping else 0
         left = max(0, min(left, self.num_ahead - 1))
         self.num_ahead -= left
@@ -382,7 +382,6 @@ class Machine:
 
     @property
     def answers(self) -> bool:
-        """Whether the machine answers requests."""
         return self.node is not None and not self.stalled
 
     def admits(self, other: "Machine") -> bool:

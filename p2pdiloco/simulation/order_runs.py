@@ -1,8 +1,8 @@
 """Simulation runs for protocol 4 and later: random faults in robust runs and during orders.
 
-An *order* is a signed instruction of the run's owner. Those tested here revoke a member, amend the
-learning rates, or finish the run. A *robust* run screens contributions and audits merges. An
-*outage* is a fault that leaves disks and clocks alone.
+The orders tested here revoke a member, amend the learning rates, or finish the run. Meanwhile the
+machines suffer only `schedule.OUTAGES`, which leave disks and clocks alone. Runs with
+`security.robust` also screen contributions and audit merges.
 
 Each run raises PromiseBroken on a violation. After every event, the checkers also verify that no
 honest member is flagged.

@@ -21,8 +21,6 @@ def order_log(orders: Iterable[Order] = ()) -> OrderLog:
 
 
 class Owner:
-    """The owner of a simulated run."""
-
     def __init__(self, world: Runtime):
         self.world = world
         self.log = order_log()

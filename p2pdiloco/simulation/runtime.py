@@ -2,8 +2,7 @@
 
 `Swarm` describes what is simulated, and derives a run spec from that. `Runtime` runs callbacks in
 the order of their virtual times, and models the delays of computations, downloads and disk writes.
-`world.py` adds the nodes. An *observer* is the bootstrap peer's node, which follows the merges
-without training.
+`world.py` adds the nodes. The bootstrap peer is simulated as an observer, without a learner.
 """
 
 import heapq

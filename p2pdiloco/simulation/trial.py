@@ -149,7 +149,6 @@ tenth of seeds exceed 6), and a node back from a long absence is further off for
 
 
 def run_gossip_trial(seed: int, trace: Trace | None = None) -> World:
-    """Runs one seed on a swarm that gossips."""
     rng = random.Random(seed)
     mix1, mix2, by_quorum = rng.choice(MIXES)
     swarm = Swarm(

@@ -1,9 +1,9 @@
 """The tables [inner] and [outer] of the run spec.
 
-An *update* is one step of the inner optimizer. The run counts its work in *inner steps* instead, so
-that members with different batch sizes can be compared. Unless `batch_divisor` is set, an inner
-step is one batch of `batch_size`. With a batch of 16 and a divisor of 4, it is 4 examples, and an
-update on the whole batch counts as 4 steps.
+The run counts its work in inner steps, and not in the optimizer's updates, so that members with
+different batch sizes can be compared. Unless `batch_divisor` is set, an inner step is one batch of
+`batch_size`. With a batch of 16 and a divisor of 4, it is 4 examples, and an update on the whole
+batch counts as 4 steps.
 
 `added` declares a key that is newer than the first release. Such a key is left out of the signed
 spec while it has its default, so that older nodes can still join.

@@ -1,8 +1,8 @@
 """Reads a run spec from TOML, and explains its errors.
 
-What a user writes is a *draft*: a spec without the table `genesis`, which is added when the run is
-created. A *recipe*, which the key `defaults` selects, later fills in the keys that a draft leaves
-out. It therefore matters which keys were given, even if they have their default values.
+A user writes a draft, to which the table `genesis` is added when the run is created. The recipe
+that the key `defaults` selects later fills in the keys that a draft leaves out. It therefore
+matters which keys were given, even if they have their default values.
 
 This module also overrides single keys of a draft, lists the differences between two specs, and
 checks that this release speaks a spec's protocol.

@@ -55,7 +55,6 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
 
 
 def sync_times_of(spec: RunSpec) -> SyncTimes:
-    """Returns the spec's settings for the timing of rounds."""
     return SyncTimes(
         inner_steps=spec.sync.inner_steps,
         num_fragments=spec.sync.num_fragments,

@@ -1,8 +1,8 @@
 """The interface of a task: a model, a trainer, an evaluation and an export.
 
-A *task* is what a run learns, such as text, chats or image classes. A subclass must supply
-`trainer`, and overrides `score` if it has held-out data. The base class builds the model, answers
-sample prompts, and writes the trained checkpoint with its tokenizer and chat template.
+A subclass must supply `trainer`, and overrides `score` if it has held-out data. The base class
+builds the model, answers sample prompts, and writes the trained checkpoint with its tokenizer and
+chat template.
 
 The learner process, `check` and `export` use tasks only through this interface.
 """

@@ -138,8 +138,8 @@ def lora_fine_tuning() -> Recipe:
 def scaled_adapter() -> Recipe:
     """Returns the overrides that merge an adapter sparsely and often.
 
-    Adam's beta1 is lower than usual, because the *outer EMA*, the moving average of the merges that
-    `outer.trend_decay` turns on, already adds momentum.
+    Adam's beta1 is lower than usual, because the outer step's moving average of the merges
+    (`outer.trend_decay`) already adds momentum.
     """
     return {
         "inner.betas": (0.7, 0.95),
@@ -268,7 +268,7 @@ def script_gossip() -> Recipe:
 def gossip(base: Recipe, is_new: bool) -> Recipe:
     """Returns `base` with the rounds of adaptive gossip. `is_new` marks an untrained model.
 
-    In *Mix1*, a node moves its parameters half of the way to its partners' mean. The outer step
+    In Mix1, a node moves its parameters half of the way to its partners' mean. The outer step
     undoes the node's deviation too, and the two overshoot once that half and the outer rate add up
     to 2. The rate must therefore stay below 1.5.
     """
@@ -288,8 +288,8 @@ def gossip(base: Recipe, is_new: bool) -> Recipe:
 def factored(base: Recipe, is_new: bool) -> Recipe:
     """Returns `base` with the rounds of factored gossip.
 
-    In *Mix2*, learners stop and wait for each other's outer gradients. Here it averages only their
-    largest values. The rest stays with the node, and travels with Mix1.
+    Here, Mix2 averages only the largest values of the outer gradients. The rest stays with the
+    node, and travels with Mix1.
     """
     return gossip(base, is_new) | {"sync.wire": "sparse", "sync.merge": "mean"}
 

@@ -1,9 +1,9 @@
 """Resolves drafts without the key `defaults`, as release 0.3.0 did.
 
-A *draft* is a run spec that is not signed yet, and resolving it fills in the keys that it leaves
-out. A draft that tunes nothing usually gets sparse, adaptive rounds with autoscale, which lets the
-batch and the learning rates follow the swarm. A draft that tunes the rounds is taken to be written
-for an earlier release: 0.1.0 had fixed rounds, and 0.2.0 adaptive rounds without autoscale.
+Resolving a draft fills in the keys that it leaves out. A draft that tunes nothing usually gets
+sparse, adaptive rounds with autoscale, which lets the batch and the learning rates follow the
+swarm. A draft that tunes the rounds is taken to be written for an earlier release: 0.1.0 had fixed
+rounds, and 0.2.0 adaptive rounds without autoscale.
 
 Existing files rely on this behaviour, so it must not change. The keys that such a file sets decide
 which parts of the 0.3 recipes in `kinds.py` it gets, and whether it keeps the rounds of 0.1.0 or

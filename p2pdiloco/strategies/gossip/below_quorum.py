@@ -12,9 +12,7 @@ Partners must have the same anchor. A round gets its number from the node that s
 quorum returns, contributions are made as usual from the blended values, so there is still only one
 lineage.
 
-A *register* is what this node knows of one fragment. `links` are a round's exchanges with its
-partners, and `told` is a partner's report on one of them. An exchange ends as "whole", which
-counts, or as "void", which does not (`pair_exchange.py`).
+`pair_exchange.py` has the handshake by which both partners agree whether their exchange counts.
 """
 
 from collections.abc import Sequence
@@ -148,34 +146,34 @@ class BelowQuorum:
     def mixing(self, sender: PeerId, message: Mixing) -> None:
         """Answers a partner's reports. Raises PeerError if one is about a Mix1 or a Mix2, which
         only the strategies `gossip` and `factored` have."""
-        if any(told.part != "local" for told in message.links):
+        if any(report.part != "local" for report in message.links):
             raise PeerError("it sent a round of gossip, but this run has synchronizers")
-        answers = [link for told in message.links for link in self._link(sender, told)]
+        answers = [link for report in message.links for link in self._link(sender, report)]
         if answers:
             self.node.send(sender, Mixing(tuple(answers)))
 
-    def _link(self, sender: PeerId, told: Link) -> Sequence[Link]:
+    def _link(self, sender: PeerId, report: Link) -> Sequence[Link]:
         """Records one report, and returns any reply. Raises PeerError for an unknown fragment."""
-        self.node.check_fragment(told.fragment)
-        round_ = self.rounds[told.fragment]
-        if round_ is None and self._joins(sender, told):
-            self._begin(self.node.registers[told.fragment], told.round)
-            round_ = self.rounds[told.fragment]
-        if round_ and round_.links.mix.round == told.round and sender in round_.links.partners:
-            needs_reply = round_.links.heard(sender, told)
+        self.node.check_fragment(report.fragment)
+        round_ = self.rounds[report.fragment]
+        if round_ is None and self._joins(sender, report):
+            self._begin(self.node.registers[report.fragment], report.round)
+            round_ = self.rounds[report.fragment]
+        if round_ and round_.links.mix.round == report.round and sender in round_.links.partners:
+            needs_reply = round_.links.heard(sender, report)
             self._fetch(round_, sender)
             self._advance(round_)
             is_ready = round_.stage is not BlendStage.TAKING
             return [round_.links.link(sender)] if needs_reply and is_ready else []
         # We are not in this exchange. A sender that still waits is told that it is void.
-        return [] if told.stage in ("whole", "void") else [told._replace(stage="void")]
+        return [] if report.stage in ("whole", "void") else [report._replace(stage="void")]
 
-    def _joins(self, sender: PeerId, told: Link) -> bool:
+    def _joins(self, sender: PeerId, report: Link) -> bool:
         """Whether to join the round that the sender has begun, instead of waiting for our own."""
-        register = self.node.registers[told.fragment]
-        next_round = self._next_round[told.fragment]
-        is_near = next_round <= told.round < next_round + ROUNDS_LEAP_MAX
-        has_stepped = register.steps > self._mixed_at[told.fragment]
+        register = self.node.registers[report.fragment]
+        next_round = self._next_round[report.fragment]
+        is_near = next_round <= report.round < next_round + ROUNDS_LEAP_MAX
+        has_stepped = register.steps > self._mixed_at[report.fragment]
         is_ready = self._can_mix(register) and is_near and has_stepped
         return is_ready and self._has_same_anchor(register, sender)
 

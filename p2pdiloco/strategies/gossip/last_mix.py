@@ -81,21 +81,21 @@ class LastMix:
         """Gives up the last mix because the run resumes. A mean being computed still applies."""
         self._swaps = None
 
-    def heard(self, sender: PeerId, told: Link) -> None:
+    def heard(self, sender: PeerId, report: Link) -> None:
         """Handles a partner's report. Raises PeerError if the run has no such fragment."""
         node = self.node
-        node.check_fragment(told.fragment)
+        node.check_fragment(report.fragment)
         if self._swaps is None:
             return
-        swap = self._swaps[told.fragment] if self._swaps else None
+        swap = self._swaps[report.fragment] if self._swaps else None
         if swap is None or sender not in swap.links.partners:
-            if told.stage != "void":
-                node.send(sender, Mixing((told._replace(stage="void"),)))
+            if report.stage != "void":
+                node.send(sender, Mixing((report._replace(stage="void"),)))
             return
-        if not node.cooled_down(sender) or told.round > swap.round + LEAP_MAX:
+        if not node.cooled_down(sender) or report.round > swap.round + LEAP_MAX:
             swap.links.give_up(sender, "it is banned for invalid data")
-        swap.rounds.setdefault(sender, told.round)
-        if swap.links.heard(sender, told):
+        swap.rounds.setdefault(sender, report.round)
+        if swap.links.heard(sender, report):
             self._tell(swap, sender)
         if swap.links.wants(sender):
             swap.links.ask(sender)

@@ -1,7 +1,6 @@
 """The pairwise exchanges of one mix, and their handshake.
 
-In a *mix*, a node averages a vector with those of its partners. The weights of that average are its
-*row* of the mixing matrix.
+A node averages a vector with those of its partners, weighted by its row of the mixing matrix.
 
 An exchange normally counts at both ends or at neither, so that the mixing matrix stays symmetric
 and doubly stochastic (`topology.py`). Each end keeps reporting its stage to the other until the
@@ -13,8 +12,9 @@ exchange is settled:
       |
       +--> missed (their vector is lost, but they may mix ours in)
 
-A partner that hears "missed" goes from half to whole, and the exchange is *one-sided*. Only Mix1
-has such exchanges, and `link_history.py` limits them. If both ends miss, the exchange is void.
+A partner that hears "missed" goes from half to whole, so the exchange counts at only one end. Only
+Mix1 has such one-sided exchanges, and `link_history.py` limits them. If both ends miss, the
+exchange is void.
 
 A partner's report of void also voids an end that is already whole.
 

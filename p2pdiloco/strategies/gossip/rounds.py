@@ -25,10 +25,6 @@ grace window. Both ends leave out an exchange that is late. The paper does not t
 
 In an adaptive run, `planning/gossip.py` chooses H, the densities, and the rounds that have a Mix2.
 The last round of such a run waits for nobody, because `last_mix.py` follows it.
-
-A *register* is what this node knows of one fragment. A `Row` holds our partners and their weights
-in one mix. `links` are the exchanges with those partners, and `told` is a partner's report on one
-of them. An exchange ends as "whole", which counts, or as "void" or "missed", which do not.
 """
 
 import statistics
@@ -83,8 +79,6 @@ class GossipStage(Enum):
 
 @dataclass(slots=True)
 class GossipRound:
-    """A round of one fragment."""
-
     round: int
     starts: PairExchanges
     """The exchanges of Mix1."""
@@ -176,35 +170,35 @@ class Gossiper:
 
     def mixing(self, sender: PeerId, message: Mixing) -> None:
         """Answers a partner's report. Raises PeerError for an unknown fragment."""
-        answers = [link for told in message.links for link in self._link(sender, told)]
+        answers = [link for report in message.links for link in self._link(sender, report)]
         self._tell(sender, answers)
 
-    def _link(self, sender: PeerId, told: Link) -> Sequence[Link]:
+    def _link(self, sender: PeerId, report: Link) -> Sequence[Link]:
         """Updates one exchange from the partner's report, and returns any answer."""
-        self.node.check_fragment(told.fragment)
-        round_ = self.rounds[told.fragment]
-        if round_ is None or told.round > round_.round:
+        self.node.check_fragment(report.fragment)
+        round_ = self.rounds[report.fragment]
+        if round_ is None or report.round > round_.round:
             return []
-        links = round_.links(told.part) if told.round == round_.round else None
+        links = round_.links(report.part) if report.round == round_.round else None
         if not self.node.cooled_down(sender):
             # We do not mix with a banned peer. We tell it so, or it would wait for us.
             if links and sender in links.partners:
                 links.give_up(sender, "it is banned for invalid data")
-            return [] if told.stage == "void" else [told._replace(stage="void")]
+            return [] if report.stage == "void" else [report._replace(stage="void")]
         if links and sender in links.partners:
-            needs_reply = links.heard(sender, told)
+            needs_reply = links.heard(sender, report)
             self._fetch(links, sender)
             return [links.link(sender)] if needs_reply else []
         # The report is on no exchange that we have open. If it is on an earlier round whose outcome
         # the sender lacks, we tell it that outcome.
-        if told.round == round_.round or told.stage in ("whole", "void"):
+        if report.round == round_.round or report.stage in ("whole", "void"):
             return []
-        return [told._replace(stage=self._final_stage(sender, told))]
+        return [report._replace(stage=self._final_stage(sender, report))]
 
-    def _final_stage(self, sender: PeerId, told: Link) -> LinkStage:
+    def _final_stage(self, sender: PeerId, report: Link) -> LinkStage:
         """Returns how this exchange of an earlier round ended. Only the last one is remembered."""
-        before = self._before[told.fragment]
-        links = before.links(told.part) if before and before.round == told.round else None
+        before = self._before[report.fragment]
+        links = before.links(report.part) if before and before.round == report.round else None
         return links.link(sender).stage if links and sender in links.partners else "void"
 
     def _fetch(self, links: PairExchanges, peer: PeerId) -> None:

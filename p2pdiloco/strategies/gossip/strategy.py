@@ -1,8 +1,8 @@
 """The gossip strategy: plans its rounds, and routes events to them.
 
 No node merges for the others. Each has a state of its own, which it mixes with a few partners in
-every round (`rounds.py`). At the end of an adaptive run, the members average their models in a
-*last mix* (`last_mix.py`), whose exchanges have the part "local". In any run, all then *adopt* one
+every round (`rounds.py`). At the end of an adaptive run, the members average their models once more
+(`last_mix.py`), in a mix whose exchanges have the part "local". In any run, all then adopt one
 member's state, so that they finish with the same model (`adoption.py`).
 
 `Strategy` documents the methods that `Node` calls.
@@ -224,11 +224,11 @@ class GossipStrategy(Strategy):
     def _mixing(self, sender: PeerId, message: Mixing) -> None:
         """Passes the reports about the last mix to it, and all others to the rounds."""
         links = []
-        for told in message.links:
-            if self.last_mix and told.part == "local":
-                self.last_mix.heard(sender, told)
+        for report in message.links:
+            if self.last_mix and report.part == "local":
+                self.last_mix.heard(sender, report)
             else:
-                links.append(told)
+                links.append(report)
         self.gossiper.mixing(sender, Mixing(tuple(links)))
 
     def _poll_last_mix(self, is_over: bool, beats: bool) -> bool:

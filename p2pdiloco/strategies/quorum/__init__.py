@@ -12,5 +12,5 @@ chooses both policies once. Only fixed rounds, RL and earlier rules use the modu
 
 The other modules are mostly defences. `trust.py` decides what is signed and bounded, `auditor.py`
 recomputes merges, `offers.py` decides which lineage to follow, and `model_check.py` checks
-unwitnessed work. A *score* is the result of an evaluation.
+unwitnessed work.
 """

@@ -4,9 +4,9 @@ A record lists the signed contributions from which it was made, so anybody who f
 prove a false merge. A node never believes another's dispute, but repeats the audit itself. Each
 member draws its own sample of merges, which the synchronizer cannot foresee.
 
-A proof *convicts* its synchronizer at once. Two other faults cannot be proven: withholding the
-inputs of an audit, and merging without the other members. For those this node adds up *evidence*,
-and suspects the member once the sum reaches 1 (`protocol/suspicion.py`).
+A proof convicts its synchronizer at once. Two other faults cannot be proven: withholding the inputs
+of an audit, and merging without the other members. For those this node adds up evidence, and
+suspects the member once the sum reaches 1 (`protocol/suspicion.py`).
 """
 
 from collections import Counter, deque

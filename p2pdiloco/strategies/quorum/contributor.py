@@ -6,12 +6,10 @@ through these steps:
 1. It waits until the learner holds the version on which the round builds.
 2. The shell prepares the contribution.
 3. We report to the synchronizer that the contribution is ready to be pulled.
-4. When the learner receives the next version, its tokens are settled in the ledger.
+4. When the learner receives the next version, the ledger settles its tokens as merged, rejected or
+   lost.
 
-To *settle* tokens is to book them as merged, rejected or lost. A *register* is what this node knows
-of one fragment: `version` is that of the node's state, `installed` is the one that the learner
-holds, and `fence` is the highest (term, attempt) of an election that we have seen. In a round of
-two stages, an aggregator invites us, and `upstream` names the synchronizer above it.
+In a round of two stages, an aggregator invites us, and `upstream` names the synchronizer above it.
 """
 
 from p2pdiloco.display import short_id

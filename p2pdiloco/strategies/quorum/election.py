@@ -1,7 +1,8 @@
 """Elects the synchronizer of each attempt by a weighted rendezvous hash, without any votes.
 
-A *term* is a lease on `term_merges` versions of a fragment. It follows from the version, and so
-needs no agreement. If the elected node fails, the others move on to the term's next *attempt*.
+A synchronizer is elected for a term of `term_merges` versions of a fragment. The term follows from
+the version, and so needs no agreement. If the elected node fails, the others move on to the term's
+next attempt.
 
 Each attempt is hashed independently. Two views of the membership that differ in one member
 therefore differ only in the attempts which that member wins, and two members that know each other

@@ -1,8 +1,8 @@
 """Keeps one fallback for as long as a trial or a change of lineage needs it.
 
-The *fallback* is a whole model that the node has held. While it exists, an export and a restart
-read it in place of the current fragments. A second holder shares the first one's fallback, because
-the current fragments may by then be unchecked, or a mix of two lineages.
+While a fallback exists, an export and a restart read that whole earlier model in place of the
+current fragments. A second holder shares the first one's fallback, because the current fragments
+may by then be unchecked, or a mix of two lineages.
 """
 
 from p2pdiloco.protocol import events

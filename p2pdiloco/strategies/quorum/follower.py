@@ -1,17 +1,15 @@
 """The follower role, which learns of newer versions of a fragment and catches up with them.
 
-A *catch-up* loads a snapshot if necessary, and then applies merges up to a donor's head. The same
+Catching up loads a snapshot if necessary, and then applies merges up to a donor's head. The same
 mechanism applies the next merge in normal operation, and serves a node that joins, that has slept,
 that was on the losing side of a partition, or whose replica has diverged.
 
 The usual case is short: a merge record is announced (`committed`), the shell downloads and applies
-its merge, and the learner gets the result (`state_reached`). In any other case we first ask a
-*donor*, a peer that holds the state, for its *lineage*, which is its chain of records
-(`records_fetched`). `offers.judge` decides whether we may follow that lineage.
+its merge, and the learner gets the result (`state_reached`). In any other case we first ask a donor
+for its lineage (`records_fetched`). `offers.judge` decides whether we may follow that lineage.
 
-A *register* is what this node knows of one fragment, and its `pursuit` is the catch-up under way.
-Our state is *distrusted* while it must be reloaded. A record is *doubted* if its merge led us to
-another state than it names, and *disbelieved* if that happens again after the reload.
+If a merge leads us to another state than its record names, we distrust our own state and reload it.
+If that happens again after the reload, we no longer follow the record.
 """
 
 from collections.abc import Sequence
@@ -481,7 +479,6 @@ def _first_lost(chain: Chain, lineage: Sequence[Record]) -> int:
 
 
 def _describe_catch_up(register: QuorumRegister, pursuit: PendingCatchUp) -> str:
-    """Describes a finished catch-up for the log."""
     records = pursuit.catch_up.records
     snapshot = pursuit.catch_up.snapshot
     if snapshot is None and len(records) == 1:

@@ -1,8 +1,7 @@
-"""Adopts another member's unwitnessed work on *trial*, and keeps it if the held-out loss allows.
+"""Adopts another member's unwitnessed work on trial, and keeps it if the held-out loss allows.
 
-A merge is *unwitnessed* if the members of only one invite have signed it, as when somebody has
-trained alone overnight. That invite is the work's *maker*. The *fallback* is our model from before
-the trial, and a *register* is what this node knows of one fragment.
+Such work arises when somebody has trained alone, for example overnight. Its maker is identified by
+the invite that has signed it.
 
 A trial passes through these stages, and then returns to IDLE:
 
@@ -14,10 +13,8 @@ A trial passes through these stages, and then returns to IDLE:
 The learner keeps training between the two evaluations. But a fragment on trial takes no part in
 rounds, because our signature in a round would vouch for the unchecked work.
 
-`offers.judge` decides which work is worth a trial. A rival's lineage is tried in the same way.
-
-A *rival* is a member that refuses our own unwitnessed work, and has a lighter lineage of its own.
-Its lineage is kept only if its loss is lower than ours.
+`offers.judge` decides which work is worth a trial. A rival's lineage is tried in the same way, but
+is kept only if its loss is lower than ours (`rivals.py`).
 """
 
 import enum

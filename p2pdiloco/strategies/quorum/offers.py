@@ -18,10 +18,10 @@ from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.unwitnessed_work import UnwitnessedWork
 
 BRIEF_S = 30.0
-"""Unwitnessed work that took less than this, or less than two periods, is *brief*.
+"""Unwitnessed work must have taken this long, and at least two periods, to be worth a trial.
 
-Brief work gets no trial while the other members can merge with each other. Otherwise one member
-could keep all the others busy with trials.
+That holds while the other members can merge with each other. Otherwise one member could keep all
+the others busy with trials.
 """
 
 

@@ -1,7 +1,7 @@
 """Carries out the owner's rollback, which outranks every lineage.
 
-The order names a *target* record for each fragment. A head *obeys* the order if it is that record,
-or was made in the order's epoch. Any other head is reverted until one that obeys has replaced it,
+The order names a target record for each fragment. To obey it, a head must be that record, or have
+been made in the order's epoch. Any other head is reverted until one that obeys has replaced it,
 however long that takes. All this follows from the order and the chain alone, so nothing else needs
 saving for a restart.
 

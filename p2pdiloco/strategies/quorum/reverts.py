@@ -1,9 +1,9 @@
-"""Decides when a fragment must be *reverted*, so that its lineage gives way to a lighter one.
+"""Decides when a fragment must be reverted, so that its lineage gives way to a lighter one.
 
 A fragment is reverted in these cases:
 
 - A member that is proven faulty has made one of its newest merges.
-- Flagged members have made most of its recent merges among themselves, which is to *usurp* it.
+- Flagged members have usurped it, by making most of its recent merges among themselves.
 - The bootstrap peer has sealed another model.
 - This node is proven faulty, and all others have left its lineage.
 

@@ -1,8 +1,8 @@
 """Finds rivals, and remembers what their trials have decided.
 
-A *rival* is a member that refuses our unwitnessed work and has a lighter lineage of its own.
-Neither node would ever adopt the other's lineage. So `ModelCheck` puts the rival's lineage on
-trial, and keeps it if its held-out loss is lower than ours.
+A rival refuses our unwitnessed work, and we refuse its lineage, which is lighter. Neither node
+would ever adopt the other's. So `ModelCheck` puts the rival's lineage on trial, and keeps it if its
+held-out loss is lower than ours.
 """
 
 from p2pdiloco.protocol.backoff import Backoff

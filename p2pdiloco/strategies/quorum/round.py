@@ -157,7 +157,6 @@ class Round:
     # ---------------------------------------------------------------- gathering
 
     def invitation(self, peer: PeerId) -> RoundOpened | GroupOpened:
-        """Returns the message that invites this peer to the round."""
         if self.groups:
             members = self.groups[peer]
             return GroupOpened(self.id, self.parent, self.opening, members, is_dense=self.is_dense)

@@ -2,7 +2,7 @@
 
 Tokens beyond the limits of `merge_limits.py` and `speeds.py` would enter the model without being
 counted, and the run would train past its end. To avoid that, this module makes the learner rest,
-and *defers* an unwitnessed merge until its tokens are within the limit.
+and defers an unwitnessed merge until its tokens are within the limit.
 
 Tokens are still discounted in a run without an end, and where the learner cannot be made to rest.
 """

@@ -1,9 +1,9 @@
 """Limits the tokens in unwitnessed work by the speed of the member that made it.
 
-A member's *witnessed speed* follows from its tokens in merges that other members have timed. A
-machine that has become faster cannot be told apart from a false claim, so an honest member waits
-until its tokens are within the limit; see `speed_limit.py`. The owner's node has no limit, since
-the owner can end the run anyway.
+A member's speed is taken only from its tokens in merges that other members have timed. A machine
+that has become faster cannot be told apart from a false claim, so an honest member waits until its
+tokens are within the limit; see `speed_limit.py`. The owner's node has no limit, since the owner
+can end the run anyway.
 """
 
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Finds the *spreader*: a peer whose uplink is fast enough to serve every merge to all members."""
+"""Finds a peer whose uplink is fast enough to spread every merge to all members."""
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.state import CoreState

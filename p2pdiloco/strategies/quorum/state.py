@@ -1,16 +1,14 @@
 """The state that the quorum roles share, on top of `CoreState`.
 
-It answers three questions: what the current plan is, who holds the *lease* to make each fragment's
+It answers three questions: what the current plan is, who holds the lease to make each fragment's
 next version, and whether a fragment's round is due.
 
-The *plan* is the period and the density that an adaptive run derives from the measured step times
-and uplinks. A lease names the elected synchronizer, with its term and attempt (`election.py`). The
-state also decides whether our learner counts as slow, and how the run's last merges are made.
+An adaptive run plans its period and density from the measured step times and uplinks. A lease names
+the elected synchronizer, with its term and attempt (`election.py`). The state also decides whether
+our learner counts as slow, and how the run's last merges are made.
 
-A *register* is what this node knows of one fragment. Its `chain` holds the merge records, of which
-the newest is the *head*, and its `fence` is the highest (term, attempt) seen. A *key* is one node's
-identity, and all keys of an *invite* may count as one member. The parameter `ready` lists other
-nodes that can contribute, each with its last heartbeat, whereas `self.ready` says whether we can.
+The parameter `ready` lists other nodes that can contribute, each with its last heartbeat, whereas
+`self.ready` says whether we can.
 """
 
 import statistics
@@ -56,7 +54,7 @@ DEAD_ENDS_MAX = 8
 Otherwise a swarm that has lost most of its members would elect mostly dead ones.
 """
 NUM_DEPUTIES = 2
-"""The number of *deputies*, the next candidates, which get the synchronizer's heartbeats directly.
+"""The number of candidates next in line that get the synchronizer's heartbeats directly.
 
 In a large swarm, sightings would arrive late, and a deputy would take over from a synchronizer that
 is still alive.

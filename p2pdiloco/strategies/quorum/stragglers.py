@@ -1,8 +1,8 @@
 """Decides how our learner takes part in rounds that do not wait for it.
 
 No round is lengthened for a straggler. A slow learner (`QuorumState.is_slow`) offers its last
-snapshot instead. Any learner keeps a share of its *work in flight*, which is the steps that it took
-while a merge was under way. `older_stragglers.py` has the policy of earlier rules.
+snapshot instead. Any learner keeps a share of the steps that it took while a merge was in flight.
+`older_stragglers.py` has the policy of earlier rules.
 """
 
 from p2pdiloco.planning import scaling

@@ -1,13 +1,10 @@
 """The quorum strategy, which routes events and messages to a node's roles.
 
-For each version of a fragment, an elected *synchronizer* merges what the *contributors* have
-learnt, and every other node applies that merge as a *follower*. This module also decides which
-peers get our step counts, words the status sentence, and keeps our *requests for time*, by which a
-busy machine asks to have a round put off.
+For each version of a fragment, an elected synchronizer merges what the contributors have learnt,
+and every other node follows by applying that merge. This module also decides which peers get our
+step counts, words the status sentence, and asks to have a round put off while this machine is busy.
 
-A *register* is what this node knows of one fragment, and its `offer` is our contribution to a
-round. A *lease* names the synchronizer of a fragment's next version. `beats` is true once per
-heartbeat period. `Strategy` documents the methods that `Node` calls.
+`Strategy` documents the methods that `Node` calls.
 """
 
 from collections.abc import Mapping, Sequence
@@ -260,12 +257,10 @@ class QuorumStrategy(Strategy):
             self.heartbeats.report_to(synchronizer)
 
     def subscribers(self) -> Sequence[PeerId]:
-        """Returns the next synchronizers, which need our step counts, and our own deputies.
+        """Returns the next synchronizers, which need our step counts, and our rounds' deputies.
 
         In a small swarm, where every node hears every other anyway, it returns only the
         synchronizers of rounds that may be waiting for us.
-
-        Our *deputies* are the peers that would take over our rounds if we failed.
         """
         state = self.state
         is_sparing = state.config.features.saves_bandwidth and state.membership.tells_all(state.now)

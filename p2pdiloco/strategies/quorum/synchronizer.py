@@ -2,13 +2,12 @@
 
 When a fragment is due, its elected synchronizer invites the members, gathers their reports,
 downloads their contributions, has the shell merge them, and signs the merge record (`round.py`).
-Every node also watches the other synchronizers, and moves on to the next *attempt* of the election
-if one leaves a due fragment unmerged.
+Every node also watches the other synchronizers, and moves on to the next attempt of the election if
+one leaves a due fragment unmerged.
 
-A large swarm merges in two stages. The synchronizer then invites only *aggregators*, each of which
+A large swarm merges in two stages. The synchronizer then invites only aggregators, each of which
 uses this class to run a round within its group. Such a round has an `upstream`, which is the
-synchronizer that gets its result. A *register* is what this node knows of one fragment, and its
-`fence` is the highest (term, attempt) seen.
+synchronizer that gets its result.
 
 A synchronizer holds no state that another node could not rebuild. If it dies, the next attempt
 opens its round again, and the contributors still have their tokens.
@@ -324,7 +323,6 @@ class Synchronizer:
     # ---------------------------------------------------------------- gathering
 
     def report(self, peer: PeerId, report: ContributionReady) -> None:
-        """Takes a member's report that its contribution is ready."""
         register = self.node.registers[report.round.fragment]
         round_ = register.round
         if not round_ or (round_.id, round_.opening) != (report.round, report.opening):

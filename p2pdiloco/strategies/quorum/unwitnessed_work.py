@@ -1,4 +1,4 @@
-"""Finds *unwitnessed work*, the merges that another member has made alone, in a donor's records.
+"""Finds another member's unwitnessed work in a donor's records.
 
 The module also checks that the work's tokens are possible at its maker's speed. Nothing here needs
 the model; `model_check.py` evaluates that.

@@ -1,8 +1,6 @@
-"""Derives a step's tasks and seeds from nothing but the run, the step and the tasks' owner.
+"""Derives a step's tasks and seeds from nothing but the run, the step and their assignee.
 
-No node can thus choose easy tasks or favourable noise, and a verifier knows what was assigned. Here
-the *owner* is the node to which the tasks are assigned, or `SHARED` for tasks that a dispatcher
-places. It is not the run's owner.
+No node can thus choose easy tasks or favourable noise, and a verifier knows what was assigned.
 
 Trajectory i belongs to group i // group_size. A group shares its environment's seed, but each
 trajectory has its own sampling noise.
@@ -14,17 +12,18 @@ from hashlib import blake2b
 from p2pdiloco.protocol.ids import PeerId
 
 SHARED = PeerId("")
-"""The owner of the tasks that a dispatcher places."""
+"""The assignee of the tasks that a dispatcher places."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepTasks:
-    """The tasks of one step for one owner."""
+    """The tasks of one step for one assignee."""
 
     run_id: str
     """The run's id, or a key in its place: a `rules.task_key`, or the name of a held-out set."""
     step: int
     owner: PeerId
+    """The node to which the tasks are assigned, or `SHARED`."""
     num_groups: int
     group_size: int
 

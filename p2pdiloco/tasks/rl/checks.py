@@ -1,8 +1,7 @@
 """Verifies the transcript of an episode that a peer generated.
 
-An *episode* is one play of an RL task: a prompt, the answers of the model (the *policy*), the
-environment's replies, and a reward. Its *transcript* is all of that except for how the policy chose
-its tokens. `rules` are the settings of the step, which all nodes share.
+The transcript has the prompt, the policy's answers, the environment's replies and the reward, but
+not how the policy chose its tokens. `rules` are the settings of the step, which all nodes share.
 
 `check_transcript` needs no model and runs on every episode. It feeds the recorded answers to the
 environment, and everything else must match: prompt, replies, limits, end and reward. `resume` does

@@ -1,8 +1,7 @@
 """Decides which worker generates each turn of one step's rollouts.
 
-A *turn* is one answer of the model, on which an environment then acts. A *trajectory* is a series
-of turns, and the trajectories of a *group* share a prompt. The *dispatcher* is the node that hands
-out the turns of a step, and it takes each trajectory through these stages:
+The dispatcher hands out the turns of a step (turns.py), and takes each trajectory through these
+stages:
 
     WAITING --Place--> GENERATING --TurnFinished--> ACTING --TurnReady--> WAITING (next turn)
                                                        \\--TrajectoryEnded--> ENDED
@@ -10,8 +9,8 @@ out the turns of a step, and it takes each trajectory through these stages:
     any of them but GIVEN_UP --TurnRevoked--> WAITING (that turn)
     any of them --beyond a limit, the step's time is up--> GIVEN_UP
 
-A *replica* is a worker's engine, and a trajectory's *home* is the replica that last worked on it. A
-trajectory moves only between two turns. There are two forms of placement.
+Each worker's engine is a `Replica`, and a trajectory moves to another one only between two turns.
+There are two forms of placement.
 
 The form "war" is WAR (arXiv 2607.17299). Below a threshold of requests, a new trajectory goes to
 the least loaded replica and stays there, as in veRL. Above it, pairs of turn and replica are placed
@@ -484,9 +483,9 @@ class Placement:
             yield from self._place(self.trajectories[candidate.need.trajectory], replica, now)
 
     def _queues(self, waiting: Sequence[Trajectory], now: float) -> list[deque[Candidate]]:
-        """Returns one queue per resumed trajectory, and one per group for new trajectories.
+        """Returns one queue per trajectory past its first turn, and one per group for the others.
 
-        A trajectory is *resumed* from its second turn on. A group's first turns are all alike.
+        A group's first turns are all alike.
         """
         resumed: list[deque[Candidate]] = []
         new: dict[int, deque[Candidate]] = {}

@@ -1,4 +1,4 @@
-"""The dispatcher's model of one replica: its speed, cache and active turns.
+"""The dispatcher's model of one worker's engine, a replica: its speed, cache and active turns.
 
 The model is updated by load reports and placements. An error in it can cost time, but never a turn.
 The completion estimate has the terms of Dynamo's and Preble's cost functions, at this replica's
@@ -9,10 +9,8 @@ speed:
 
 The estimate covers all remaining turns, since a trajectory usually stays on its replica.
 
-A *replica* is one worker's generation engine, and `turns.py` defines turns, trajectories and
-groups. The engine has *rows*, each of which generates one sequence at a time. Its *window* limits
-how many trajectories are active (`concurrency.py`). To *prefill* is to compute the uncached tokens
-of a prompt.
+Each row of the engine generates one sequence at a time, and a window limits how many trajectories
+are active (`concurrency.py`).
 """
 
 import math
@@ -126,7 +124,7 @@ class _Active:
 class Replica:
     """The estimated state of one worker's engine.
 
-    A trajectory is *active* here while its turn is being generated, or its environment is acting.
+    A trajectory counts as active while its turn is being generated, or its environment is acting.
     """
 
     def __init__(self, name: PeerId, load: Load, rtt_s: float) -> None:

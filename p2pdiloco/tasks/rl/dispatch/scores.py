@@ -1,8 +1,7 @@
 """Matches waiting turns to replicas with free slots.
 
-A *replica* is one worker's generation engine, and a trajectory's *home* is the replica that last
-worked on it. `pairs` repeatedly takes the pair of turn and replica that ranks highest. A *form*
-supplies the ranking: `War` follows a paper, and `Swarm` is ours, for replicas of different speeds.
+`pairs` repeatedly takes the pair of turn and replica that ranks highest. A `Form` supplies the
+ranking: `War` follows a paper, and `Swarm` is ours, for replicas of different speeds.
 
 WAR (arXiv 2607.17299) scores pairs of request and replica:
 
@@ -18,9 +17,9 @@ trajectories. Within each class, short trajectories come first while the cache i
 because they free memory soon. Otherwise long ones come first, because a step ends with its longest
 trajectory (Seer, Heddle). Remaining ties go to the turn with the largest cached share.
 
-A turn *fits* a replica if the cache has room for all active trajectories, and also for their growth
-if the turn is new there. It *suits* the replica if no other replica is expected to end the
-trajectory sooner, including any wait.
+In that form, a turn is placed only if the replica's cache has room for all active trajectories, and
+also for their growth if the turn is new there (`fits`). No other replica may be expected to end the
+trajectory sooner, including any wait (`suits`).
 """
 
 from collections import deque

@@ -12,8 +12,6 @@ _GUESS_REWARD = 0.05
 
 @dataclass(slots=True)
 class _Guessing:
-    """One game of `Guess`."""
-
     prompt: str
     secret: int
     numbers: int
