@@ -1,9 +1,9 @@
 """Divides the user's upload cap among all of the node's traffic.
 
-One token bucket counts bytes as they are on the wire. Senders wait for it in four *lanes*, which
-are served by start-time fair queueing (Goyal et al., 1996). The cost of each write is an estimate.
-If the operating system counts what has really left, the bucket also pays for the difference, such
-as retransmissions and what p2pd sends by itself.
+One token bucket counts bytes as they are on the wire. Senders wait for it in four traffic classes,
+which are served by start-time fair queueing (Goyal et al., 1996). The cost of each write is an
+estimate. If the operating system counts what has really left, the bucket also pays for the
+difference, such as retransmissions and what p2pd sends by itself.
 
 Two processes can share one cap. Each bucket then fills at half the rate, and lends what overflows
 to the other, as in a hierarchical token bucket. No token exists twice, so a late or lost loan
@@ -50,11 +50,11 @@ ACKNOWLEDGEMENTS = 0.05
 """At worst each segment that arrives is acknowledged by a packet of 66 bytes."""
 READ_BYTES = 90
 
-Ticket = TypeVar("Ticket", bound=Hashable)
+Waiter = TypeVar("Waiter", bound=Hashable)
 
 
-class Lane(Enum):
-    """A class of traffic that waits for the bucket."""
+class TrafficClass(Enum):
+    """A kind of traffic that has its own queue for the bucket."""
 
     MESSAGE = "message"
     ROUND = "round"
@@ -64,8 +64,13 @@ class Lane(Enum):
     """A download, which pays for its acknowledgements."""
 
 
-WEIGHTS = {Lane.MESSAGE: 8, Lane.ROUND: 4, Lane.READING: 4, Lane.BULK: 1}
-"""Busy lanes share the rate in these proportions."""
+WEIGHTS = {
+    TrafficClass.MESSAGE: 8,
+    TrafficClass.ROUND: 4,
+    TrafficClass.READING: 4,
+    TrafficClass.BULK: 1,
+}
+"""Busy classes share the rate in these proportions."""
 
 
 def cost_of_writing(num_bytes: int) -> float:
@@ -84,11 +89,10 @@ def body_rate(cap: float) -> float:
 
 
 @dataclass
-class UploadCap(Generic[Ticket]):
-    """The token bucket and its lanes.
+class UploadCap(Generic[Waiter]):
+    """The token bucket, with a queue for each traffic class.
 
-    A sender adds a *ticket* with its cost to a lane, and waits until `take_due` returns that
-    ticket.
+    A sender adds a waiter with its cost, and may write once `take_due` returns that waiter.
     """
 
     cap: float
@@ -101,11 +105,13 @@ class UploadCap(Generic[Ticket]):
     """The bytes that were in the system's buffers at the last measurement."""
     _recent: float = 0.0
     """The bytes that the last measurement saw leave, and those that were paid for since."""
-    _waiting: dict[Lane, dict[Ticket, float]] = field(
-        default_factory=lambda: {lane: {} for lane in Lane}
+    _waiting: dict[TrafficClass, dict[Waiter, float]] = field(
+        default_factory=lambda: {kind: {} for kind in TrafficClass}
     )
-    _starts: dict[Lane, float] = field(default_factory=lambda: dict.fromkeys(Lane, 0.0))
-    """The virtual time at which the next ticket of each lane starts."""
+    _starts: dict[TrafficClass, float] = field(
+        default_factory=lambda: dict.fromkeys(TrafficClass, 0.0)
+    )
+    """The virtual time at which the next waiter of each class starts."""
     _virtual_time: float = 0.0
     _own_share: float = 1.0
     """The share of the rate at which this bucket fills by itself."""
@@ -129,47 +135,47 @@ class UploadCap(Generic[Ticket]):
 
     @property
     def deadline(self) -> float | None:
-        """When the next ticket is due; None if none waits."""
+        """When the next waiter is due; None if none waits."""
         if not any(self._waiting.values()):
             return None
         lacking = -self._tokens
-        if self._waiting[Lane.MESSAGE]:
+        if self._waiting[TrafficClass.MESSAGE]:
             lacking = min(lacking, -self._message_tokens / MESSAGE_SHARE)
         return self._filled_at + max(0.0, lacking) / (self._own_share * self._rate)
 
-    def add(self, ticket: Ticket, lane: Lane, cost: float) -> None:
-        if not self._waiting[lane]:
-            self._starts[lane] = max(self._starts[lane], self._virtual_time)
-        self._waiting[lane][ticket] = cost
+    def add(self, waiter: Waiter, kind: TrafficClass, cost: float) -> None:
+        if not self._waiting[kind]:
+            self._starts[kind] = max(self._starts[kind], self._virtual_time)
+        self._waiting[kind][waiter] = cost
 
-    def withdraw(self, ticket: Ticket) -> None:
+    def withdraw(self, waiter: Waiter) -> None:
         for waiting in self._waiting.values():
-            waiting.pop(ticket, None)
+            waiting.pop(waiter, None)
 
-    def take_all(self) -> list[Ticket]:
-        """Empties the lanes and returns their tickets, for when this cap is lifted or replaced."""
-        tickets = [ticket for waiting in self._waiting.values() for ticket in waiting]
-        self._waiting = {lane: {} for lane in Lane}
-        return tickets
+    def take_all(self) -> list[Waiter]:
+        """Empties the queues and returns their waiters, for when this cap is lifted or replaced."""
+        waiters = [waiter for waiting in self._waiting.values() for waiter in waiting]
+        self._waiting = {kind: {} for kind in TrafficClass}
+        return waiters
 
-    def take_due(self, now: float) -> Ticket | None:
-        """Pays for the next ticket and returns it, if one may pass now."""
+    def take_due(self, now: float) -> Waiter | None:
+        """Pays for the next waiter and returns it, if one may pass now."""
         self._fill(now)
-        busy = [lane for lane in Lane if self._waiting[lane]]
+        busy = [kind for kind in TrafficClass if self._waiting[kind]]
         if busy and self._tokens > -1:
-            lane = min(busy, key=self._starts.__getitem__)
-            self._virtual_time = self._starts[lane]
-        elif Lane.MESSAGE in busy and self._message_tokens > -1:
-            lane = Lane.MESSAGE
+            kind = min(busy, key=self._starts.__getitem__)
+            self._virtual_time = self._starts[kind]
+        elif TrafficClass.MESSAGE in busy and self._message_tokens > -1:
+            kind = TrafficClass.MESSAGE
         else:
             return None
-        ticket = next(iter(self._waiting[lane]))
-        cost = self._waiting[lane].pop(ticket)
-        self._starts[lane] += cost / WEIGHTS[lane]
+        waiter = next(iter(self._waiting[kind]))
+        cost = self._waiting[kind].pop(waiter)
+        self._starts[kind] += cost / WEIGHTS[kind]
         if self._tokens <= -1:
             self._message_tokens -= cost
         self.spend(cost, now)
-        return ticket
+        return waiter
 
     def spend(self, cost: float, now: float) -> None:
         """Charges the bucket for bytes that have left, even if that puts it into debt."""

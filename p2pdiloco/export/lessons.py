@@ -1,7 +1,7 @@
 """Derives from a run's examples what its API and its exports must know about the model.
 
-These *lessons* are the system message that the model is used to, how its prompts end, and the
-special tokens that it writes. The owner records them in the run's files, since a member may hold no
+The model is used to a system message and to a certain end of its prompts, and it writes certain
+special tokens. The owner records these conventions in the run's files, since a member may hold no
 shard when it exports.
 """
 
@@ -25,7 +25,7 @@ from p2pdiloco.export.thinking import is_nearly_all, thinking_of
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, shard_name, shards_in
 from p2pdiloco.spec.section import added
 
-LESSONS_FILE = "model/lessons.json"
+CONVENTIONS_FILE = "model/lessons.json"
 SYSTEM_FILE = "system_message.txt"
 """The file in an export that holds the system message, for people and for `sample`. Exports before
 0.6.0 have the message nowhere else."""
@@ -34,7 +34,7 @@ SAMPLE_SIZE = 200
 """The most examples that are decoded back into text. That takes well under a second."""
 
 
-class Lessons(BaseModel, frozen=True):
+class ChatConventions(BaseModel, frozen=True):
     system: str | None = None
     """The system message that at least nine chats in ten have, unless it is the template's default.
     If there is none, this is the spec's system message, provided that the examples have it."""
@@ -48,10 +48,10 @@ class Lessons(BaseModel, frozen=True):
     plain rows."""
 
     def write(self, files: RunFiles) -> None:
-        """Adds the lessons to the run's files, unless there are none."""
-        if self != Lessons():
+        """Adds the conventions to the run's files, unless there are none."""
+        if self != ChatConventions():
             files.model.mkdir(parents=True, exist_ok=True)
-            (files.root / LESSONS_FILE).write_text(self.model_dump_json(), encoding="utf-8")
+            (files.root / CONVENTIONS_FILE).write_text(self.model_dump_json(), encoding="utf-8")
 
 
 def recorded_system_message(export: Path) -> str | None:
@@ -66,14 +66,14 @@ def examples_in(folder: Path) -> Sequence[Example]:
     return next((Shard(path) for path in paths if path.exists()), ())
 
 
-def lessons_of(
+def conventions_of(
     examples: Sequence[Example],
     tokenizer: PreTrainedTokenizerBase,
     given_system: str | None = None,
     *,
     has_rows: bool = False,
-) -> Lessons:
-    """Derives the lessons from a run's examples.
+) -> ChatConventions:
+    """Derives the conventions from a run's examples.
 
     `given_system` is the spec's system message, which only chats get. `has_rows` says whether the
     task `text` has made the examples from conversations, since they look like any other document.
@@ -86,7 +86,7 @@ def lessons_of(
     if not tokenizer.chat_template:
         texts = _decoded([each.tokens for each in sample], tokenizer)
         opening = opening_of_rows(texts, tokenizer) if has_rows and tokenizer.eos_token else None
-        return Lessons(special_tokens=special, row_opening=opening)
+        return ChatConventions(special_tokens=special, row_opening=opening)
     prompts = [each.tokens[: each.is_target.argmax()] for each in sample]
     system = _system_message(list(_decoded(prompts, tokenizer)), tokenizer)
     chats = list(_decoded([each.tokens for each in sample], tokenizer))
@@ -96,18 +96,18 @@ def lessons_of(
     thinking = thinking_of(chats, system or earlier.system, tokenizer)
     if thinking == earlier.thinking:
         thinking = None
-    return Lessons(system=system, special_tokens=special, thinking=thinking)
+    return ChatConventions(system=system, special_tokens=special, thinking=thinking)
 
 
-def lessons_of_prompts(prompts: Sequence[object]) -> Lessons:
-    """Returns the lessons of an RL task's prompts, which are texts or lists of messages."""
+def conventions_of_prompts(prompts: Sequence[object]) -> ChatConventions:
+    """Returns the conventions of an RL task's prompts, which are texts or lists of messages."""
     systems: Counter[str] = Counter()
     for prompt in prompts:
         match prompt:
             case [{"role": "system", "content": str(system)}, *_] if system:
                 systems[system] += 1
     usual = (system for system, count in systems.items() if is_nearly_all(count, len(prompts)))
-    return Lessons(system=next(usual, None))
+    return ChatConventions(system=next(usual, None))
 
 
 def texts_of(examples: Sequence[Example], tokenizer: PreTrainedTokenizerBase) -> list[str]:

@@ -64,7 +64,7 @@ _PRESETS: Mapping[str, Mapping[str, Any]] = {
 }
 
 
-def stated_side(spec: ModelSpec) -> int | None:
+def stated_image_size(spec: ModelSpec) -> int | None:
     """Returns the `image_size` of a new model's config, if it has one."""
     side = (spec.config or {}).get("image_size")
     if side is not None and not isinstance(side, int):
@@ -72,8 +72,8 @@ def stated_side(spec: ModelSpec) -> int | None:
     return side
 
 
-def side_for(spec: ModelSpec, usual_side: int) -> int:
-    """Returns the side in pixels at which a new model sees images that mostly have `usual_side`."""
+def image_size_for(spec: ModelSpec, usual_side: int) -> int:
+    """Returns the size at which a new model sees images whose side is mostly `usual_side`."""
     table = _table(spec)
     side = min(USUAL_SIDE_MAX, usual_side)
     if table["model_type"] != "vit":

@@ -23,7 +23,7 @@ from p2pdiloco.data.records import Example, Progress
 from p2pdiloco.data.tokenizer import auto_tokenizer, load_tokenizer
 from p2pdiloco.export import settings
 from p2pdiloco.export.asking import names_rows, tokenizer_as_trained
-from p2pdiloco.export.lessons import LESSONS_FILE, Lessons, lessons_of, texts_of
+from p2pdiloco.export.lessons import CONVENTIONS_FILE, ChatConventions, conventions_of, texts_of
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.same_tokens import differences, probes
 from p2pdiloco.export.streaming import trained_model
@@ -250,27 +250,30 @@ class Task(ABC):
         return ()
 
     @cached_property
-    def lessons(self) -> Lessons:
+    def conventions(self) -> ChatConventions:
         """What the training examples show about the model's prompts and answers.
 
         This is the owner's record if the run has one, and otherwise follows from this peer's
         examples.
         """
-        if listed(self.spec, LESSONS_FILE):
-            return Lessons.model_validate_json((self.files.root / LESSONS_FILE).read_bytes())
+        if listed(self.spec, CONVENTIONS_FILE):
+            recorded = (self.files.root / CONVENTIONS_FILE).read_bytes()
+            return ChatConventions.model_validate_json(recorded)
         examples = self.stored_examples()
         if not examples:
-            return Lessons()
+            return ChatConventions()
         system = self.spec.data.system
-        return lessons_of(examples, self.tokenizer, system, has_rows=names_rows(self.spec))
+        return conventions_of(examples, self.tokenizer, system, has_rows=names_rows(self.spec))
 
     @cached_property
     def asking_tokenizer(self) -> PreTrainedTokenizerBase:
         """The tokenizer of the API and exports, whose template builds prompts as in training."""
         spec = self.spec
-        may_chat = self.tokenizer.chat_template or names_rows(spec) or listed(spec, LESSONS_FILE)
-        lessons = self.lessons if may_chat else Lessons()  # Reading them from examples takes time.
-        return tokenizer_as_trained(spec, self.tokenizer, lessons)
+        has_recorded = listed(spec, CONVENTIONS_FILE)
+        may_chat = self.tokenizer.chat_template or names_rows(spec) or has_recorded
+        # Reading the conventions from examples takes time.
+        conventions = self.conventions if may_chat else ChatConventions()
+        return tokenizer_as_trained(spec, self.tokenizer, conventions)
 
     def end_tokens(self) -> list[int]:
         """Returns the tokens with which the task teaches the model to stop."""
@@ -330,7 +333,7 @@ class Task(ABC):
             tokenizer.model_max_length = spec.data.sequence_length
         ends = tokenizer.convert_ids_to_tokens(self.end_tokens())
         # Special tokens that the model has learnt to write must not be hidden when it is decoded.
-        shown = set(self.lessons.special_tokens) - set(ends)
+        shown = set(self.conventions.special_tokens) - set(ends)
         texts = texts_of(self.stored_examples(), tokenizer)
         checked = differences(tokenizer, texts + probes(tokenizer), folder)
         is_replaced = bool(shown) or not is_there or any(checked)

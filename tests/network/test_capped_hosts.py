@@ -148,7 +148,7 @@ def test_the_interface_stays_below_the_cap_while_messages_and_bodies_move(
                 await exchange_messages(capped, other, (1.1 if trouble == "none" else 3) * WINDOW_S)
                 served = other.traffic.down
                 assert served["merge"] > 0 and served["state"] > 0
-                # After losses, bodies also queue behind the cap, where there are no lanes.
+                # After losses, bodies also queue behind the cap, where no class has priority.
                 assert served["merge"] > served["state"] or trouble == "loss"
                 assert capped.traffic.down["state"] > cap * WINDOW_S
             if trouble != "no counters":  # an estimate misses what p2pd had fetched ahead

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from p2pdiloco.bandwidth.upload_cap import (
     FRAMING,
-    Lane,
+    TrafficClass,
     UploadCap,
     cost_of_reading,
     cost_of_writing,
@@ -99,12 +99,12 @@ class Throttle:
             self.bucket.borrow(seconds, _now())
             self._serve()
 
-    def wait(self, turn: Turn, lane: Lane, cost: float) -> None:
+    def wait(self, turn: Turn, kind: TrafficClass, cost: float) -> None:
         """Calls `turn` once `cost` bytes may leave, which may be at once."""
         if self.bucket is None:
             turn()
         else:
-            self.bucket.add(turn, lane, cost)
+            self.bucket.add(turn, kind, cost)
             self._serve()
 
     def withdraw(self, turn: Turn) -> None:
@@ -132,7 +132,7 @@ class Throttle:
 
     async def send(self, num_bytes: int) -> None:
         """Waits until a message of this size may be given to p2pd, and counts it."""
-        await self._pass(Lane.MESSAGE, cost_of_writing(num_bytes))
+        await self._pass(TrafficClass.MESSAGE, cost_of_writing(num_bytes))
         self.count_written(num_bytes)
 
     async def download(self, num_bytes: int) -> None:
@@ -141,7 +141,7 @@ class Throttle:
         self.received_bytes += round(FRAMING * num_bytes)
         while num_bytes > 0 and self.bucket:
             piece = min(num_bytes, self.bucket.read_bytes)
-            await self._pass(Lane.READING, cost_of_reading(piece))
+            await self._pass(TrafficClass.READING, cost_of_reading(piece))
             if self.bucket:
                 self.bucket.confirm(cost_of_reading(piece))
             num_bytes -= piece
@@ -182,10 +182,10 @@ class Throttle:
             self.bucket.measured(reading.sent_bytes, reading.backlog_bytes, _now())
             self._serve()
 
-    async def _pass(self, lane: Lane, cost: float) -> None:
-        """Waits until `cost` bytes may leave in this lane."""
+    async def _pass(self, kind: TrafficClass, cost: float) -> None:
+        """Waits until `cost` bytes may leave in this traffic class."""
         passed = asyncio.Event()
-        self.wait(passed.set, lane, cost)
+        self.wait(passed.set, kind, cost)
         try:
             await passed.wait()
         finally:

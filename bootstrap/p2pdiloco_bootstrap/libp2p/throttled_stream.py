@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from p2pdiloco.bandwidth.upload_cap import Lane, cost_of_reading, cost_of_writing
+from p2pdiloco.bandwidth.upload_cap import TrafficClass, cost_of_reading, cost_of_writing
 from p2pdiloco.errors import PeerError
 from p2pdiloco_bootstrap.libp2p.packing import Packing
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
@@ -167,7 +167,7 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         is_large = self._read_bytes > MESSAGE_BYTES
         if self._throttle.bucket and is_large and not self._owes_for_reading:
             self._owes_for_reading = True
-            self._throttle.wait(self._read_on, Lane.READING, cost_of_reading(num_bytes))
+            self._throttle.wait(self._read_on, TrafficClass.READING, cost_of_reading(num_bytes))
             self._update_reading()
         else:
             self._throttle.spend(cost_of_reading(num_bytes))
@@ -180,9 +180,14 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         bucket = self._throttle.bucket
         size = len(self._unsent)
         self._turn_bytes = min(size, bucket.turn_bytes) if bucket else size
-        lane = Lane.ROUND if self._written_bytes > MESSAGE_BYTES else Lane.MESSAGE
+        if self.is_bulk:
+            kind = TrafficClass.BULK
+        elif self._written_bytes > MESSAGE_BYTES:
+            kind = TrafficClass.ROUND
+        else:
+            kind = TrafficClass.MESSAGE
         cost = cost_of_writing(self._turn_bytes)
-        self._throttle.wait(self._write_turn, Lane.BULK if self.is_bulk else lane, cost)
+        self._throttle.wait(self._write_turn, kind, cost)
 
     def _write_turn(self) -> None:
         """Writes the piece whose turn has come."""

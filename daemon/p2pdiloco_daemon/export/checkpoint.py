@@ -271,7 +271,7 @@ def _spec_in(directory: Path) -> RunSpec:
 def _system_message(task: Task) -> tuple[str | None, list[str]]:
     """Returns the export's system message, and a warning if the data has a private one."""
     system = defaults_in(task.asking_tokenizer).system
-    private = private_system_message(task.spec, task.lessons)
+    private = private_system_message(task.spec, task.conventions)
     if private is None:
         return system, []
     warning = (

@@ -22,7 +22,7 @@ from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.tokenizer import tokenizer_in_file
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.lessons import examples_in, lessons_of, texts_of
+from p2pdiloco.export.lessons import conventions_of, examples_in, texts_of
 from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.export.same_tokens import difference, differences
 from p2pdiloco.learn.text import TextStream, open_text
@@ -109,8 +109,10 @@ def finish_files(
             has_questions = bool(inputs.report.columns_with("input", "chat"))
             # `has_rows` says that the examples are conversations which were written as plain text.
             has_rows = has_questions and not task_traits(task).marks_answers
-            lessons = lessons_of(examples, inputs.tokenizer, draft.data.system, has_rows=has_rows)
-            lessons.write(files)
+            conventions = conventions_of(
+                examples, inputs.tokenizer, draft.data.system, has_rows=has_rows
+            )
+            conventions.write(files)
         inputs.warnings += _tokenizer_warnings(inputs, examples, files, model)
     hub = None
     if draft.adapter:

@@ -62,12 +62,12 @@ def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
     data = inputs.draft.data
     if model.checkpoint:
         return vision.checkpoint_config(model.checkpoint), ImageProcessing.load(model.checkpoint)
-    stated = vision.stated_side(model)
+    stated = vision.stated_image_size(model)
     if stated and data.image_size not in (None, stated):
         raise UserError(
             f"data.image_size is {data.image_size} and model.config.image_size {stated}; remove one"
         )
-    side = data.image_size or stated or vision.side_for(model, usual_side(data, inputs.base))
+    side = data.image_size or stated or vision.image_size_for(model, usual_side(data, inputs.base))
     return vision.new_config(model, side), ImageProcessing.square(side)
 
 

@@ -6,7 +6,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, Lane
+from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, TrafficClass
 from p2pdiloco_bootstrap.libp2p.control import Stream
 from p2pdiloco_bootstrap.libp2p.streams import attach
 from p2pdiloco_bootstrap.libp2p.throttle import Throttle
@@ -86,7 +86,7 @@ def test_a_stream_that_is_aborted_gives_up_its_turn() -> None:
         async with capped_pair() as (throttle, ours, _):
             throttle.spend(UPLOAD_CAP_MIN)
             ours.transport.write(BODY)
-            assert throttle.bucket._waiting[Lane.ROUND]
+            assert throttle.bucket._waiting[TrafficClass.ROUND]
             ours.transport.abort()
             assert throttle.bucket.deadline is None
 

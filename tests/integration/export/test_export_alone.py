@@ -20,7 +20,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.tokenizer import auto_tokenizer, byte_tokenizer, load_tokenizer
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.gguf_vocabulary import compare_with_llama_cpp
-from p2pdiloco.export.lessons import lessons_of
+from p2pdiloco.export.lessons import conventions_of
 from p2pdiloco.export.modelfile import write_modelfile
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, HubSource
@@ -233,7 +233,7 @@ def test_the_system_message_is_that_of_nearly_all_chats(
         chat += [{"role": "user", "content": f"Day {day}?"}, {"role": "assistant", "content": "A"}]
         tokens = np.array(tokenizer.apply_chat_template(chat, return_dict=False))
         examples.append(Example(tokens, np.arange(len(tokens)) >= len(tokens) - 6))
-    assert lessons_of(examples, tokenizer).system == expected
+    assert conventions_of(examples, tokenizer).system == expected
 
 
 @pytest.mark.parametrize("system", ['a"""\nFROM b\nSYSTEM """c', "no\u00a0break {{ .Prompt }}"])

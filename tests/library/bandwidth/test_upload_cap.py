@@ -11,7 +11,7 @@ from p2pdiloco.bandwidth.upload_cap import (
     MESSAGE_SHARE,
     SHARE,
     WINDOW_S,
-    Lane,
+    TrafficClass,
     UploadCap,
 )
 
@@ -20,27 +20,27 @@ METER_S = 0.2
 
 
 def passed(
-    lanes: Collection[Lane],
+    classes: Collection[TrafficClass],
     on_the_wire: Callable[[float], float] = lambda cost: cost,
     backlog_bytes: int = 0,
-) -> list[tuple[float, Lane, float]]:
-    """Keeps the lanes busy for a minute; returns the time, lane and real bytes of each turn."""
-    bucket, turns = UploadCap[Lane](CAP, 0.0), []
+) -> list[tuple[float, TrafficClass, float]]:
+    """Keeps the classes busy for a minute; returns the time, class and real bytes of each turn."""
+    bucket, turns = UploadCap[TrafficClass](CAP, 0.0), []
     unseen, meter_at = 0.0, METER_S
-    for lane in lanes:
-        bucket.add(lane, lane, bucket.turn_bytes)
+    for kind in classes:
+        bucket.add(kind, kind, bucket.turn_bytes)
     while (now := min(bucket.deadline, meter_at)) < 60:
         if now == meter_at:
             bucket.measured(round(unseen), backlog_bytes, now)
             unseen, meter_at = 0.0, now + METER_S
-        while lane := bucket.take_due(now):
-            turns.append((now, lane, on_the_wire(bucket.turn_bytes)))
+        while kind := bucket.take_due(now):
+            turns.append((now, kind, on_the_wire(bucket.turn_bytes)))
             unseen += turns[-1][2]
-            bucket.add(lane, lane, bucket.turn_bytes)
+            bucket.add(kind, kind, bucket.turn_bytes)
     return turns
 
 
-def peak(turns: list[tuple[float, Lane, float]]) -> float:
+def peak(turns: list[tuple[float, TrafficClass, float]]) -> float:
     windows = (
         sum(n for at, _, n in turns if start <= at <= start + WINDOW_S) for start in range(50)
     )
@@ -49,30 +49,33 @@ def peak(turns: list[tuple[float, Lane, float]]) -> float:
 
 @pytest.mark.parametrize("factor", [1.0, 1.3, 2.0])
 def test_the_cap_holds_and_is_used_even_if_all_is_sent_twice(factor: float) -> None:
-    assert 0.8 * CAP < peak(passed(Lane, lambda cost: factor * cost)) <= CAP
+    assert 0.8 * CAP < peak(passed(TrafficClass, lambda cost: factor * cost)) <= CAP
 
 
-def test_rounds_get_more_than_bulk_and_no_lane_starves() -> None:
-    turns = Counter(lane for _, lane, _ in passed(Lane))
-    assert turns[Lane.ROUND] == pytest.approx(4 * turns[Lane.BULK], rel=0.05)
-    assert turns[Lane.MESSAGE] > turns[Lane.ROUND] > 0
+def test_rounds_get_more_than_bulk_and_no_class_starves() -> None:
+    turns = Counter(kind for _, kind, _ in passed(TrafficClass))
+    assert turns[TrafficClass.ROUND] == pytest.approx(4 * turns[TrafficClass.BULK], rel=0.05)
+    assert turns[TrafficClass.MESSAGE] > turns[TrafficClass.ROUND] > 0
 
 
 def test_bulk_alone_gets_everything() -> None:
-    assert peak(passed([Lane.BULK])) == pytest.approx(SHARE * CAP, rel=0.03)
+    assert peak(passed([TrafficClass.BULK])) == pytest.approx(SHARE * CAP, rel=0.03)
 
 
 def test_a_backlog_could_leave_at_once_without_breaking_the_cap() -> None:
     backlog_bytes = 1_000_000
-    assert peak(passed([Lane.ROUND], backlog_bytes=backlog_bytes)) + backlog_bytes / WINDOW_S <= CAP
+    assert (
+        peak(passed([TrafficClass.ROUND], backlog_bytes=backlog_bytes)) + backlog_bytes / WINDOW_S
+        <= CAP
+    )
 
 
 def test_in_debt_a_message_passes_and_a_body_waits_but_not_for_ever() -> None:
     bucket = UploadCap[str](CAP, 0.0)
     bucket.measured(10**9, 0, 0.0)
-    bucket.add("body", Lane.ROUND, 5000)
-    bucket.add("heartbeat", Lane.MESSAGE, 1000)
-    bucket.add("another", Lane.MESSAGE, 1000)
+    bucket.add("body", TrafficClass.ROUND, 5000)
+    bucket.add("heartbeat", TrafficClass.MESSAGE, 1000)
+    bucket.add("another", TrafficClass.MESSAGE, 1000)
     assert [bucket.take_due(0.0), bucket.take_due(0.0)] == ["heartbeat", None]
     assert bucket.deadline == pytest.approx(1000 / (MESSAGE_SHARE * SHARE * CAP))
     assert bucket.take_due(bucket.deadline) == "another"
@@ -80,14 +83,14 @@ def test_in_debt_a_message_passes_and_a_body_waits_but_not_for_ever() -> None:
     assert bucket.take_due(bucket.deadline) == "body"
 
 
-def test_a_lane_that_was_idle_has_saved_nothing_up() -> None:
+def test_a_class_that_was_idle_has_saved_nothing_up() -> None:
     bucket = UploadCap[str](CAP, 0.0)
     for _ in range(1000):
-        bucket.add("round", Lane.ROUND, 5000)
+        bucket.add("round", TrafficClass.ROUND, 5000)
         assert bucket.take_due(bucket.deadline) == "round"
     for number in range(10):
-        bucket.add(f"bulk {number}", Lane.BULK, 5000)
-    bucket.add("round", Lane.ROUND, 5000)
+        bucket.add(f"bulk {number}", TrafficClass.BULK, 5000)
+    bucket.add("round", TrafficClass.ROUND, 5000)
     assert "round" in [bucket.take_due(bucket.deadline) for _ in range(2)]
 
 
@@ -105,11 +108,11 @@ def test_a_cap_is_quiet_only_without_bodies_unpaid_traffic_or_a_backlog(
 
 def shared(
     is_busy: Callable[[int, float], bool], loss: float = 0.0
-) -> list[list[tuple[float, Lane, float]]]:
+) -> list[list[tuple[float, TrafficClass, float]]]:
     """Returns the turns of two buckets that share the cap, and lose some of their loans."""
     rng = random.Random(0)
     buckets = [UploadCap[str](CAP, 0.0) for _ in range(2)]
-    turns: list[list[tuple[float, Lane, float]]] = [[], []]
+    turns: list[list[tuple[float, TrafficClass, float]]] = [[], []]
     for tick in range(3000):
         now = tick / 50
         for side, bucket in enumerate(buckets):
@@ -117,10 +120,10 @@ def shared(
             if tick % 5 == 0:
                 seconds = bucket.lend(now)
                 buckets[1 - side].borrow(0.0 if rng.random() < loss else seconds, now)
-            bucket.add("body", Lane.BULK, bucket.turn_bytes)
+            bucket.add("body", TrafficClass.BULK, bucket.turn_bytes)
             while is_busy(side, now) and bucket.take_due(now):
-                turns[side].append((now, Lane.BULK, bucket.turn_bytes))
-                bucket.add("body", Lane.BULK, bucket.turn_bytes)
+                turns[side].append((now, TrafficClass.BULK, bucket.turn_bytes))
+                bucket.add("body", TrafficClass.BULK, bucket.turn_bytes)
     return turns
 
 

@@ -7,7 +7,7 @@ from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 from p2pdiloco.data.examples import TextEncoder
 from p2pdiloco.data.records import Conversation, DataReport, Message
 from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.lessons import Lessons, lessons_of
+from p2pdiloco.export.lessons import ChatConventions, conventions_of
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.spec import DataSpec, RunSpec
 
@@ -30,9 +30,9 @@ def learnt_and_asked(
     chats = [Conversation([QUESTION, {"role": "assistant", "content": a}], "") for a in answers]
     encoder = TextEncoder(DataSpec(), tokenizer, DataReport())
     examples = list(encoder.examples(encoder.pieces(chats)))
-    recorded = lessons_of(examples, tokenizer, has_rows=True).model_dump_json()
-    lessons = Lessons.model_validate_json(recorded)
-    asking = tokenizer_as_trained(RunSpec(name="a"), tokenizer, lessons)
+    recorded = conventions_of(examples, tokenizer, has_rows=True).model_dump_json()
+    conventions = ChatConventions.model_validate_json(recorded)
+    asking = tokenizer_as_trained(RunSpec(name="a"), tokenizer, conventions)
     return [each.tokens.tolist() for each in examples], Prompter(asking, ()).chat_prompt([QUESTION])
 
 

@@ -12,7 +12,7 @@ from p2pdiloco.data.chat.rendering import ChatTemplate
 from p2pdiloco.data.records import Conversation, DataReport, Example, Message
 from p2pdiloco.data.tokenizer import byte_tokenizer
 from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.lessons import Lessons, lessons_of
+from p2pdiloco.export.lessons import ChatConventions, conventions_of
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.spec import RunSpec
 
@@ -54,8 +54,10 @@ def example(tokenizer: PreTrainedTokenizerBase, *, reasons: bool) -> Example:
 
 
 def trained(tokenizer: PreTrainedTokenizerBase, *examples: Example) -> PreTrainedTokenizerBase:
-    recorded = lessons_of(examples, tokenizer).model_dump_json()
-    return tokenizer_as_trained(RunSpec(name="a"), tokenizer, Lessons.model_validate_json(recorded))
+    recorded = conventions_of(examples, tokenizer).model_dump_json()
+    return tokenizer_as_trained(
+        RunSpec(name="a"), tokenizer, ChatConventions.model_validate_json(recorded)
+    )
 
 
 @pytest.mark.parametrize("thinking", [Thinking(), OFF], ids=["usual", "off"])

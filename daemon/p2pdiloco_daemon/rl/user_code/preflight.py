@@ -20,7 +20,7 @@ from p2pdiloco.data.paths import locate, shown
 from p2pdiloco.data.prompts import read_prompts
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.lessons import SAMPLE_SIZE, lessons_of_prompts
+from p2pdiloco.export.lessons import SAMPLE_SIZE, conventions_of_prompts
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.checks import RolloutConfig
@@ -71,7 +71,7 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
         # Exports need to know the system message that nearly all prompts have, if there is one.
         seeds = _spread_seeds(contents.num_training_rows, SAMPLE_SIZE)
         prompts = [read_row(files.task, TRAINING, seed).get("prompt") for seed in seeds]
-        lessons_of_prompts(prompts).write(files)
+        conventions_of_prompts(prompts).write(files)
     elif not contents.has_environment:
         raise UserError(
             "rl.code has no class whose `reset` makes up prompts; name a file of them in rl.prompts"
