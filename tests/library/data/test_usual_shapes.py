@@ -199,6 +199,32 @@ def test_only_nulls_that_a_table_has_added_are_removed(is_filled: bool) -> None:
     assert "recipient" in str(read(OLD)[0].messages)
 
 
+FILLED = {"port": "North", "recipient": None}
+FILLED_CALL = {"role": "assistant", "tool_calls": [{"name": "tide", "arguments": FILLED}]}
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        [
+            {"role": "user", "content": [{"type": "text", "text": "Q", "input": None}]},
+            {"role": "assistant", "content": [{"type": "tool_use", "name": "t", "input": FILLED}]},
+        ],
+        [
+            {"role": "user", "parts": [{"text": "Q", "functionCall": None}]},
+            {"role": "model", "parts": [{"functionCall": {"name": "tide", "args": FILLED}}]},
+        ],
+        json.dumps([{**CHAT[0], "tool_calls": None}, FILLED_CALL]),
+    ],
+    ids=["Anthropic", "Gemini", "string"],
+)
+def test_added_nulls_are_removed_from_every_form_of_call(messages: Any) -> None:
+    write([{"messages": messages}])
+    [call] = read()[0].messages[-1]["tool_calls"]
+    assert call["function"]["arguments"] == {"port": "North"}
+    assert "recipient" in str(read(OLD)[0].messages)
+
+
 @pytest.mark.parametrize("num_chats", [1, 100])
 def test_a_table_and_chats_are_learnt_together(num_chats: int) -> None:
     write([{"messages": CHAT}] * num_chats)
