@@ -433,7 +433,8 @@ class RowConverter:
             return {self._shapes.text: row}
         if not isinstance(row, dict):
             raise RowError("a row must be an object, a string or a list of messages")
-        export = None if self._shapes.named else read_export(row)
+        removes_markup = self._shapes.has_rules_of_0_7
+        export = None if self._shapes.named else read_export(row, removes_markup=removes_markup)
         if export:
             self._report.note(export.remarks, origin)
             self._report.note_unused(lost_fields(row, export.messages), origin)

@@ -32,6 +32,14 @@ _SIGNATURES = {
 _CHAT_MINER = ("Telegram", "WhatsApp", "Messenger or Instagram")
 _SIGNATURE_CHARACTERS = 1 << 14
 _CITATION = re.compile("\ue200[^\ue200\ue201]*\ue201")
+_ENTITY = re.compile('\ue200[a-z_]*entity\ue202\\["[^"]*", ?"([^"]*)"[^\ue200\ue201]*\ue201')
+"""Matches a name that ChatGPT shows as a link. Unlike a citation, it is part of its sentence."""
+_OLDER_CITATION = re.compile(" ?\u3010[\\d:]+\u2020[^\u3010\u3011]*\u3011|[\ue203\ue204\ue206]")
+_FOLDED_BLOCK = re.compile(
+    r'^<details type="(reasoning|tool_calls|code_interpreter)"(?:(?!<details).)*?</details>\s*',
+    re.DOTALL | re.MULTILINE,
+)
+"""Matches the HTML in which Open WebUI keeps reasoning and tools inside an answer's text."""
 
 _ENDS_AT_PICTURE = "an exported chat is learnt only up to its first picture or recording"
 _MISSING_FILES = "an exported chat is learnt without the pictures or files attached to it"
@@ -64,14 +72,15 @@ def conversion_advice(head: str) -> str | None:
     return None
 
 
-def read_export(row: dict[str, JsonValue]) -> ExportedChat | None:
+def read_export(row: dict[str, JsonValue], *, removes_markup: bool) -> ExportedChat | None:
     """Returns the chat in an export of ChatGPT, Claude or Open WebUI, or None for another row.
 
-    The messages are those that the user last saw, up to the first picture.
+    The messages are those that the user last saw, up to the first picture. Without
+    `removes_markup`, their texts are those that runs of earlier rules have learnt.
     """
     remarks: list[str] = []
     try:
-        said = [(role, text) for role, text in _said(row, remarks) if text != ""]
+        said = [each for each in _said(row, remarks, removes_markup) if each[1] != ""]
         readable = list(takewhile(lambda each: each[1] is not None, said))
         messages: list[JsonValue] = [
             {"role": role, "content": "\n\n".join(str(text) for _, text in turns)}
@@ -88,23 +97,21 @@ def read_export(row: dict[str, JsonValue]) -> ExportedChat | None:
 
 def is_export(row: dict[str, JsonValue]) -> bool:
     try:
-        return read_export(row) is not None
+        return read_export(row, removes_markup=False) is not None
     except RowError:
         return True
 
 
-def _said(row: Any, remarks: list[str]) -> Iterator[Said]:
+def _said(row: Any, remarks: list[str], removes_markup: bool) -> Iterator[Said]:
     """Yields the role and text of each message, or nothing if the row is not a known export."""
     match row:
         case {"mapping": dict(nodes), "title": _}:
             for node in _branch(nodes, row.get("current_node"), "parent", remarks):
-                yield from _of_chatgpt(node.get("message"), remarks)
+                yield from _of_chatgpt(node.get("message"), remarks, removes_markup)
         case {"chat_messages": [{"sender": _}, *_] as messages}:
             yield from _of_claude(messages, remarks)
         case {"chat": {"messages": list(messages)}}:
-            if any(each.get("files") for each in messages):
-                remarks.append(_MISSING_FILES)
-            yield from ((each["role"], "".join(each["content"])) for each in messages)
+            yield from _of_open_webui(messages, remarks, removes_markup)
 
 
 def _branch(
@@ -122,13 +129,13 @@ def _branch(
     return branch[::-1]
 
 
-def _of_chatgpt(message: Any, remarks: list[str]) -> Iterator[Said]:
+def _of_chatgpt(message: Any, remarks: list[str], removes_markup: bool) -> Iterator[Said]:
     """Yields a ChatGPT message, unless it belongs to tools, reasoning or hidden instructions."""
     match message:
         case {"author": {"role": "user" | "assistant" as role}, "content": {"parts": list(parts)}}:
             if message.get("recipient", "all") == "all":
                 is_text = all(isinstance(part, str) for part in parts)
-                text = _CITATION.sub("", "".join(parts)) if is_text else None
+                text = _without_citations("".join(parts), removes_markup) if is_text else None
                 if is_text and text != "".join(parts):
                     remarks.append(_CITATIONS)
                 if is_text and _has_attachments(message):
@@ -137,6 +144,13 @@ def _of_chatgpt(message: Any, remarks: list[str]) -> Iterator[Said]:
                 return
     if message:
         remarks.append(_NOT_DIALOGUE)
+
+
+def _without_citations(text: str, removes_markup: bool) -> str:
+    if removes_markup:
+        text = _ENTITY.sub(r"\1", text)
+        text = _OLDER_CITATION.sub("", text)
+    return _CITATION.sub("", text)
 
 
 def _has_attachments(message: Any) -> bool:
@@ -162,3 +176,14 @@ def _of_claude(messages: Any, remarks: list[str]) -> Iterator[Said]:
         if any(part["type"] == "tool_use" and part.get("name") == "artifacts" for part in parts):
             remarks.append("an exported answer is learnt without the artifact that it presents")
         yield message["sender"], "\n\n".join(attached + texts)
+
+
+def _of_open_webui(messages: Any, remarks: list[str], removes_markup: bool) -> Iterator[Said]:
+    for message in messages:
+        if message.get("files"):
+            remarks.append(_MISSING_FILES)
+        text = "".join(message["content"])
+        if removes_markup and message["role"] == "assistant" and _FOLDED_BLOCK.search(text):
+            text = _FOLDED_BLOCK.sub("", text)
+            remarks.append(_NOT_DIALOGUE)
+        yield message["role"], text

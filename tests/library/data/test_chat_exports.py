@@ -98,3 +98,38 @@ def test_what_an_export_loses_is_reported_by_reason(tmp_path: Path) -> None:
     _, words = read(path)
     for remark in ("left out: earlier edits", "left out: tools", "changed: citation", "up to its"):
         assert remark in words
+
+
+def from_chatgpt(answer: str) -> dict[str, Any]:
+    nodes = {"a": node("", "user", "Tea?"), "b": node("a", "assistant", answer)}
+    return {"title": "Tea", "current_node": "b", "mapping": nodes}
+
+
+THOUGHT = '<details type="reasoning" done="true">\n<summary>Thought</summary>\nHm.\n</details>\n'
+
+
+@pytest.mark.parametrize(
+    ("row", "earlier_answer"),
+    [
+        (from_chatgpt('\ue200entity\ue202["word", "Gladly", 0]\ue201.'), "."),
+        (
+            from_chatgpt("Gladly \u30101:0\u2020source\u3011."),
+            "Gladly \u30101:0\u2020source\u3011.",
+        ),
+        (
+            {"chat": {"messages": [CHAT[0], CHAT[1] | {"content": f"{THOUGHT}Gladly."}]}},
+            f"{THOUGHT}Gladly.",
+        ),
+    ],
+    ids=["linked name", "older citation", "folded reasoning"],
+)
+def test_a_new_run_learns_an_answer_as_it_was_shown(
+    tmp_path: Path, row: object, earlier_answer: str
+) -> None:
+    (tmp_path / "a.json").write_text(json.dumps([row]))
+    data = DataSpec(source="files", paths=("a.json",), rules="0.7")
+    report = DataReport()
+    records: list[Any] = list(read_records(data, tmp_path, report))
+    assert records[0].messages == CHAT
+    assert report.changed or report.left_out
+    assert read(tmp_path / "a.json")[0][0].messages[-1]["content"] == earlier_answer
