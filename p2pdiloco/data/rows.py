@@ -141,7 +141,8 @@ class Shapes:
     def reads(self, name: str) -> bool:
         """Returns whether a column could matter, so that its values need to be read."""
         name = column_name(name)
-        return self.takes_any or name in self.columns or could_matter(name)
+        is_group_id = self.has_rules_of_0_7 and bool(_GROUP_ID.fullmatch(name))
+        return self.takes_any or name in self.columns or is_group_id or could_matter(name)
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
         """Returns the shapes whose columns are all among `names`, in order of preference."""

@@ -300,3 +300,9 @@ def test_initials_are_not_taken_for_labels(options: list[str], lines: str) -> No
 def test_captions_that_are_not_learnt_do_not_repeat_their_row() -> None:
     write([{"body": "S", "image": "0.png", "captions": ["x", "y"]}])
     assert len(read(with_keys(NEW, {"text_column": "body"}))) == 1
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "parquet"])
+def test_a_number_can_say_which_chat_a_row_belongs_to(ending: str) -> None:
+    write([{"conversation_id": 7, "question": "Q", "answer": "A"}], ending)
+    assert read()[0].subjects == ("7",)
