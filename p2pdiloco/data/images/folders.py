@@ -177,6 +177,13 @@ def is_named_like_image(name: str) -> bool:
     return os.path.splitext(name)[1].lower() in _ENDINGS
 
 
+def split_named(name: str) -> str | None:
+    """Returns the split that a word of the name stands for, as in seg_train or "Test Images"."""
+    words = [word.lower() for word in _WORD.findall(name)]
+    stems = {word if word in _SPLITS else _SPLIT_ENDING.sub("", word) for word in words}
+    return next((split for split in _SPLITS if split in stems), None)
+
+
 def class_name(text: str) -> str:
     """Normalizes a name, since macOS spells accents in other code points than other systems."""
     if any("\ud800" <= character <= "\udfff" for character in text):
@@ -241,8 +248,8 @@ class _FolderLayout:
         sibling. Raises UserError if all folders are named like splits, but the training split has
         no classes.
         """
-        splits = [folder for folder in folders if _split(folder.name)]
-        training = next((f for f in splits if _split(f.name) in TRAINING_SPLITS), None)
+        splits = [folder for folder in folders if split_named(folder.name)]
+        training = next((f for f in splits if split_named(f.name) in TRAINING_SPLITS), None)
         if training is None or len(splits) < 2:
             return False
         is_known = class_name(training.name) in self._known
@@ -265,7 +272,7 @@ class _FolderLayout:
         found: list[_ClassFolder] = []
         names = {folder.name.lower() for folder in folders}
         for folder in folders:
-            split = _split(folder.name)
+            split = split_named(folder.name)
             if not split or split in _UNLABELLED or split in names - {folder.name.lower()}:
                 self._report.skip("a folder beside those of the splits", shown(folder))
                 continue
@@ -303,13 +310,6 @@ def _ending(file: Path) -> str:
     return file.suffix.lower() or "."
 
 
-def _split(name: str) -> str | None:
-    """Returns the split that a word of the name stands for, as in seg_train or "Test Images"."""
-    words = [word.lower() for word in _WORD.findall(name)]
-    stems = {word if word in _SPLITS else _SPLIT_ENDING.sub("", word) for word in words}
-    return next((split for split in _SPLITS if split in stems), None)
-
-
 def _warn_of_doubtful_classes(
     folders: Sequence[_ClassFolder], report: DataReport, known: Collection[str]
 ) -> None:
@@ -317,7 +317,7 @@ def _warn_of_doubtful_classes(
     inner = {each: _inner_names(each.path) for each in folders if each.split in TRAINING_SPLITS}
     labels = {folder.label for folder in inner}
     counts = Counter(name for names in (labels, *inner.values()) for name in names)
-    splits = set(map(_split, labels))
+    splits = set(map(split_named, labels))
     has_both_splits = bool(splits & {*TRAINING_SPLITS} and splits & {*HELD_OUT_SPLITS})
     for folder, names in inner.items():
         if folder.label in known:
@@ -325,9 +325,9 @@ def _warn_of_doubtful_classes(
         # Names that recur in several folders suggest that those subfolders are the real classes.
         if sum(counts[name] > 1 for name in names) > 1:
             why = "the names of its subfolders also occur outside it"
-        elif any(_split(name) in TRAINING_SPLITS for name in names):
+        elif any(split_named(name) in TRAINING_SPLITS for name in names):
             why = "it holds a folder that is named like a split"
-        elif _split(folder.label) and (names or has_both_splits):
+        elif split_named(folder.label) and (names or has_both_splits):
             why = "it is named like a split"
         else:
             continue

@@ -306,3 +306,44 @@ def test_captions_that_are_not_learnt_do_not_repeat_their_row() -> None:
 def test_a_number_can_say_which_chat_a_row_belongs_to(ending: str) -> None:
     write([{"conversation_id": 7, "question": "Q", "answer": "A"}], ending)
     assert read()[0].subjects == ("7",)
+
+
+def pictures_learnt(*paths: str) -> tuple[list[object], DataReport]:
+    """Returns the answers for a folder of these files. A text file holds the word "caption"."""
+    for path in map(Path("data").joinpath, paths):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if path.suffix == ".png":
+            Image.new("RGB", (8, 8)).save(path)
+        else:
+            path.write_text("caption")
+    report = DataReport()
+    choice = find_picture_folder(DataSurvey(NEW, Path()))
+    if choice is None:
+        return [], report
+    chats = read_picture_chats(with_keys(NEW, choice.keys), Path(), report, side_max=8)
+    return [chat.messages[-1]["content"] for chat in chats], report
+
+
+@pytest.mark.parametrize("other", ["val/boat/0.png", "test/0.png"])
+def test_only_the_training_split_of_class_folders_is_learnt(other: str) -> None:
+    answers, report = pictures_learnt("train/boat/0.png", "train/buoy/0.png", other)
+    assert answers == ["boat", "buoy"]
+    assert report.skipped and not report.warnings
+
+
+def test_splits_are_not_learnt_as_classes() -> None:
+    assert pictures_learnt("train/0.png", "val/0.png")[0] == []
+
+
+def test_a_class_may_be_called_train() -> None:
+    assert pictures_learnt("boat/0.png", "train/0.png")[0] == ["boat", "train"]
+
+
+def test_classes_within_other_folders_are_warned_of() -> None:
+    _, report = pictures_learnt("boat/monday/0.png", "buoy/friday/0.png")
+    assert "innermost" in str(report.warnings)
+
+
+@pytest.mark.parametrize("text", ["captions/0.txt", "images/0.gt.txt"])
+def test_a_caption_is_found_in_its_other_usual_places(text: str) -> None:
+    assert pictures_learnt("images/0.png", text)[0] == ["caption"]
