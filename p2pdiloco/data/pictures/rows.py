@@ -30,7 +30,9 @@ _STALE_COORDINATES = (
     "scale both to at most data.image_size yourself"
 )
 _COORDINATES = re.compile(
-    r"[\[(=>](?![\s\d.,]{0,40}\b0\.\d*[1-9])\s*\d+(\.\d+)?((,\s*|\s+)\d+(\.\d+)?){1,7}\s*[\])<]"
+    r"[\[(=>](?=[\s\d.,]{0,60}?(?<![\d.])([2-9]|\d\d))"
+    r"\s*\d+(\.\d+)?((,\s*|\s+)\d+(\.\d+)?){1,7}\s*[\])<]"
+    r"|(?<![\d.,])(?<!\d )(?=[\s\d,]{0,20}\d\d)\d{1,4}((, ?| )\d{1,4}){3}(?![., ]*\d)"
     r"|\b(x|x_?min|x1|left)\W{0,2}[=:]\W{0,3}\d\d"
 )
 """Matches a point or a box, such as (120, 40) or x=120, but not fractions of the picture's size."""

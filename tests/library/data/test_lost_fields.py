@@ -159,6 +159,11 @@ def test_a_long_text_inside_a_key_of_a_message_is_warned_of(tmp_path: Path) -> N
     [
         ("RGB", (200, 100), '{"bbox_2d": [110, 60, 130, 80]}', "coordinates"),
         ("RGB", (200, 100), "click(x=120, y=40)", "coordinates"),
+        ("RGB", (200, 100), "buoy 110 60 130 80", "coordinates"),
+        ("RGB", (200, 100), "110,60,130,80", "coordinates"),
+        ("RGB", (200, 100), "[110.5, 0.5, 130.5, 80.0]", "coordinates"),
+        ("RGB", (200, 100), "The buoys 1, 2, 3, 4.", ""),
+        ("RGB", (200, 100), "[0.25, 0.25, 1.0, 1.0]", ""),
         ("RGB", (200, 100), "[0.1, 0.2, 0.5, 0.6]", ""),
         ("RGB", (200, 100), "A buoy (1850).", ""),
         ("RGB", (60, 600), "A page.", "thin strip"),
