@@ -26,16 +26,28 @@ _SERIALIZED = "a list or object written out as text; keep only the answer in its
 _PLACEHOLDER = "a placeholder; fill it in"
 _BINARY = "encoded binary data, such as Base64; remove it"
 _COPY = "a copy of the input; check the column of answers"
-_SHARES_MIN = {_SERIALIZED: 0.02, _PLACEHOLDER: 0.02, _BINARY: 0.02, _COPY: 0.5}
+_WRAPPED = "a list of just one text; keep only that text in its column"
+_ROLE = "the name of a role; join the messages of each chat into one row"
+_SHARES_MIN = {
+    _SERIALIZED: 0.02,
+    _PLACEHOLDER: 0.02,
+    _BINARY: 0.02,
+    _COPY: 0.5,
+    _WRAPPED: 0.98,
+    _ROLE: 0.9,
+}
 """The share of the sample from which each fault is reported. General chats have a little of each,
-and in tasks such as proofreading many right answers are copies."""
+in tasks such as proofreading many right answers are copies, and most lists of labels have one."""
+
+_ROLES = ("system", "user", "prompter", "assistant", "tool")
+_LIST_OF_ONE = re.compile(r'\["(?:[^"\\]|\\.)*"\]')
 
 _ASKS_FOR_STRUCTURE = re.compile(r"(?i)\b(json|python|dict|dictionary|array|list|schema)\b")
 _CONTAINER = re.compile(
     r"""\[?\{'[^'\n]+':\s | \['.*'\]\Z  # as Python prints it
     | \[?\{.{0,2000}?"(role":\s?"assistant"|assistant":|answer_start":)  # messages or annotations
     | \[\{"(type":\s?"text"|from":\s?"(human|gpt)")
-    | \["(?:[^"\s]+\s){4}[^"]*[.?!]"[,\]]  # a list of sentences""",
+    | \["(?:[^"\s]+\s){4}[^"]*[.?!]"[,\]] | \["(?:[^"\s]+\s){9}  # a list of sentences""",
     re.VERBOSE | re.DOTALL,
 )
 """Matches what a dataset wraps answers in. Any other JSON is taken to be the intended answer."""
@@ -106,8 +118,13 @@ class TargetChecks:
             yield _BINARY, encoded[0]
         if not self._has_answers:
             return
-        if _CONTAINER.match(answer) and not _ASKS_FOR_STRUCTURE.search(context):
-            yield _SERIALIZED, answer
+        if answer.startswith(("[", "{")) and not _ASKS_FOR_STRUCTURE.search(context):
+            if _CONTAINER.match(answer):
+                yield _SERIALIZED, answer
+            elif _LIST_OF_ONE.fullmatch(answer):
+                yield _WRAPPED, answer
+        if answer.lower() in _ROLES:
+            yield _ROLE, answer
         placeholder = _placeholder_in(answer, context)
         if placeholder:
             yield _PLACEHOLDER, placeholder

@@ -37,6 +37,9 @@ def warnings_for(answers: list[str], question: str = QUESTION) -> list[str]:
         ('{"text": ["noon"], "answer_start": [35]}', "a list or object"),
         ('[{"user": "When?", "assistant": "Noon."}]', "a list or object"),
         ('["A ferry lies at the pier.", "A ship."]', "a list or object"),
+        ('["we show that a ferry can leave its pier at noon", "a ship"]', "a list or object"),
+        ('["noon"]', "a list of just one"),
+        ("assistant", "a role"),
         ("<ref-object><bbox>", "a placeholder"),
         ("Call {{Phone Number}}.", "a placeholder"),
         (base64.b64encode(bytes(range(200))).decode(), "binary data"),
@@ -66,6 +69,10 @@ def test_a_doubtful_target_is_warned_of(answer: str, fault: str) -> None:
 )
 def test_a_usual_target_is_not(answer: str) -> None:
     assert warnings_for([answer]) == []
+
+
+def test_most_lists_of_labels_may_have_only_one() -> None:
+    assert warnings_for(['["travel"]'] * 9 + ['["travel", "times"]']) == []
 
 
 def test_a_list_may_be_asked_for() -> None:
