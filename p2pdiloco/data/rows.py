@@ -49,7 +49,15 @@ from p2pdiloco.data.pair_rows import (
     rejected_column,
 )
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import NOTES_MAX, Conversation, DataReport, Document, Record, Role
+from p2pdiloco.data.records import (
+    NOTES_MAX,
+    Change,
+    Conversation,
+    DataReport,
+    Document,
+    Record,
+    Role,
+)
 from p2pdiloco.data.unused import (
     could_matter,
     count_unseen,
@@ -319,13 +327,20 @@ class RowConverter:
         if self._shapes.is_document(shape, cells):
             return Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin), []
         content = {name: cells[name] for name in self._extras(cells, shape)}
+        nested = [name for name in shape if _is_nested(cells[name])] if len(shape) > 1 else []
+        if shape[-1] in nested and not (self._shapes.named or is_pair):
+            kind = "a list" if isinstance(cells[shape[-1]], list) else "an object"
+            raise RowError(
+                f"column {shape[-1]} is {kind}, not text; --completion-column {shape[-1]} learns "
+                "it as JSON"
+            )
         if self._shapes.named and len(shape) > 1:
             content |= self._prompt_and_answer(cells, shape, is_pair=is_pair)
             # The named inputs have been joined into one prompt, under the first one's name.
             shape = (shape[0], shape[-1])
         else:
             content |= {name: cells[name] for name in shape}
-        return read_conversation(
+        conversation, remarks = read_conversation(
             content,
             shape,
             origin,
@@ -333,6 +348,8 @@ class RowConverter:
             is_pair=is_pair,
             joins_calls=self._shapes.has_rules_of_0_7,
         )
+        remarks += [Change(f"column {shown(name)} is written as JSON") for name in nested]
+        return conversation, remarks
 
     def _prompt_and_answer(self, cells: Cells, shape: tuple[str, ...], *, is_pair: bool) -> Cells:
         """Returns the prompt and the answer, under the first and the last name of `shape`.
@@ -517,8 +534,11 @@ def _require_learnt(marks: dict[str, bool]) -> None:
 def _nested_as_json(value: JsonValue) -> JsonValue:
     """Returns a non-empty list or object, such as several labels, as JSON, unless it is
     messages."""
-    is_nested = isinstance(value, list | dict) and not holds_messages(value)
-    return json.dumps(value, ensure_ascii=False) if is_nested and value else value
+    return json.dumps(value, ensure_ascii=False) if _is_nested(value) else value
+
+
+def _is_nested(value: JsonValue) -> bool:
+    return isinstance(value, list | dict) and bool(value) and not holds_messages(value)
 
 
 def _fits(shape: tuple[str, ...], cells: Cells) -> bool:

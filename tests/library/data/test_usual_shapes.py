@@ -347,3 +347,14 @@ def test_classes_within_other_folders_are_warned_of() -> None:
 @pytest.mark.parametrize("text", ["captions/0.txt", "images/0.gt.txt"])
 def test_a_caption_is_found_in_its_other_usual_places(text: str) -> None:
     assert pictures_learnt("images/0.png", text)[0] == ["caption"]
+
+
+def test_an_object_is_learnt_as_json_only_if_named_and_that_is_counted() -> None:
+    write([{"question": "Q", "answer": {"port": "North", "hour": 12}}])
+    with pytest.raises(UserError, match="--completion-column answer learns it as JSON"):
+        read()
+    report = DataReport()
+    data = with_keys(NEW, {"prompt_column": "question", "completion_column": "answer"})
+    list(read_records(data, Path(), report))
+    assert list(report.changed) == ["column answer is written as JSON"]
+    assert not report.warnings
