@@ -334,7 +334,12 @@ def _choose_unnamed(table: Table) -> ColumnChoice:
     has_hint = any(each.is_answer or each.is_named_prompt for each in table.candidates)
     if not is_clear and not has_hint:  # The column that comes first is taken for the prompt.
         prompt, answer = sorted((prompt, answer), key=table.columns.index)
-    return ColumnChoice(exchange([prompt.name], answer.name), is_clear)
+    keys = exchange([prompt.name], answer.name)
+    objects = [each for each in table.columns if each.holds_objects and not each.may_be_learnt]
+    rivals = [each for each in objects if not (each.is_bookkeeping or each.is_descriptive)]
+    if rivals and not answer.is_answer:  # Nothing speaks for the answer but that it is text.
+        return ColumnChoice(keys, is_clear, exchange([prompt.name], rivals[-1].name))
+    return ColumnChoice(keys, is_clear)
 
 
 def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnChoice:

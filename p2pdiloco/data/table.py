@@ -145,7 +145,11 @@ class Column:
 
     @property
     def holds_keys_or_objects(self) -> bool:
-        return self._has_keys or any(isinstance(cell, dict) for cell in self._cells)
+        return self._has_keys or self.holds_objects
+
+    @property
+    def holds_objects(self) -> bool:
+        return any(isinstance(cell, dict) for cell in self._cells)
 
     @property
     def holds_chats(self) -> bool:

@@ -115,9 +115,7 @@ def settled_columns(
     for key in named.keys() & keys.keys():  # Keep typed names, by which `train` finds its file.
         if names_under(key, named) == names_under(key, keys):
             keys[key] = named[key]
-    if not names_in(keys):
-        return keys, []
-    return keys, [Detail(f"{_meaning(keys)} ({as_flags(keys)})")]
+    return keys, _notes_on(keys, choice)
 
 
 def with_other_tables(
@@ -185,6 +183,17 @@ def _is_certain(choice: ColumnChoice, request: _Request) -> bool:
     if request.data.dataset and choice.keys == request.named:
         return True  # Nothing is guessed, so a second download is not worth its time.
     return read_error(with_keys(request.data, choice.keys), request.base) is None
+
+
+def _notes_on(keys: Keys, choice: ColumnChoice) -> list[str]:
+    """Says what the model learns from these columns. That is a warning if another may be meant."""
+    if not names_in(keys):
+        return []
+    reading = f"{_meaning(keys)} ({as_flags(keys)})"
+    if choice.is_clear and choice.other_reading:
+        other = as_flags(choice.other_reading)
+        return [f"warning: {reading}; if the answer is in a column of objects, try {other}"]
+    return [Detail(reading)]
 
 
 def _fallback_warning(choice: ColumnChoice, names: list[str], keys: Keys) -> str:

@@ -27,6 +27,7 @@ _ROLES = {
 }
 _JOINED = Change("a remark and the tool calls after it are joined into one turn")
 _SUCCESSIVE = "successive answers are learnt as separate turns, so the model stops after the first"
+_UNCALLED = "a tool's result follows no call, so the model does not learn to ask for it"
 _DECLARATIONS = ("functionDeclarations", "function_declarations")
 
 
@@ -68,7 +69,8 @@ def read_turns(value: JsonValue, column: str) -> list[Turn]:
 def with_calls_joined(turns: list[Turn]) -> list[Turn]:
     """Adds each message that only calls tools to the assistant's message before it.
 
-    As a turn of its own, it would teach the model to stop before the call.
+    As a turn of its own, it would teach the model to stop before the call. Other turns that
+    are out of order get a warning.
     """
     joined = turns[:1]
     for each in turns[1:]:
@@ -81,6 +83,8 @@ def with_calls_joined(turns: list[Turn]) -> list[Turn]:
             joined[-1] = replace(last, message=message, warnings=warnings)
         elif last.role == each.role == "assistant" and last.is_learnt:
             joined.append(replace(each, warnings=(*each.warnings, _SUCCESSIVE)))
+        elif each.role == "tool" and last.role in ("system", "user"):
+            joined.append(replace(each, warnings=(*each.warnings, _UNCALLED)))
         else:
             joined.append(each)
     return joined

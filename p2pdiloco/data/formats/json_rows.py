@@ -24,7 +24,7 @@ from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTo
 from p2pdiloco.data.nested_rows import has_subject, nests_rows
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.rows import Shapes
+from p2pdiloco.data.rows import PASSAGES, PROMPTS, Shapes
 from p2pdiloco.errors import UserError
 
 WHOLE_CHARACTERS_MAX = 1 << 20
@@ -168,6 +168,13 @@ class JsonRows:
         if keys:
             names = shown(", ".join(keys)[:200])
             self._report.skip(f"keys beside the list of rows ({names})", self._place)
+        for name in map(column_name, keys):
+            if name in (*PROMPTS, *PASSAGES):
+                self._report.warn(
+                    f"the items of a list are learnt without the {name} beside it; write one row "
+                    "for each, with all that the model should see",
+                    self._place,
+                )
 
     def _is_list_of_rows(self, key: str, items: list[JsonValue]) -> bool:
         """Returns whether a key's list holds rows, judging by the key and the list's `items`."""

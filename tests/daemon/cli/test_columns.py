@@ -196,6 +196,15 @@ def test_without_a_fallback_train_stops_with_flags_that_work_and_new_warns(
     assert "warning: it is not clear" in capsys.readouterr().out
 
 
+def test_a_column_of_objects_that_may_hold_the_answer_is_warned_of(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    table: Table = {"question": TEXTS, "article": OTHERS, "sql": [{"select": i} for i in IDS]}
+    Path("t.json").write_text(json.dumps(objects(table)))
+    assert taught(None, name="t.json")[0] == [TEXTS[0], OTHERS[0]]
+    assert "--completion-column sql" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("notes", [{"id": IDS, "author": CLASSES}, {"price": AMOUNTS}])
 def test_a_fallback_is_used_only_if_nobody_can_be_asked(
     notes: Table, monkeypatch: pytest.MonkeyPatch

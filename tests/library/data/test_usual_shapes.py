@@ -358,3 +358,19 @@ def test_an_object_is_learnt_as_json_only_if_named_and_that_is_counted() -> None
     list(read_records(data, Path(), report))
     assert list(report.changed) == ["column answer is written as JSON"]
     assert not report.warnings
+
+
+def warnings() -> str:
+    report = DataReport()
+    list(read_records(NEW, Path(), report))
+    return str(list(report.warnings))
+
+
+def test_replies_that_are_learnt_without_their_question_are_warned_of() -> None:
+    write([{"question": "Q", "answers": [{"text": "A", "score": 3}]}] * 2)
+    assert "without the question beside it" in warnings()
+
+
+def test_a_result_without_a_call_is_warned_of() -> None:
+    write([{"messages": [CHAT[0], {"role": "tool", "content": "low"}, CHAT[1]]}])
+    assert "follows no call" in warnings()
