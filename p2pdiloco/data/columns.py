@@ -1,20 +1,15 @@
 """Chooses which columns of a table a new run learns.
 
-The result is a set of keys for the spec's [data] table. They describe plain text, chats, an
-*exchange* (inputs and an answer), or preference pairs, whose two *sides* are the chosen and the
-rejected answer. Rows of a *usual shape*, such as `question` and `answer`, need no keys, because the
-reader recognizes their columns by name. `_choose_by_rule` picks the rule for each case.
+The result is a set of keys for the spec's [data] table. They describe plain text, chats, inputs
+with an answer, or preference pairs. Columns that the reader recognizes by name, such as `question`
+and `answer`, need no keys. `_choose_by_rule` picks the rule for each case, and `table.Column` has
+the traits that the rules use.
 
-Every column is either used or left out. A choice is *clear* if no column that it leaves out could
-be the input or the answer, and the used columns could not swap roles. Any other choice is a guess,
-which the owner must confirm.
+Every column is either used or left out. The owner must confirm the choice if a column that it
+leaves out could be the input or the answer, or if the used columns could swap roles.
 
 The choice is written into the new spec. Reading the data never guesses, so that a spec keeps its
 meaning.
-
-The rules use the traits of `table.Column`. A *candidate* could be an input or an answer,
-*bookkeeping* (ids, dates) could not, and a *descriptive* column is named like metadata (title,
-author). A column `repeats` if at most half of its values are distinct, as with classes.
 """
 
 import re
@@ -121,7 +116,7 @@ def choose_other_tables(survey: DataSurvey, named: Keys) -> list[tuple[str, ...]
         return []
     tables = survey.unusual_tables()
     main = named
-    if tables and not (named or survey.table().usual_shape):
+    if tables and not (named or survey.table().recognized_columns):
         main = _choose_for_files(tables.pop(0)).keys
         if not (main and survey.table().rows):
             return []
@@ -168,12 +163,12 @@ def as_flags(keys: Keys) -> str:
     return escaped(shlex.join(words))
 
 
-def exchange(inputs: Sequence[str], answer: str) -> Keys:
+def completion_keys(inputs: Sequence[str], answer: str) -> Keys:
     """Returns the keys with which the model learns to answer the inputs."""
     return _prompt_keys(inputs) | {"completion_column": answer}
 
 
-def pair(inputs: Sequence[str], chosen: str, rejected: str) -> Keys:
+def preference_keys(inputs: Sequence[str], chosen: str, rejected: str) -> Keys:
     """Returns the keys of preference pairs. Without inputs, both sides begin with the prompt."""
     return _prompt_keys(inputs) | {"chosen_column": chosen, "rejected_column": rejected}
 
@@ -194,25 +189,25 @@ def _choose_by_rule(
     `has_sides` means that the owner or the rows' shape names a side of a pair, and `needs_sides`
     that the task wants pairs which the reader would not find by itself.
     """
-    shape = sample.usual_shape
+    shape = sample.recognized_columns
     has_answer = bool(named.keys() & {"completion_column", "text_column", "messages_column"})
     has_sides = bool(named.keys() & _SIDE_KEYS or set(shape) & {*CHOSEN})
     is_recognized = bool(shape) and (not wants_pairs or bool(_present(REJECTED, table)))
     if sample.needs_names and not (named or wants_pairs):
         if len(shape) == 1:
             return ColumnChoice({"messages_column": shape[0]})
-        return ColumnChoice(exchange([*_present(["context"], table), shape[0]], shape[1]))
+        return ColumnChoice(completion_keys([*_present(["context"], table), shape[0]], shape[1]))
     if not named and is_recognized and len(shape) > 1:
-        return _choose_for_usual_shape(table, shape)
+        return _choose_for_recognized_columns(table, shape)
     needs_sides = wants_pairs and (bool(named) or not is_recognized)
     if not has_answer and (has_sides or needs_sides):
         return _choose_pairs(table, named)
     if named:
         return _complete_named(table, named)
     # The reader needs no keys for these rows, or no column could be named in them.
-    if shape or not table.candidates:
+    if shape or not table.learnable_columns:
         return ColumnChoice()
-    chats = [each for each in table.candidates if each.holds_chats]
+    chats = [each for each in table.learnable_columns if each.holds_chats]
     if chats:
         return ColumnChoice({"messages_column": chats[0].name}, is_clear=len(chats) == 1)
     return _choose_unnamed(table)
@@ -226,7 +221,7 @@ def _choose_for_files(files: list[FileSample]) -> ColumnChoice:
     return _choose_by_rule(table, sample, {}, wants_pairs=False)
 
 
-def _choose_for_usual_shape(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
+def _choose_for_recognized_columns(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
     """Chooses for rows whose prompt and answer the reader recognizes by their column names.
 
     The only open question is whether further columns belong to the prompt.
@@ -256,7 +251,11 @@ def _choose_for_usual_shape(table: Table, shape: tuple[str, ...]) -> ColumnChoic
         return ColumnChoice()
     inputs += further
     rejected = _present(REJECTED, table)
-    keys = pair(inputs, answer, rejected[0]) if rejected else exchange(inputs, answer)
+    keys = (
+        preference_keys(inputs, answer, rejected[0])
+        if rejected
+        else completion_keys(inputs, answer)
+    )
     return ColumnChoice(keys, is_clear=False)
 
 
@@ -277,7 +276,7 @@ def _further_inputs(
         is_varied = column.is_prose or not column.repeats
         if prompts_repeat and is_varied and column.num_distinct > num_prompts:
             return not table.repeats_others(column.name, inputs)
-        may_be_option = answers_are_keys and is_varied and not column.is_descriptive
+        may_be_option = answers_are_keys and is_varied and not column.is_named_like_metadata
         if column.is_named_answer or not (may_be_option or _is_named_like_an_input(column)):
             return False
         return not table.repeats_others(column.name, (inputs[0], answer))
@@ -298,8 +297,8 @@ def _complete_named(table: Table, named: Keys) -> ColumnChoice:
     has_answer = "completion_column" in named
     if has_prompt == has_answer:
         return ColumnChoice(named)
-    rest = [each for each in table.candidates if each.name not in names_in(named)]
-    main = [each for each in rest if not each.is_descriptive]
+    rest = [each for each in table.learnable_columns if each.name not in names_in(named)]
+    main = [each for each in rest if not each.is_named_like_metadata]
     # If the prompt is named, we look for a column like an answer, and otherwise for one unlike it.
     in_missing_role = [each for each in main if each.is_answer == has_prompt]
     fitting = in_missing_role or main or rest
@@ -316,29 +315,31 @@ def _choose_unnamed(table: Table) -> ColumnChoice:
     The prompt is the column that is named like one, or else the longest. The choice of an answer is
     clear if only one column could be it, and a name or its repeating classes support that.
     """
-    prompt = _likeliest_prompt(table.candidates)
-    others = [each for each in table.candidates if each is not prompt]
+    prompt = _likeliest_prompt(table.learnable_columns)
+    others = [each for each in table.learnable_columns if each is not prompt]
     if prompt.name == "text" and not any(each.is_named_answer for each in others):
         has_documents = prompt.length >= DOCUMENT_CHARACTERS and len(table.columns) > 2
-        if has_documents or all(each.is_descriptive for each in others):
+        if has_documents or all(each.is_named_like_metadata for each in others):
             return _choose_plain_text(table, prompt, has_documents=has_documents)
     if not others:
         is_clear = len(table.columns) == 1 and not prompt.is_answer
         return ColumnChoice({"text_column": prompt.name}, is_clear)
-    possible_answers = [each for each in others if not (each.is_descriptive and each.repeats)]
+    possible_answers = [
+        each for each in others if not (each.is_named_like_metadata and each.repeats)
+    ]
     answer = _likeliest_answer(possible_answers or others)
     is_named = answer.is_named_answer or prompt.is_named_prompt
     is_class = answer.is_answer and answer.num_distinct < prompt.num_distinct
     is_only_answer = possible_answers == [answer] and answer.name not in CONTEXTS
     is_clear = is_only_answer and (is_named or is_class) and not prompt.is_named_answer
-    has_hint = any(each.is_answer or each.is_named_prompt for each in table.candidates)
+    has_hint = any(each.is_answer or each.is_named_prompt for each in table.learnable_columns)
     if not is_clear and not has_hint:  # The column that comes first is taken for the prompt.
         prompt, answer = sorted((prompt, answer), key=table.columns.index)
-    keys = exchange([prompt.name], answer.name)
+    keys = completion_keys([prompt.name], answer.name)
     objects = [each for each in table.columns if each.holds_objects and not each.may_be_learnt]
-    rivals = [each for each in objects if not (each.is_bookkeeping or each.is_descriptive)]
+    rivals = [each for each in objects if not (each.is_bookkeeping or each.is_named_like_metadata)]
     if rivals and not answer.is_answer:  # Nothing speaks for the answer but that it is text.
-        return ColumnChoice(keys, is_clear, exchange([prompt.name], rivals[-1].name))
+        return ColumnChoice(keys, is_clear, completion_keys([prompt.name], rivals[-1].name))
     return ColumnChoice(keys, is_clear)
 
 
@@ -349,7 +350,7 @@ def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> Co
     bookkeeping is learnt as text even beside a possible answer, which is then the other reading.
     """
     others = [each for each in table.columns if each is not text and not each.is_bookkeeping]
-    answers = [each for each in others if each.may_be_learnt and not each.is_descriptive]
+    answers = [each for each in others if each.may_be_learnt and not each.is_named_like_metadata]
     if not answers and len(others) == 1:  # The only annotation may be the intended answer.
         [only] = others
         is_class = only.is_answer and (len(table.columns) == 2 or not only.tells_origin)
@@ -357,7 +358,7 @@ def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> Co
         answers = [only] if is_class or is_value else []
     if not answers:
         return ColumnChoice()
-    keys = exchange([text.name], _likeliest_answer(answers).name)
+    keys = completion_keys([text.name], _likeliest_answer(answers).name)
     if has_documents and sum(each.is_bookkeeping for each in table.columns) >= CRAWL_COLUMNS_MIN:
         return ColumnChoice(other_reading=keys)
     return ColumnChoice(keys, is_clear=False)
@@ -390,7 +391,7 @@ def _choose_pairs(table: Table, named: Keys) -> ColumnChoice:
         for each in table.columns
         if each.name not in (*inputs, *chosen, *rejected)
         and each.may_be_learnt
-        and not (is_a_note(each.name) or (each.is_descriptive and each.repeats))
+        and not (is_a_note(each.name) or (each.is_named_like_metadata and each.repeats))
     ]
     if not (chosen and rejected):
         guess = _guessed_sides(rest, inputs, chosen, rejected) or ColumnChoice(named)
@@ -400,7 +401,7 @@ def _choose_pairs(table: Table, named: Keys) -> ColumnChoice:
     sides = (chosen[0], rejected[0])
     # No prompt column need be found if it is named, or if the sides are chats that hold the prompt.
     if inputs or _USER_MESSAGE.search(str(table.rows[0].get(sides[0]))):
-        return ColumnChoice(pair(inputs, *sides) if named else {})
+        return ColumnChoice(preference_keys(inputs, *sides) if named else {})
     return _choose_pair_prompt(table, named, sides, rest)
 
 
@@ -422,13 +423,13 @@ def _choose_pair_prompt(
         ]
         prompts = [each for each in texts if not table.repeats_others(each.name, sides)]
     if not prompts:
-        return ColumnChoice(pair([], *sides) if named else {})
+        return ColumnChoice(preference_keys([], *sides) if named else {})
     prompt = min(prompts, key=lambda each: (each.repeats, -each.length))
     unused = [each for each in rest if each is not prompt]
     further = _further_inputs(table, [prompt.name], sides[0], unused)
     is_alone = prompt.is_prose and not (unused or prompt.repeats or begin_alike)
     is_clear = (prompt.is_named_prompt and not further) or is_alone
-    return ColumnChoice(pair([prompt.name, *further], *sides), is_clear)
+    return ColumnChoice(preference_keys([prompt.name, *further], *sides), is_clear)
 
 
 def _varying_winner_refusal(table: Table, guess: Keys) -> str:
@@ -481,7 +482,7 @@ def _guessed_sides(
     better = chosen[0] if chosen else answers[0]
     worse = rejected[-1] if rejected else answers[-1]
     prompts = inputs or [each.name for each in others[:1]]
-    return ColumnChoice(pair(prompts, better, worse), is_clear)
+    return ColumnChoice(preference_keys(prompts, better, worse), is_clear)
 
 
 def _begin_alike(table: Table, chosen: str, rejected: str) -> bool:

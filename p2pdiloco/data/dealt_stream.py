@@ -1,7 +1,7 @@
 """Reads the data blocks that `protocol.dealer` assigns to the learner.
 
-All members shuffle a shard in the same *shared order* and divide it into `SHARD_BLOCKS` blocks, so
-that members with different blocks train on different examples. A span is a range of blocks.
+All members shuffle a shard in the same order and divide it into `SHARD_BLOCKS` blocks, so that
+members with different blocks train on different examples. A span is a range of blocks.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,12 +1,11 @@
 """Tokenizes records (documents and conversations) into examples, lazily and in file order.
 
-An *example* is a sequence of tokens, and its *targets* are the tokens that the model learns to
-predict. Each task has an `Encoder`, and this module has two of them. `ChatEncoder` makes one
-example of each conversation, cut to the sequence length, whose targets are the answers.
-`TextEncoder` learns every token, and cuts a long document into several examples. The task
-`chat` uses the subclass in `splitting_encoder.py`, which can also split a conversation.
+Each task has an `Encoder`, and this module has two of them. `ChatEncoder` makes one example of each
+conversation, cut to the sequence length, whose targets are the answers. `TextEncoder` learns every
+token, and cuts a long document into several examples. The task `chat` uses the subclass in
+`splitting_encoder.py`, which can also split a conversation.
 
-An encoder first divides the records into *pieces*, which is cheap, and then tokenizes those in
+An encoder first divides the records into pieces, which is cheap, and then tokenizes those in
 batches. What it skips or cuts off is noted in the `DataReport`.
 """
 

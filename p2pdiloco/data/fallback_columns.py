@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 
 from p2pdiloco.data.chat.conversations import Cells
-from p2pdiloco.data.columns import DOCUMENT_CHARACTERS, Keys, exchange, names_in
+from p2pdiloco.data.columns import DOCUMENT_CHARACTERS, Keys, completion_keys, names_in
 from p2pdiloco.data.file_sample import CHARACTERS_MAX
 from p2pdiloco.data.formats.csv_layout import UNNAMED
 from p2pdiloco.data.pair_rows import NO_PROMPT
@@ -86,7 +86,7 @@ def _are_pairs(records: Sequence[Record]) -> bool:
 
 def _by_rule(survey: DataSurvey, named: Keys) -> Keys | None:
     sample = survey.first_rows()
-    columns = [] if sample.usual_shape else _regular_columns(sample.rows)
+    columns = [] if sample.recognized_columns else _regular_columns(sample.rows)
     names = set(names_in(named))
     if columns and not names <= {each.name for each in columns}:
         return None
@@ -150,4 +150,4 @@ def _unnamed(candidates: list[Column], num_columns: int) -> Keys | None:
     [answer] = answers
     is_named = answer.is_named_answer or prompt.is_named_prompt
     is_class = answer.is_answer and answer.num_distinct < prompt.num_distinct
-    return exchange([prompt.name], answer.name) if is_named or is_class else None
+    return completion_keys([prompt.name], answer.name) if is_named or is_class else None

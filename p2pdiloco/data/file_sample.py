@@ -56,7 +56,7 @@ class RowKind(Enum):
 class SampledRow:
     kind: RowKind
     cells: Cells = field(default_factory=dict)
-    usual_shape: tuple[str, ...] = ()
+    recognized_columns: tuple[str, ...] = ()
     needs_names: bool = False
 
 
@@ -91,7 +91,7 @@ class FileSampler(FileReader[JsonValue]):
         super().__init__(data, shapes, DataReport(), None)
         self._share = share
         self._only_start = only_start
-        self._usual_shapes = Shapes(DataSpec())
+        self._default_shapes = Shapes(DataSpec())
         self._has_header_line = False
         self._error = ""
 
@@ -160,7 +160,7 @@ class FileSampler(FileReader[JsonValue]):
         if not self._shapes.named and _has_fixed_form(row):
             return SampledRow(RowKind.NO_TABLE, cells)
         with suppress(RowError):
-            shape = self._usual_shapes.of_row(cells)
+            shape = self._default_shapes.of_row(cells)
             # A lone column of text is no usual shape, since another column may hold its answer.
             if len(shape) > 1 or shape[0] in CHOSEN or holds_messages(cells[shape[0]]):
                 return SampledRow(RowKind.USUAL, cells, shape, isinstance(row, RowOfDocument))

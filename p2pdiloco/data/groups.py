@@ -1,8 +1,8 @@
 """Holds out together the rows that share a picture, a passage or a chat.
 
-Each example carries *group keys*, which are digests of what it could share with others. A *group*
-is a connected component of the rows that share keys. A key's first byte says whether the row names
-that subject, or whether it is guessed from the text and so could be an instruction.
+Each example carries digests of what it could share with others. Rows that are connected by such
+keys form a group. A key's first byte says whether the row names that subject, or whether it is
+guessed from the text and so could be an instruction.
 """
 
 import heapq

@@ -1,4 +1,4 @@
-"""Reads *marks*: fields such as `weight` that say whether a row, message or part is learnt."""
+"""Reads the fields, such as `weight`, that mark whether a row, message or part is learnt."""
 
 import re
 from collections.abc import Mapping

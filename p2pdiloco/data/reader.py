@@ -1,9 +1,9 @@
 """Reads a spec's data as documents and conversations. docs/reference/data.md lists the formats.
 
-A *source* is one file, or rows that come without a file. `FileReader` takes a file through three
-stages: it unpacks compressions and archives, decodes text, and parses CSV or JSON. Excel, Parquet
-and Arrow give rows directly. `RecordReader` turns the rows into records with `rows.py`, and any
-other text into one document. A long document is yielded in several pieces.
+`FileReader` takes a file through three stages: it unpacks compressions and archives, decodes text,
+and parses CSV or JSON. Excel, Parquet and Arrow give rows directly. `RecordReader` turns the rows
+into records with `rows.py`, and any other text into one document. A long document is yielded in
+several pieces.
 
 A file that holds no data is an error if the spec names it. It is only skipped and reported if it
 was found in a folder or an archive.

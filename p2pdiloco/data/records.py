@@ -1,8 +1,8 @@
 """The types that pass between the stages of the data pipeline.
 
-Readers turn files into *records*: a `Document` of plain text, a `Conversation`, or an
-`ImageRecord`. Encoders turn records into *examples*, which hold the tokens or pixels that the model
-gets. A text is *learnt* if the loss covers it, whereas *context* is only shown to the model.
+Readers turn files into a `Document` of plain text, a `Conversation`, or an `ImageRecord`. Encoders
+turn those records into an `Example` or `ImageExample`, with the tokens or pixels that the model
+gets.
 
 Every stage notes what it read, skipped or changed in a `DataReport`, which is shown to the run's
 owner. An `origin` or a `place` names a file, and perhaps a row, for such a note.

@@ -1,12 +1,12 @@
 """Turns a parsed row of any file format into a document or a conversation.
 
-A *shape* is a tuple of column names that make a record, such as ("question", "answer"). A shape of
-one column holds a text or a whole chat. In a longer one, the last column is the answer and the
-others are the prompt. `Shapes` finds the shape of a row, and `RowConverter` builds the record.
+`Shapes` finds the columns that make a row's record, such as ("question", "answer"). A shape of one
+column holds a text or a whole chat. In a longer one, the last column is the answer and the others
+are the prompt. `RowConverter` builds the record.
 
-A row's other columns have one of four uses. *Extras*, such as `system` and `tools`, become part of
-the conversation. A *mark*, such as `weight`, says whether the row is learnt. A preference pair has
-a column for its rejected answer. The rest is unused, and gets a warning if it could matter.
+A row's other columns have one of four uses. Optional ones, such as `system` and `tools`, become
+part of the conversation. One such as `weight` marks whether the row is learnt. A preference pair
+has a column for its rejected answer. The rest is unused, and gets a warning if it could matter.
 """
 
 import json
@@ -286,7 +286,7 @@ class RowConverter:
         rejected_names = [name for name in self._shapes.rejected if name not in shape]
         has_chosen = shape[-1] in self._shapes.chosen
         rejected = rejected_column(cells, rejected_names, has_chosen=has_chosen)
-        used = shape if is_text else (*shape, *self._extras(cells, shape))
+        used = shape if is_text else (*shape, *self._optional_columns(cells, shape))
         if rejected and rejected in cells:
             used = (*used, rejected)
         others = {name: value for name, value in cells.items() if name not in used}
@@ -326,7 +326,7 @@ class RowConverter:
         """Returns the record that the columns of `shape` make, and warnings about its messages."""
         if self._shapes.is_document(shape, cells):
             return Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin), []
-        content = {name: cells[name] for name in self._extras(cells, shape)}
+        content = {name: cells[name] for name in self._optional_columns(cells, shape)}
         nested = [name for name in shape if _is_nested(cells[name])] if len(shape) > 1 else []
         if shape[-1] in nested and not (self._shapes.named or is_pair):
             kind = "a list" if isinstance(cells[shape[-1]], list) else "an object"
@@ -469,7 +469,7 @@ class RowConverter:
             return {**request, **cells}
         return cells
 
-    def _extras(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
+    def _optional_columns(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
         """Returns the columns beyond `shape` that a conversation uses, such as `system`."""
         names = [*SYSTEMS, *TOOLS]
         if len(shape) == 2:

@@ -1,9 +1,9 @@
 """Writes examples as a held-out shard and training shards, and reads them.
 
-A *shard* is one file of the run's tokenized data, which a node can download by itself. Its *rows*
-are whole examples with a mask of their targets, or windows of equal length cut from plain text. All
-rows first go to a *spool*, a temporary file. A few are held out for evaluation, and the rest are
-divided so that each training shard is a sample of all the data.
+A node can download each shard by itself. Its rows are whole examples with a mask of their targets,
+or windows of equal length cut from plain text. All rows first go to a temporary `Spool`. A few are
+held out for evaluation, and the rest are divided so that each training shard is a sample of all the
+data.
 
 A shard is little-endian:
 

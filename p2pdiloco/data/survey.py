@@ -1,8 +1,6 @@
 """Samples a spec's data, before the spec says what to learn of it.
 
 `columns.py` and `pictures/detection.py` choose the task and the columns from one `DataSurvey`.
-A row has a *usual shape* if the reader would recognize its columns by their names, as with
-`question` and `answer`.
 """
 
 import os
@@ -48,7 +46,7 @@ class TableSample:
 
     rows: list[Cells] = field(default_factory=list)
     """The rows. There are none for plain text, exports of chats, and data that cannot be read."""
-    usual_shape: tuple[str, ...] = ()
+    recognized_columns: tuple[str, ...] = ()
     """The columns of a conversation or a pair that the reader recognizes by their names."""
     has_header_line: bool = False
     """Whether the names of the columns come from a line that could also be a row of data."""
@@ -195,10 +193,10 @@ def as_table(files: Sequence[FileSample], *kinds: RowKind | None) -> TableSample
     rows = [row for file in files for row in file.rows if row.kind in kinds]
     first_rows = (file.rows[0] for file in files if file.rows and file.kind in kinds)
     to_name = [row for row in first_rows if row.needs_names and row.kind in kinds]
-    shapes = Counter(row.usual_shape for row in to_name or rows)
+    shapes = Counter(row.recognized_columns for row in to_name or rows)
     return TableSample(
         rows=[_without_bytes(row.cells) for row in rows if row.kind is not RowKind.NO_TABLE],
-        usual_shape=max(shapes, key=shapes.__getitem__, default=()),
+        recognized_columns=max(shapes, key=shapes.__getitem__, default=()),
         has_header_line=any(file.has_header_line for file in files),
         needs_names=bool(to_name),
         error=next((file.error for file in files if file.error), ""),

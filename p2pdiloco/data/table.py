@@ -56,7 +56,7 @@ class Table:
         only if it is named like an answer."""
 
     @cached_property
-    def candidates(self) -> list["Column"]:
+    def learnable_columns(self) -> list["Column"]:
         """The columns that could be an input or an answer, from the longest to the shortest."""
         columns = [each for each in self.columns if each.may_be_learnt]
         columns = [each for each in columns if not any(map(each.numbers, columns))]
@@ -65,7 +65,7 @@ class Table:
     @property
     def lacks_header(self) -> bool:
         """Whether the column names look like a row of data, so that the table has no header."""
-        columns = self.candidates
+        columns = self.learnable_columns
         if not columns:
             return False
         if any(each.has_a_known_name and not each.is_named_like_a_class for each in self.columns):
@@ -103,15 +103,15 @@ class Column:
         self.length = sum(map(len, self.values)) / len(rows)
         self.num_distinct = len(set(self.values))
         self.repeats = 2 * self.num_distinct <= len(self.values)
+        """Whether at most half of its values are distinct, as with classes."""
         self.is_named_prompt = name in PROMPTS and name != "user"
         self.is_named_answer = _names_an_answer(name)
         self.is_answer = self.is_named_answer or (self.repeats and self.num_distinct > 1)
         """Whether it is named like an answer, or its values repeat as classes do."""
         self.tells_origin = bool(_ORIGIN.fullmatch(name)) and not _names_class_ids(name)
         """Whether it is named like a title or a source."""
-        self.is_descriptive = self.tells_origin or bool(_PROPERTY.fullmatch(name))
-        """Whether its name usually denotes metadata about a text, though it could name an
-        answer."""
+        self.is_named_like_metadata = self.tells_origin or bool(_PROPERTY.fullmatch(name))
+        """A column such as `title` or `author` could still be the answer."""
 
     @property
     def has_a_known_name(self) -> bool:

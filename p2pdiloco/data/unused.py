@@ -1,8 +1,8 @@
 """Warns of unused columns and keys that could change what is learnt.
 
-A *field* is a column of a row, or a key of a message or of one of its parts. An unused field gets a
-warning in two cases: it looks like content that the model was meant to see, or it looks like a
-*mark*, which says whether to learn its row, but is none that `marks.py` obeys.
+An unused column of a row, or key of a message or part, gets a warning in two cases: it looks like
+content that the model was meant to see, or it seems to say whether to learn its row, but is none
+that `marks.py` obeys.
 
 Both the name and the value of a field decide. Ids, sources, dates and the like get no warning.
 

@@ -13,10 +13,10 @@ from p2pdiloco.data.columns import (
     ColumnChoice,
     Keys,
     as_flags,
-    exchange,
+    completion_keys,
     names_in,
     names_under,
-    pair,
+    preference_keys,
 )
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
@@ -98,7 +98,7 @@ def asked_columns(choice: ColumnChoice) -> Keys:
         [chosen] = _columns("Which is the better answer?", guess["chosen_column"], choice, inputs)
         likely = [*guess["rejected_column"], *guess["chosen_column"]]
         [rejected] = _columns("Which is the worse answer?", likely, choice, [*inputs, chosen])
-        return header | pair(inputs, chosen, rejected)
+        return header | preference_keys(inputs, chosen, rejected)
     names = names_in(choice.keys)
     num_later = min(1, len(choice.examples) - 1)  # A single column can only be plain text.
     inputs = _columns(question, guess.get("prompt_column", names), choice, num_later=num_later)
@@ -109,7 +109,7 @@ def asked_columns(choice: ColumnChoice) -> Keys:
     likely = names[::-1] if may_be_text else [*names[::-1], *reversed(choice.examples)]
     answers = _columns(question, likely, choice, inputs, may_be_none=may_be_text)
     if answers:
-        return header | exchange(inputs, answers[0])
+        return header | completion_keys(inputs, answers[0])
     only_key = "messages_column" if "messages_column" in guess else "text_column"
     return header | {only_key: inputs[0]}
 

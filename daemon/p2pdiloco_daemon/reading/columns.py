@@ -15,7 +15,7 @@ from p2pdiloco.data.columns import (
     as_flags,
     choose_columns,
     choose_other_tables,
-    exchange,
+    completion_keys,
     names_in,
     names_under,
 )
@@ -126,7 +126,7 @@ def with_other_tables(
         return data, []
     tables = choose_other_tables(DataSurvey(data, base, cache), named)
     notes = [
-        f"from a further table, {_meaning(exchange(inputs, answer))} (data.other_tables)"
+        f"from a further table, {_meaning(completion_keys(inputs, answer))} (data.other_tables)"
         for *inputs, answer in tables
     ]
     return data.model_copy(update={"other_tables": tuple(tables)}), notes

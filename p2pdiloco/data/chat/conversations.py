@@ -49,20 +49,20 @@ def read_conversation(
     missing = [name for name in shape if name not in cells]
     if missing:
         raise RowError(f"column {missing[0]} is empty")
-    extras = {name: value for name, value in cells.items() if name not in shape}
-    turns = _turns(cells, shape, extras, is_pair=is_pair)
+    optional_cells = {name: value for name, value in cells.items() if name not in shape}
+    turns = _turns(cells, shape, optional_cells, is_pair=is_pair)
     if joins_calls:
         turns = with_calls_joined(turns)
     for name in SYSTEMS:
-        if name in extras:
-            turns = _with_system(turns, extras[name])
+        if name in optional_cells:
+            turns = _with_system(turns, optional_cells[name])
     if system and turns and turns[0].role != "system":
         turns = [turn("system", system), *turns]
     answers = _answers(turns, is_pair=is_pair)
     if not any(answers.values()):
         error_type = NothingToLearnError if answers else RowError
         raise error_type("the conversation has no assistant message to learn")
-    tools = next((extras[name] for name in TOOLS if name in extras), None)
+    tools = next((optional_cells[name] for name in TOOLS if name in optional_cells), None)
     conversation = Conversation(
         [each.message for each in turns],
         origin,
@@ -104,13 +104,15 @@ def holds_messages(value: JsonValue) -> bool:
     return any(map(is_message, items))
 
 
-def _turns(cells: Cells, shape: tuple[str, ...], extras: Cells, *, is_pair: bool) -> list[Turn]:
+def _turns(
+    cells: Cells, shape: tuple[str, ...], optional_cells: Cells, *, is_pair: bool
+) -> list[Turn]:
     """Reads the turns from one column of messages, or from the columns of a prompt and answer."""
     if len(shape) == 1:
         return _messages(cells[shape[0]], shape[0])
-    prompt = _prompt(cells[shape[0]], shape[0], extras)
+    prompt = _prompt(cells[shape[0]], shape[0], optional_cells)
     answer = _answer(cells[shape[1]], shape[1], is_pair=is_pair)
-    history = _history(extras.get("history"))
+    history = _history(optional_cells.get("history"))
     return history + _joined(prompt, answer, is_pair=is_pair)
 
 
@@ -145,9 +147,13 @@ def _answer(value: JsonValue, column: str, *, is_pair: bool) -> list[Turn]:
     return _side(value, column, "assistant")
 
 
-def _prompt(value: JsonValue, column: str, extras: Cells) -> list[Turn]:
+def _prompt(value: JsonValue, column: str, optional_cells: Cells) -> list[Turn]:
     """Reads the prompt, with any context columns appended. Answers inside it are not learnt."""
-    contexts = [as_text(extras[name], f"column {name}") for name in CONTEXTS if name in extras]
+    contexts = [
+        as_text(optional_cells[name], f"column {name}")
+        for name in CONTEXTS
+        if name in optional_cells
+    ]
     if contexts:
         return [turn("user", "\n\n".join([as_text(value, column), *contexts]))]
     return [replace(each, is_learnt=False) for each in _side(value, column, "user")]

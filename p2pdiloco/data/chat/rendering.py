@@ -1,18 +1,17 @@
 """Renders a chat with its template, and finds the assistant's turns in the text.
 
 Training needs to know which parts of the text the assistant wrote, but a template is arbitrary
-Jinja that does not say so. A *marker* is a unique string of digits that we add to a message, in
-order to see where the template puts it.
+Jinja that does not say so.
 
-The conversation is rendered twice: once as it is, and once with a marker after each message's
-content and each called function's name. The markers show where the template put each message, and
-which messages it left out. A turn runs from the end of the generation prompt through the
-end-of-turn token. Content is never searched for role headers, and a template may rewrite or move
-earlier messages.
+The conversation is rendered twice: once as it is, and once with a marker of unique digits after
+each message's content and each called function's name. The markers show where the template put each
+message, and which messages it left out. A turn runs from the end of the generation prompt through
+the end-of-turn token. Content is never searched for role headers, and a template may rewrite or
+move earlier messages.
 
-The text around a plain answer, its *frame*, is found by rendering short test chats. A turn that
-follows a user's message and the usual header is located from the frame alone. Any other turn, and
-any turn with tool calls, needs a further rendering of the messages up to it.
+The delimiters of a plain answer are found by rendering short test chats. A turn that follows a
+user's message and the usual header is located from those alone. Any other turn, and any turn with
+tool calls, needs a further rendering of the messages up to it.
 """
 
 import json
@@ -68,7 +67,7 @@ class UnusableChatError(UserError):
 
 
 @dataclass(frozen=True, slots=True)
-class _AnswerFrame:
+class _AnswerDelimiters:
     """The text that a template writes around a plain answer."""
 
     opening: str
@@ -126,7 +125,7 @@ class ChatTemplate:
             if index not in tokenizer.encode(f"a{token.content}", add_special_tokens=False)
         }
         """The added tokens that the tokenizer splits up if they follow text."""
-        self._frames: dict[bool, _AnswerFrame] = {}
+        self._known_delimiters: dict[bool, _AnswerDelimiters] = {}
         """The frames that have been probed, by whether the chat has tools."""
 
     def render(self, conversation: Conversation) -> RenderedChat:
@@ -151,8 +150,8 @@ class ChatTemplate:
         Doubtful turns are noted in the report.
         """
         conversation = chat.conversation
-        frame = self._frame(conversation.tools)
-        self._warn_of_end_tokens(conversation, frame)
+        delimiters = self._delimiters(conversation.tools)
+        self._warn_of_end_tokens(conversation, delimiters)
         num_irregular = 0
         for index, message in enumerate(conversation.messages):
             if message["role"] != "assistant" or index in conversation.context_turns:
@@ -160,7 +159,7 @@ class ChatTemplate:
             if is_empty(message):
                 self._report.warn("an empty answer is not learnt", conversation.origin)
                 continue
-            start = _usual_start(chat, index, frame)
+            start = _usual_start(chat, index, delimiters)
             if _calls(message) or start is None:
                 num_irregular += 1
             if num_irregular > IRREGULAR_TURNS_MAX:
@@ -169,7 +168,7 @@ class ChatTemplate:
                 )
             if start is None:
                 start = _align(chat, self._prompt(chat.marked[:index], conversation.tools))
-            spans = self._turn(chat, index, start, frame)
+            spans = self._turn(chat, index, start, delimiters)
             turn_start = spans[0][0]
             turn_end = spans[-1][1]
             if chat.text.find(reasoning_of(message), turn_start, turn_end) < 0:
@@ -180,11 +179,11 @@ class ChatTemplate:
         """Returns the tokens with which the template ends a last answer or tool call."""
         endings = []
         with suppress(UserError):
-            endings.append(self._frame(None).ending)
+            endings.append(self._delimiters(None).ending)
             call: JsonValue = {"id": "123456789", "function": {"name": "f", "arguments": {}}}
             turn: Message = {"role": "assistant", "content": "", "tool_calls": [call]}
             chat = self.render(Conversation([{"role": "user", "content": "?"}, turn], ""))
-            text = chat.text[: self._calls_end(chat, chat.marked, self._frame(None))]
+            text = chat.text[: self._calls_end(chat, chat.marked, self._delimiters(None))]
             if endings[0]:
                 tokens = self._added_pattern.findall(text)
                 if tokens and text.endswith(tokens[-1]):
@@ -278,18 +277,22 @@ class ChatTemplate:
         except UnusableChatError:
             return False
 
-    def _warn_of_end_tokens(self, conversation: Conversation, frame: _AnswerFrame) -> None:
-        if frame.ending not in self._added:
+    def _warn_of_end_tokens(
+        self, conversation: Conversation, delimiters: _AnswerDelimiters
+    ) -> None:
+        if delimiters.ending not in self._added:
             what = "the chat template writes no end token, so the model may not stop"
             self._report.warn(what, conversation.origin)
-        elif frame.ending in self._split_after_text:
-            what = f"the tokenizer splits {frame.ending} after text, so the model may not stop"
+        elif delimiters.ending in self._split_after_text:
+            what = f"the tokenizer splits {delimiters.ending} after text, so the model may not stop"
             self._report.warn(what, conversation.origin)
-        elif any(frame.ending in _content(message) for message in conversation.messages):
-            what = f"a message contains {frame.ending}, which is read as the end-of-turn token"
+        elif any(delimiters.ending in _content(message) for message in conversation.messages):
+            what = f"a message contains {delimiters.ending}, which is read as the end-of-turn token"
             self._report.warn(what, conversation.origin)
 
-    def _turn(self, chat: RenderedChat, index: int, start: int, frame: _AnswerFrame) -> list[Span]:
+    def _turn(
+        self, chat: RenderedChat, index: int, start: int, delimiters: _AnswerDelimiters
+    ) -> list[Span]:
         """Returns the spans of the assistant's turn that begins at `start`.
 
         There is one span, or two if the template writes tool results inside the turn.
@@ -302,22 +305,24 @@ class ChatTemplate:
             # the answer.
             start = min(start, end - len(answer))
         if not _calls(message):
-            return [(start, _closed(chat, end, frame))]
+            return [(start, _closed(chat, end, delimiters))]
         # Usually the next message, if there is one, comes after this one's text.
         if chat.positions.get(_marker(index + 1), end) >= end:
-            return [(start, self._calls_end(chat, chat.marked[: index + 1], frame))]
+            return [(start, self._calls_end(chat, chat.marked[: index + 1], delimiters))]
         # Gemma 4 writes the tools' responses between a turn's calls and its text.
         calls_only = [*chat.marked[:index], {**chat.marked[index], "content": ""}]
-        text_span = (end - len(answer), _closed(chat, end, frame))
-        calls_span = (start, self._calls_end(chat, calls_only, frame))
+        text_span = (end - len(answer), _closed(chat, end, delimiters))
+        calls_span = (start, self._calls_end(chat, calls_only, delimiters))
         return [calls_span, text_span]
 
-    def _calls_end(self, chat: RenderedChat, so_far: list[Message], frame: _AnswerFrame) -> int:
+    def _calls_end(
+        self, chat: RenderedChat, so_far: list[Message], delimiters: _AnswerDelimiters
+    ) -> int:
         """Returns where the tool calls of the last message in `so_far` end in the chat's text."""
         partial = self._render(so_far, chat.conversation.tools).rstrip()
-        if frame.ending and frame.ending in _MARKER.split(partial)[-1]:
-            before_ending = partial.rpartition(frame.ending)[0]
-            return _closed(chat, _align(chat, before_ending), frame)
+        if delimiters.ending and delimiters.ending in _MARKER.split(partial)[-1]:
+            before_ending = partial.rpartition(delimiters.ending)[0]
+            return _closed(chat, _align(chat, before_ending), delimiters)
         return _align(chat, partial)
 
     def _prompt(self, messages: list[Message], tools: Tools) -> str:
@@ -335,19 +340,19 @@ class ChatTemplate:
             pass  # Nothing can be generated at this point, as before a greeting.
         return before
 
-    def _frame(self, tools: Tools) -> _AnswerFrame:
-        """Returns the frame around answers, which is probed once with tools and once without."""
+    def _delimiters(self, tools: Tools) -> _AnswerDelimiters:
+        """Returns the delimiters of answers, which are probed once with tools and once without."""
         has_tools = bool(tools)
-        if has_tools not in self._frames:
+        if has_tools not in self._known_delimiters:
             try:
-                self._frames[has_tools] = self._probe([], tools)
+                self._known_delimiters[has_tools] = self._probe([], tools)
             except UnusableChatError:
                 system: Message = {"role": "system", "content": "Answer."}
-                self._frames[has_tools] = self._probe([system], tools)
-        return self._frames[has_tools]
+                self._known_delimiters[has_tools] = self._probe([system], tools)
+        return self._known_delimiters[has_tools]
 
-    def _probe(self, system: list[Message], tools: Tools) -> _AnswerFrame:
-        """Finds the frame around answers, by rendering test chats whose contents are markers."""
+    def _probe(self, system: list[Message], tools: Tools) -> _AnswerDelimiters:
+        """Finds the delimiters of answers, by rendering test chats whose contents are markers."""
         roles = enumerate(["user", "assistant"] * 2)
         turns: list[Message] = [{"role": role, "content": _marker(i)} for i, role in roles]
         once = self._render(system + turns[:2], tools)
@@ -363,10 +368,10 @@ class ChatTemplate:
         shared = opening[: _follow(opening, 0, earlier_opening)]
         header = shared if shared.strip() else earlier_opening
         closing, ending = self._closing(once, twice)
-        return _AnswerFrame(opening, header, closing, ending)
+        return _AnswerDelimiters(opening, header, closing, ending)
 
     def _closing(self, once: str, twice: str) -> tuple[re.Pattern[str], str]:
-        """Returns the frame's `closing` and `ending`.
+        """Returns the delimiters' `closing` and `ending`.
 
         `once` is the rendering of one exchange, and `twice` that of two.
         """
@@ -468,7 +473,7 @@ def _with_text_arguments(call: JsonValue) -> JsonValue:
     return call
 
 
-def _usual_start(chat: RenderedChat, index: int, frame: _AnswerFrame) -> int | None:
+def _usual_start(chat: RenderedChat, index: int, delimiters: _AnswerDelimiters) -> int | None:
     """Returns where a turn begins, if it follows a user's message and the usual role header."""
     previous = chat.conversation.messages[index - 1]
     previous_end = chat.positions.get(_marker(index - 1))
@@ -477,9 +482,11 @@ def _usual_start(chat: RenderedChat, index: int, frame: _AnswerFrame) -> int | N
     _, rest = _split(previous)
     # The template may have kept or trimmed the white space at the end of the user's message.
     for kept in (rest, rest.rstrip()):
-        if chat.text.startswith(kept + frame.header, previous_end):
+        if chat.text.startswith(kept + delimiters.header, previous_end):
             start = previous_end + len(kept)
-            return max(start + len(frame.header), _follow(chat.text, start, frame.opening))
+            return max(
+                start + len(delimiters.header), _follow(chat.text, start, delimiters.opening)
+            )
     return None
 
 
@@ -497,9 +504,9 @@ def _context_spans(chat: RenderedChat, index: int, turn: list[Span]) -> list[Spa
     return spans
 
 
-def _closed(chat: RenderedChat, end: int, frame: _AnswerFrame) -> int:
+def _closed(chat: RenderedChat, end: int, delimiters: _AnswerDelimiters) -> int:
     """Extends an answer that ends at `end` through the text that closes its turn."""
-    closing = frame.closing.match(chat.text, end)
+    closing = delimiters.closing.match(chat.text, end)
     return closing.end() if closing else end
 
 

@@ -1,6 +1,6 @@
 """Takes rows from all over a large text file, without parsing what lies between them.
 
-The file is read in evenly spaced *windows*, and the whole rows in those make a smaller file of the
+The file is read in evenly spaced windows, and the whole rows in those make a smaller file of the
 same format. Latin-1 stands in for any encoding that extends ASCII, since it keeps all bytes.
 """
 

@@ -1,10 +1,9 @@
 """Reads rows from JSON Lines and from JSON, holding about one row at a time.
 
-A top-level value is a row, an array of rows, or a *wrapper* such as {"train": [rows]}.
+A top-level value is a row, an array of rows, or a wrapper such as {"train": [rows]}.
 
 The rows of a wrapper are the lists under its keys. A key that is named like a split is read only if
-it is the spec's split. An object counts as a row if its keys match a *shape*, a set of columns that
-`data/rows.py` can learn.
+it is the spec's split. An object counts as a row if its keys are columns that `Shapes` recognizes.
 
 JSON Lines are parsed line by line. Other JSON goes through a `_Cursor`, which parses one item of an
 array at a time, so that the file is never in memory whole.

@@ -1,9 +1,9 @@
 """Finds images in class folders, with or without folders for the splits.
 
 The usual layouts are `photos/cats/1.jpg`, where each folder is a class, and
-`photos/train/cats/1.jpg` beside `photos/val/cats/2.jpg`, where `train` and `val` are *splits*. The
-training split is learnt, and one other split is held out for evaluation. Folders that merely wrap
-another folder are skipped. `known` holds the classes that the spec or the run already names.
+`photos/train/cats/1.jpg` beside `photos/val/cats/2.jpg`. The training split is learnt, and one
+other split is held out for evaluation. Folders that merely wrap another folder are skipped. `known`
+holds the classes that the spec or the run already names.
 
 The module also guesses from a `glance` at the first files whether data consists of images at all.
 It decodes nothing. Memory grows only with the names in the largest folder.

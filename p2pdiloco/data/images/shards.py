@@ -1,9 +1,9 @@
 """Writes images as one held-out shard and many training shards, each a sample of all classes.
 
-The images first go to a *spool*, a temporary file, while a `_Census` numbers and counts their
-classes. A quota of each class is then held out for evaluation, and the rest is divided among the
-training shards. In the spool, a row's *label* is the census's number. In a shard, it is the index
-of the class among the model's outputs, which is known only once all images are read.
+The images first go to a temporary `Spool`, while a `_Census` numbers and counts their classes. A
+quota of each class is then held out for evaluation, and the rest is divided among the training
+shards. In the spool, a row's label is the census's number. In a shard, it is the index of the class
+among the model's outputs, which is known only once all images are read.
 
 The file format is that of `data/shards.py`. The header holds the height and the width. A row is the
 index of the class as a little-endian uint32, followed by a PNG.

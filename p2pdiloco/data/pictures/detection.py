@@ -98,7 +98,7 @@ def _has_chats(table: Table, picture_column: str, named: Keys) -> bool:
         return "messages_column" in named or "chosen_column" in named
     if any(column.holds_chats for column in table.columns):
         return True
-    shape = _usual_shape(table)
+    shape = _recognized_columns(table)
     is_known = "instruction" in shape or any(name in CHOSEN for name in shape)
     return is_known and picture_column in PICTURE_COLUMNS
 
@@ -108,7 +108,7 @@ def _names_text(keys: Keys) -> bool:
     return bool(keys.keys() - {"image_column", "header"})
 
 
-def _usual_shape(table: Table) -> tuple[str, ...]:
+def _recognized_columns(table: Table) -> tuple[str, ...]:
     """Returns the columns of a conversation that the reader recognizes by their names, if any."""
     shapes = Shapes(DataSpec()).matching(table.examples)
     return shapes[0] if shapes and shapes[0] != ("text",) else ()
@@ -117,7 +117,7 @@ def _usual_shape(table: Table) -> tuple[str, ...]:
 def _of_chats(table: Table, keys: Keys) -> PictureChoice:
     """Adds the column of messages to the keys, unless it is named already or has a usual name."""
     chats = [column.name for column in table.columns if column.holds_chats]
-    if _names_text(keys) or _usual_shape(table) or not chats:
+    if _names_text(keys) or _recognized_columns(table) or not chats:
         return PictureChoice(keys)
     return PictureChoice({"messages_column": chats[0], **keys}, is_clear=len(chats) == 1)
 
@@ -142,9 +142,11 @@ def _of_table(table: Table, picture_columns: Sequence[str], named: Keys) -> Pict
         if not candidates:
             return PictureChoice(keys, is_clear=False)
         answer = min(candidates, key=_rank_as_answer)
-        others = [each for each in candidates if each is not answer and not each.is_descriptive]
+        others = [
+            each for each in candidates if each is not answer and not each.is_named_like_metadata
+        ]
         keys["completion_column"] = answer.name
-        is_clear = is_clear and not others and not answer.is_descriptive
+        is_clear = is_clear and not others and not answer.is_named_like_metadata
     if "prompt_column" in keys:
         return PictureChoice(keys, is_clear=is_clear)
     answer_name = names_under("completion_column", keys)[0]
@@ -153,7 +155,7 @@ def _of_table(table: Table, picture_columns: Sequence[str], named: Keys) -> Pict
 
 def _candidates(table: Table, taken: set[str]) -> list[Column]:
     """Returns the columns that could be a question or an answer, the longest first."""
-    free = [column for column in table.candidates if column.name not in taken]
+    free = [column for column in table.learnable_columns if column.name not in taken]
     return [column for column in free if not _PICTURE_METADATA.fullmatch(column.name)]
 
 
@@ -166,7 +168,7 @@ def _asks(column: Column) -> bool:
 def _rank_as_answer(column: Column) -> tuple[bool, bool]:
     """Prefers a column that is named like an answer or a caption, and avoids one like a title."""
     is_named = column.is_named_answer or bool(_CAPTION.fullmatch(column.name))
-    return not is_named, column.is_descriptive
+    return not is_named, column.is_named_like_metadata
 
 
 def _question_for(answer: str, table: Table) -> str:

@@ -1,7 +1,7 @@
 """Finds the file or the bytes that a row gives for a picture. Nothing is ever downloaded.
 
-A *reference* is the value with which a row gives one picture: a path, a data URL, embedded bytes,
-or an object that holds one of these.
+A row refers to a picture by a path, a data URL, embedded bytes, or an object that holds one of
+these.
 """
 
 import ast

@@ -1,11 +1,8 @@
 """Renders a chat with pictures, and expands each placeholder as the model's processor would.
 
 A picture takes three forms on the way. In a message's content it is the character `PICTURE_MARK`.
-The chat template writes the model's *placeholder* for it, such as "<image>". That is then replaced
-by the picture's *expansion*, whose length may depend on the picture's size.
-
-*Markers* have nothing to do with pictures. `ChatTemplate` renders each chat a second time with a
-marker after every message, to find out where the template puts the messages.
+The chat template writes the model's placeholder for it, such as "<image>". That is then replaced
+by the picture's `Expansion`, whose length may depend on the picture's size.
 """
 
 import string

@@ -122,11 +122,11 @@ class PictureRowConverter(RowConverter):
             subjects=(*chat.subjects, *(each.digest.hex() for each in pictures)),
         )
 
-    def _extras(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
+    def _optional_columns(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
         """Counts the picture column, which `_record` has emptied, among those that are used."""
-        extras = super()._extras(cells, shape)
+        optional = super()._optional_columns(cells, shape)
         emptied = [name for name in self._shapes.pictures if cells.get(name) == ""]
-        return extras + [name for name in emptied if name not in (*extras, *shape)]
+        return optional + [name for name in emptied if name not in (*optional, *shape)]
 
 
 def _text_columns(data: DataSpec) -> list[str]:

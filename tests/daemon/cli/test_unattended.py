@@ -12,7 +12,7 @@ from PIL import Image
 from transformers import Idefics3Model
 
 from benchmarks.harness.released_code import is_in_history, unpack_release
-from p2pdiloco.data.columns import Keys, exchange
+from p2pdiloco.data.columns import Keys, completion_keys
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport, Document
 from p2pdiloco.errors import UserError
@@ -39,14 +39,18 @@ DOUBTS: dict[str, tuple[str, Keys, Keys]] = {
     "named.txt": (lines("@|It is day #."), {"text_column": "text"}, {"text_column": "text"}),
     "chats.jsonl": (lines(f"{{{CHAT}}}"), {"text_column": "text"}, {"text_column": "text"}),
     "rare.jsonl": (lines('{"text": "Day #."}', '{"text": "A b", "label": "x"}'), {}, {}),
-    "late.csv": (lines("It is day #.,@", "mail,late"), {}, exchange(["mail"], "late")),
-    "added.csv": (lines("It is day #.,@", "mail,added"), {}, exchange(["mail"], "added")),
+    "late.csv": (lines("It is day #.,@", "mail,late"), {}, completion_keys(["mail"], "late")),
+    "added.csv": (lines("It is day #.,@", "mail,added"), {}, completion_keys(["mail"], "added")),
     "half.csv": (
         lines("Day #.,@", "mail,added"),
         {"prompt_column": "mail"},
-        exchange(["mail"], "added"),
+        completion_keys(["mail"], "added"),
     ),
-    "ids.csv": (lines("It is day #.,@,@", "mail,label,tag_id"), {}, exchange(["mail"], "label")),
+    "ids.csv": (
+        lines("It is day #.,@,@", "mail,label,tag_id"),
+        {},
+        completion_keys(["mail"], "label"),
+    ),
 }
 """For each file: its content, the keys that the owner names, and the keys of the run."""
 

@@ -1,4 +1,4 @@
-"""Turns a model and data into a *draft*, which is a run spec that is not signed yet.
+"""Turns a model and data into the draft of a run spec, which is not signed yet.
 
 Start with `run_draft.py`, which calls the other parts. `earlier.py` resolves a model from an
 earlier training, and `drafts.py` builds the first draft. `pictures.py` chooses the columns of

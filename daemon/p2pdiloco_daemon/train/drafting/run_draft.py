@@ -1,14 +1,13 @@
 """Drafts the run that the options of `new` or `train` describe.
 
-A *draft* is a run spec that is not signed yet. It is made in four steps:
+The draft of the spec is made in four steps:
 
     1. The model, the data and the task give a first draft, to which `--set` is applied.
     2. If the data is a table, the columns to learn from are chosen.
-    3. The draft is *fitted*: its task, lengths and epochs are adapted to a sample of the data.
+    3. The draft's task, lengths and epochs are fitted to a sample of the data.
     4. A fine-tuning run without an end gets a default number of epochs.
 
-Throughout, `base` is the folder of the spec file, to which the draft's paths are relative. A task's
-*traits* say what it needs: `rolls_out` means RL, and `has_sequences` means tokenized examples.
+Throughout, `base` is the folder of the spec file, to which the draft's paths are relative.
 """
 
 import os

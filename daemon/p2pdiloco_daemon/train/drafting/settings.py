@@ -1,7 +1,4 @@
-"""Checks and applies the options of `new` and `train` that each set one key of the run spec.
-
-A *setting* is such a key, written as `table.key`, with its value.
-"""
+"""Checks and applies the options of `new` and `train` that each set one `table.key` of the spec."""
 
 from collections.abc import Callable, Collection, Mapping
 from itertools import combinations
