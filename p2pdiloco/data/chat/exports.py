@@ -43,6 +43,7 @@ _FOLDED_BLOCK = re.compile(
 
 _ENDS_AT_PICTURE = "an exported chat is learnt only up to its first picture or recording"
 _MISSING_FILES = "an exported chat is learnt without the pictures or files attached to it"
+_UNKNOWN_ROLE = "an exported chat is learnt without a message whose role is unknown"
 _BRANCHES = Omission("earlier edits and retries in an exported chat")
 _NOT_DIALOGUE = Omission("tools, reasoning and hidden instructions in an exported chat")
 _CITATIONS = Change("citation marks are removed from an exported chat")
@@ -142,6 +143,9 @@ def _of_chatgpt(message: Any, remarks: list[str], removes_markup: bool) -> Itera
                     remarks.append(_MISSING_FILES)
                 yield role, text
                 return
+        case {"author": {"role": role}} if role not in ("user", "assistant", "system", "tool"):
+            remarks.append(_UNKNOWN_ROLE)
+            return
     if message:
         remarks.append(_NOT_DIALOGUE)
 

@@ -133,3 +133,10 @@ def test_a_new_run_learns_an_answer_as_it_was_shown(
     assert records[0].messages == CHAT
     assert report.changed or report.left_out
     assert read(tmp_path / "a.json")[0][0].messages[-1]["content"] == earlier_answer
+
+
+def test_a_message_of_an_unknown_role_is_warned_of(tmp_path: Path) -> None:
+    row = from_chatgpt("Gladly.")
+    row["mapping"]["a"] = node("", "User", "Tea?")
+    (tmp_path / "a.json").write_text(json.dumps([row]))
+    assert "warning: an exported chat is learnt without a message" in read(tmp_path / "a.json")[1]
