@@ -47,11 +47,11 @@ from p2pdiloco_daemon.node.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.node.handover import InheritedFds
 from p2pdiloco_daemon.node.own_result import OwnResult
 from p2pdiloco_daemon.node.stage_reports import reporting_stages
-from p2pdiloco_daemon.preflight.summary import what_is_trained
 from p2pdiloco_daemon.provision.donors import Donors
 from p2pdiloco_daemon.provision.joining import find_members, prepare_while_serving
 from p2pdiloco_daemon.provision.provisioner import Provisioner
 from p2pdiloco_daemon.provision.states import show_fetches
+from p2pdiloco_daemon.reading.preview import what_is_trained
 from p2pdiloco_daemon.rl.member import RlWorkload
 from p2pdiloco_daemon.rl.serving import ServingWorkload
 from p2pdiloco_daemon.shell.finish import leave_when_finished

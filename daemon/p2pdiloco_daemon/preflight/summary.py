@@ -1,14 +1,11 @@
 """Condenses the preflight report into the few lines that `train` prints before the invite."""
 
-from pathlib import PurePath
-
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.display import escaped
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.preflight.machines import gpus_that_join
 from p2pdiloco_daemon.preflight.report import DataFacts, Report, from_chats
-from p2pdiloco_daemon.reading.preview import Preview
+from p2pdiloco_daemon.reading.preview import Preview, what_is_trained
 from p2pdiloco_daemon.status.figures import plural
 
 
@@ -38,18 +35,6 @@ def summary_warnings(report: Report) -> list[str]:
         readings.append(report.code.files)
     on_data = [line for reading in readings if reading for line in reading.problems()]
     return [*on_data, *report.warnings]
-
-
-def what_is_trained(spec: RunSpec) -> str:
-    """Names the model and the method. A member's spec comes from the owner, so it is escaped."""
-    checkpoint = spec.model.checkpoint
-    if spec.model.module:
-        return "the model of each member's script"
-    if checkpoint is None:
-        return "a new model, from random weights"
-    name = PurePath(checkpoint).name if PurePath(checkpoint).is_absolute() else checkpoint
-    method = "with a LoRA adapter" if spec.adapter else "all of its weights"
-    return f"{escaped(name)}, {method}"
 
 
 def _amount_of_data(report: Report) -> str:

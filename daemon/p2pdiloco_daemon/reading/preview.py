@@ -1,14 +1,16 @@
-"""Says what the model reads and learns, with the columns and the text of the first example."""
+"""Says what a run trains, and what the model reads and learns, with the first example's text."""
 
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import PurePath
 from typing import Self
 
 import numpy as np
 
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.display import escaped
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.task import TaskTraits
 
 EXAMPLE_CHARACTERS_MAX = 48
@@ -66,6 +68,18 @@ class Preview:
             used = files.columns_with("input", "answer", "text") if len(files.roles) > 1 else []
             return f"the text of {_columns(used)}" if used else "text"
         return _columns(files.columns_with("answer", "chosen")) or "answers"
+
+
+def what_is_trained(spec: RunSpec) -> str:
+    """Names the model and the method. A member's spec comes from the owner, so it is escaped."""
+    checkpoint = spec.model.checkpoint
+    if spec.model.module:
+        return "the model of each member's script"
+    if checkpoint is None:
+        return "a new model, from random weights"
+    name = PurePath(checkpoint).name if PurePath(checkpoint).is_absolute() else checkpoint
+    method = "with a LoRA adapter" if spec.adapter else "all of its weights"
+    return f"{escaped(name)}, {method}"
 
 
 def _with_counted_slots(text: str) -> str:
