@@ -11,13 +11,13 @@ import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, get_args
+from typing import get_args
 
-from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
+from p2pdiloco.errors import P2PDilocoError, StoreError, one_line
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.system.disk_space import advice_for_space, is_disk_full
+from p2pdiloco_daemon.system.shortage import Obstacle, ShortageError
 
-Obstacle = Literal["disk", "free_memory", "port"]
 OBSTACLES = get_args(Obstacle)
 """The status lists these as causes of a pause, beside the causes that come from limits."""
 
@@ -26,14 +26,6 @@ PROBE_BYTES = 1 << 20
 RETRY_S_MIN = 15.0
 RETRY_S_MAX = 600.0
 """The wait doubles between these bounds, because each start spends seconds on importing torch."""
-
-
-class ShortageError(UserError):
-    """This machine has less free memory or disk space than the run needs."""
-
-    def __init__(self, message: str, obstacle: Obstacle) -> None:
-        super().__init__(message)
-        self.obstacle = obstacle
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

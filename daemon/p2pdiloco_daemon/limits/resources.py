@@ -44,7 +44,6 @@ from p2pdiloco_daemon.limits.estimates import (
     plan_write_cache,
     scratch_bytes,
 )
-from p2pdiloco_daemon.limits.obstacles import Obstacle, ShortageError
 from p2pdiloco_daemon.limits.options import NodeOptions
 from p2pdiloco_daemon.limits.worker_needs import beside_worker, former_worker_bytes
 from p2pdiloco_daemon.limits.workload_needs import workload_needs
@@ -64,6 +63,7 @@ from p2pdiloco_daemon.system.processes.call import (
     call_in_child,
     serve,
 )
+from p2pdiloco_daemon.system.shortage import Obstacle, ShortageError
 
 FREE_GPU_BYTES = ChildFunction("p2pdiloco_daemon.limits.resources", str, NoneType, int)
 """Asks a child process for a GPU's free memory. In the daemon, a CUDA context would take hundreds

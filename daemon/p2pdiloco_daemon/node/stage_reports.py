@@ -14,7 +14,6 @@ from math import inf
 from p2pdiloco.errors import StoreError, TooLittleMemoryError, UnsupportedRunError
 from p2pdiloco.learn.member_result import MemberResult
 from p2pdiloco_bootstrap.libp2p.reach import PathKind
-from p2pdiloco_daemon.limits.obstacles import ShortageError
 from p2pdiloco_daemon.node.context import NodeContext, bootstrap_peers
 from p2pdiloco_daemon.peers.client import Exchange, Refused
 from p2pdiloco_daemon.provision.own_data import OwnDataError
@@ -31,6 +30,7 @@ from p2pdiloco_daemon.status.stages import (
 )
 from p2pdiloco_daemon.system.disk_space import is_disk_full
 from p2pdiloco_daemon.system.progress import Meter
+from p2pdiloco_daemon.system.shortage import ShortageError
 from p2pdiloco_daemon.system.waiting import in_background
 
 POLL_S = 2.0

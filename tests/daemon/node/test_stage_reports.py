@@ -10,7 +10,6 @@ import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import StoreError, UnsupportedRunError, UserError
-from p2pdiloco_daemon.limits.obstacles import ShortageError
 from p2pdiloco_daemon.node.stage_reports import StageSender, obstacle_of, report_of
 from p2pdiloco_daemon.peers.client import Refused
 from p2pdiloco_daemon.provision.report import ProvisionReport
@@ -21,6 +20,7 @@ from p2pdiloco_daemon.status.stages import (
     MemberStage,
     StageReport,
 )
+from p2pdiloco_daemon.system.shortage import ShortageError
 
 FETCHING = StageReport(stage=MemberStage.FETCHING_BASE)
 STUCK = StageReport(stage=MemberStage.FETCHING_BASE, obstacle=MemberObstacle.NO_DONOR)
