@@ -21,6 +21,8 @@ BOOTSTRAP_PEER_NAMES = ("upload", "traffic", "writes")
 UPLOAD_BITS_PER_S_MIN = round(8 * UPLOAD_CAP_MIN)
 SIZE_BYTES_MIN = 1_000_000
 """The smallest size. A smaller one is assumed to have the wrong unit."""
+WRITE_BYTES_PER_DAY_DEFAULT = 50_000_000_000
+"""A consumer SSD of 1 TB is rated for about 600 TB of writes. This takes 3 % of that in a year."""
 WRITE_BYTES_PER_DAY_MIN = 5_000_000_000
 """The lowest limit on writes.
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Annotated, Any, TypeAlias, TypeVar
 
+from p2pdiloco.limits.settings import WRITE_BYTES_PER_DAY_DEFAULT
 from p2pdiloco_daemon.status import whole_run
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.counters import Totals
@@ -45,7 +46,6 @@ from p2pdiloco_daemon.status.workers import Fit as Fit
 from p2pdiloco_daemon.status.workers import Learner as Learner
 from p2pdiloco_daemon.status.workers import Learning as Learning
 from p2pdiloco_daemon.status.workers import Rollouts as Rollouts
-from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
 CURVE_POINTS_MAX = 500
 """The most points that are sent of a curve. That is enough for a chart, and only 10 kB of JSON."""
@@ -263,7 +263,7 @@ class Checkpoint:
         int,
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
         Figure("Daily write budget", "bytes"),
-    ] = BYTES_PER_DAY
+    ] = WRITE_BYTES_PER_DAY_DEFAULT
     save_period_s: Annotated[
         float | None,
         Metric("save_period_seconds", "Seconds of training that a crash of all nodes can lose."),

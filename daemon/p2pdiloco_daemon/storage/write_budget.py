@@ -5,10 +5,10 @@ Each kind of file has a share of the budget. A write that is over budget is defe
 
 from collections.abc import Callable
 
+from p2pdiloco.limits.settings import WRITE_BYTES_PER_DAY_DEFAULT
+
 DAY_S = 86_400
-BYTES_PER_DAY = 50_000_000_000
-"""The default budget. A consumer SSD of 1 TB is rated for about 600 TB of writes, and this takes
-3 % of that in a year."""
+BYTES_PER_DAY = WRITE_BYTES_PER_DAY_DEFAULT
 
 LINEAGE_SHARE = 0.6
 """The share for merges, snapshots and averages, which the fragments divide by their sizes."""
