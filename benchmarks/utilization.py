@@ -39,9 +39,15 @@ from benchmarks.harness.reporting import (
 from benchmarks.harness.signed_run import signed_spec
 from benchmarks.lab import Host, Lab, open_lab
 from p2pdiloco.spec import RunSpec, SyncSpec
-from p2pdiloco_daemon.demo.processes import Home, NodeProcess, bootstrap_peer, end, start_node
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
+from p2pdiloco_daemon.workflows.demo.processes import (
+    Home,
+    NodeProcess,
+    bootstrap_peer,
+    end,
+    start_node,
+)
 
 OUTPUT = RESULTS / "utilization"
 NODES = 4

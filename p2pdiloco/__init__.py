@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from p2pdiloco.spec import RunSpec as RunSpec
     from p2pdiloco.spec.toml import parse_spec as parse_spec
     from p2pdiloco.spec.toml import read_spec_file as read_spec_file
-    from p2pdiloco_daemon.attach.callback import SwarmCallback as SwarmCallback
-    from p2pdiloco_daemon.attach.owner import new_run as new_run
-    from p2pdiloco_daemon.attach.swarm import Swarm as Swarm
-    from p2pdiloco_daemon.attach.swarm import attach as attach
+    from p2pdiloco_daemon.workflows.attach.callback import SwarmCallback as SwarmCallback
+    from p2pdiloco_daemon.workflows.attach.owner import new_run as new_run
+    from p2pdiloco_daemon.workflows.attach.swarm import Swarm as Swarm
+    from p2pdiloco_daemon.workflows.attach.swarm import attach as attach
 else:
     _EXPORTS = {
         ".compress.codec": ["decode", "encode"],
@@ -49,9 +49,9 @@ else:
         ".optim.outer": ["nesterov_step"],
         ".spec": ["RunSpec"],
         ".spec.toml": ["parse_spec", "read_spec_file"],
-        "p2pdiloco_daemon.attach.callback": ["SwarmCallback"],
-        "p2pdiloco_daemon.attach.owner": ["new_run"],
-        "p2pdiloco_daemon.attach.swarm": ["Swarm", "attach"],
+        "p2pdiloco_daemon.workflows.attach.callback": ["SwarmCallback"],
+        "p2pdiloco_daemon.workflows.attach.owner": ["new_run"],
+        "p2pdiloco_daemon.workflows.attach.swarm": ["Swarm", "attach"],
     }
     __all__ = [name for names in _EXPORTS.values() for name in names]
 

@@ -16,39 +16,101 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
 from pkgutil import resolve_name
-from types import ModuleType
+from types import CodeType, ModuleType
 
 RENAMED = {
     # Old module: new module. Modules of a moved package are listed under its new name.
+    "data.columns": "data.tables.columns",
+    "data.dealt_stream": "data.sharding.dealt_stream",
+    "data.examples": "data.tokenizing.examples",
+    "data.held_out": "data.sharding.held_out",
+    "data.images": "data.classification",
+    "data.judgement": "data.checks.judgement",
+    "data.losses": "data.checks.dropped_data",
+    "data.packing": "data.sharding.packing",
+    "data.pair_rows": "data.row_shapes.pair_rows",
+    "data.pairs": "data.tokenizing.pairs",
+    "data.pictures": "data.image_chat",
+    "data.preparation": "data.tokenizing.preparation",
+    "data.processed_tokens": "data.sharding.processed_tokens",
+    "data.row_formats": "data.sharding.row_formats",
+    "data.rows": "data.row_shapes.rows",
+    "data.segments": "data.tokenizing.segments",
+    "data.shards": "data.sharding.shards",
+    "data.spool": "data.sharding.spool",
+    "data.stream": "data.sharding.stream",
+    "data.table": "data.tables.table",
+    "data.tokenizer": "data.tokenizing.tokenizer",
+    "data.validation": "data.tokenizing.validation",
+    "data.values": "data.row_shapes.values",
     "learn.models": "models.presets",
+    "models.accelerators": "models.hardware.accelerators",
+    "models.config_sizes": "models.memory.config_sizes",
+    "models.devices": "models.hardware.devices",
+    "models.dry_run": "models.memory.dry_run",
+    "models.fit": "models.memory.fit",
+    "models.four_bit": "models.frozen_base.four_bit",
+    "models.frozen_ends": "models.frozen_base.frozen_ends",
+    "models.frozen_experts": "models.frozen_base.frozen_experts",
+    "models.fused_attention": "models.hardware.fused_attention",
+    "models.image_processing": "models.images.image_processing",
+    "models.module_file": "models.attached.module_file",
+    "models.module_match": "models.attached.module_match",
+    "models.module_state": "models.attached.module_state",
+    "models.picture_tower": "models.images.picture_tower",
+    "models.sharding": "models.hardware.sharding",
+    "models.staging": "models.hardware.staging",
+    "models.tower_outputs": "models.images.tower_outputs",
+    "models.vision": "models.images.vision",
     "pacing.scaling": "planning.scaling",
+    "protocol.allowance": "protocol.learning.allowance",
     "protocol.calibration": "pacing.calibration",
+    "protocol.common_start": "protocol.presence.common_start",
     "protocol.contributor": "strategies.quorum.contributor",
+    "protocol.credentials": "protocol.signed.credentials",
+    "protocol.dealer": "protocol.learning.dealer",
     "protocol.dealing": "tasks.rl.dispatch.share_assignment",
     "protocol.election": "strategies.quorum.election",
+    "protocol.ending": "protocol.finish.ending",
     "protocol.fallback": "strategies.gossip.below_quorum",
+    "protocol.finality": "protocol.finish.finality",
     "protocol.follower": "strategies.quorum.follower",
     "protocol.gossip": "strategies.gossip.rounds",
+    "protocol.group_record": "protocol.signed.group_record",
+    "protocol.heartbeats": "protocol.presence.heartbeats",
+    "protocol.invites": "protocol.trust.invites",
+    "protocol.learner": "protocol.learning.learner",
+    "protocol.ledger": "protocol.accounting.ledger",
+    "protocol.lineage": "protocol.signed.lineage",
     "protocol.links": "strategies.gossip.pair_exchange",
+    "protocol.merge_limits": "protocol.trust.merge_limits",
     "protocol.naming": "protocol.ids",
     "protocol.node": "node",
+    "protocol.orders": "protocol.signed.orders",
     "protocol.pacer": "pacing.pacer",
     "protocol.pacing": "pacing.schedule",
+    "protocol.partners": "protocol.finish.partners",
     "protocol.pauses": "protocol.backoff",
     "protocol.placement": "tasks.rl.dispatch.placement",
     "protocol.policies": "pacing.policies",
     "protocol.replicas": "tasks.rl.dispatch.replicas",
     "protocol.round": "strategies.quorum.round",
     "protocol.scores": "tasks.rl.dispatch.scores",
+    "protocol.seal": "protocol.finish.seal",
     "protocol.standing": "tasks.rl.dispatch.reputation",
+    "protocol.standstill": "protocol.learning.standstill",
+    "protocol.steering": "protocol.learning.steering",
     "protocol.synchronizer": "strategies.quorum.synchronizer",
+    "protocol.tally": "protocol.accounting.tally",
     "protocol.topology": "strategies.gossip.topology",
     "protocol.trajectories": "tasks.rl.dispatch.trajectories",
     "protocol.transfer": "strategies.quorum.transfer",
     "protocol.turns": "tasks.rl.dispatch.turns",
     "protocol.uplink": "bandwidth.uplink",
+    "protocol.verdicts": "protocol.trust.verdicts",
     "protocol.waiting": "tasks.rl.dispatch.timeout",
     "protocol.window": "tasks.rl.dispatch.concurrency",
+    "protocol.witnesses": "protocol.trust.witnesses",
     "recipes.earlier": "recipes.releases.earlier",
     "recipes.kinds": "recipes.releases.kinds",
     "recipes.legacy": "recipes.releases.legacy",
@@ -56,21 +118,21 @@ RENAMED = {
     "rl": "tasks.rl",
     "rollout.lean": "rollout.fused_llama",
     "signed_spec": "spec.signed",
+    "simulation.errands": "simulation.handlers",
+    "simulation.lies": "simulation.byzantine",
     "spec_file": "spec.toml",
     "tasks.rl.alone": "tasks.rl.local_rollout",
     "tasks.rl.harvest": "tasks.rl.episode_buffer",
     "tasks.rl.reasoning": "tasks.rl.environments.reasoning",
     "tasks.rl.tools": "tasks.rl.environments.tools",
-    "simulation.errands": "simulation.handlers",
-    "simulation.lies": "simulation.byzantine",
     # Current module and old name: new name, with its module if that is another one.
     "compress.quantize:Bf16": "compress.bf16:Bf16",
     "compress.quantize:BlockInt": "compress.block_int:BlockInt",
     "compress.quantize:Float32": "compress.float32:Float32",
     "learn.inner_loop:BF16_MIN_PARAMETERS": "learn.mixed_precision:BF16_MIN_PARAMETERS",
     "learn.inner_loop:bf16_is_faster": "learn.mixed_precision:bf16_is_faster",
-    "node:LOSS_SMOOTHING": "protocol.learner:LOSS_SMOOTHING",
-    "node:NO_HEAD": "protocol.heartbeats:NO_HEAD",
+    "node:LOSS_SMOOTHING": "protocol.learning.learner:LOSS_SMOOTHING",
+    "node:NO_HEAD": "protocol.presence.heartbeats:NO_HEAD",
     "node:UNSAVED": "strategies.gossip.strategy:UNSAVED",
     "optim.merge:NEGLIGIBLE_NORM": "optim.rda:NEGLIGIBLE_NORM",
     "optim.mixing:DILOCO": "strategies.gossip.factors:DILOCO",
@@ -111,9 +173,9 @@ RENAMED = {
     "strategies.gossip.rounds:Stage": "GossipStage",
     "strategies.gossip.topology:GossipPlan": "protocol.mixing_plan:GossipPlan",
     "strategies.gossip.topology:Topology": "protocol.mixing_plan:Topology",
-    "strategies.quorum.contributor:hand_over": "protocol.learner:hand_over",
-    "strategies.quorum.contributor:learner_started": "protocol.learner:learner_started",
-    "strategies.quorum.contributor:steps_done": "protocol.learner:steps_done",
+    "strategies.quorum.contributor:hand_over": "protocol.learning.learner:hand_over",
+    "strategies.quorum.contributor:learner_started": "protocol.learning.learner:learner_started",
+    "strategies.quorum.contributor:steps_done": "protocol.learning.learner:steps_done",
     "strategies.quorum.follower:ANSWER_S": "protocol.state_fetcher:ANSWER_S",
     "strategies.quorum.follower:PURSUITS_MAX": "protocol.state_fetcher:CATCH_UPS_MAX",
     "strategies.quorum.round:Stage": "RoundStage",
@@ -161,21 +223,37 @@ RENAMED = {
 """The new name for each old one. Modules are named without the leading `p2pdiloco.`."""
 
 MOVED_IN_DAEMON = {
-    "cli.drafting": "train.drafting",
-    "cli.drafting.column_questions": "reading.column_questions",
-    "cli.drafting.columns": "reading.columns",
-    "cli.drafting.drafts": "train.drafting.drafts",
-    "cli.drafting.earlier": "train.drafting.earlier",
-    "cli.drafting.fitting": "train.drafting.fitting",
-    "cli.drafting.pictures": "train.drafting.pictures",
-    "cli.drafting.run_draft": "train.drafting.run_draft",
-    "cli.drafting.spec_file": "train.drafting.spec_file",
-    "cli.options.draft_options": "train.drafting.options",
+    # A package takes its modules along, except those that have a row of their own.
+    "attach": "workflows.attach",
+    "bootstrap_peer": "owner.bootstrap_peer",
+    "bootstrap_peer.evaluation_child": "owner.bootstrap_peer.evaluation.evaluation_child",
+    "cli.drafting": "owner.drafting",
+    "cli.drafting.column_questions": "training.columns.column_questions",
+    "cli.drafting.columns": "training.columns.columns",
+    "cli.options.draft_options": "owner.drafting.options",
+    "demo": "workflows.demo",
+    "doctor": "workflows.doctor",
+    "export": "workflows.export",
+    "learner": "training.learner",
+    "learner.process": "training.learner.child.process",
+    "limits.estimates": "training.memory.estimates",
+    "limits.resources": "training.memory.resources",
+    "node": "member",
+    "preflight": "owner.preflight",
+    "provision": "member.provision",
+    "rl": "training.rl",
 }
-"""The daemon is internal, but programs have drafted runs with these modules of 0.6.0."""
+"""The daemon is internal. But programs have imported some modules of 0.6.0, and a daemon that runs
+during an upgrade starts its children by their old names."""
+
+MOVED_IN_BOOTSTRAP = {"libp2p.streams": "libp2p.transport.streams"}
 
 _ROOT = "p2pdiloco."
-_DAEMON = "p2pdiloco_daemon."
+_TABLES = {
+    "p2pdiloco": RENAMED,
+    "p2pdiloco_bootstrap": MOVED_IN_BOOTSTRAP,
+    "p2pdiloco_daemon": MOVED_IN_DAEMON,
+}
 
 
 class OldNameFinder(MetaPathFinder):
@@ -184,19 +262,11 @@ class OldNameFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        moved = fullname.startswith(_DAEMON) and MOVED_IN_DAEMON.get(fullname.removeprefix(_DAEMON))
-        if moved:
-            return ModuleSpec(fullname, _SuccessorLoader(), origin=_DAEMON + moved)
+        successor = _successor(fullname)
+        if successor:
+            return ModuleSpec(fullname, _SuccessorLoader(successor), origin=successor)
         if not fullname.startswith(_ROOT):
             return None
-        name = fullname.removeprefix(_ROOT)
-        package, _, module = name.partition(".")
-        successor = RENAMED.get(name)
-        # A module of a moved package is looked for under the package's new name.
-        if module and package in RENAMED and find_spec(f"{_ROOT}{RENAMED[package]}.{module}"):
-            successor = f"{RENAMED[package]}.{module}"
-        if successor:
-            return ModuleSpec(fullname, _SuccessorLoader(), origin=_ROOT + successor)
         # The name is a current one. Python's own finders take it unless the module has old names.
         spec = PathFinder.find_spec(fullname, path) if _old_names(fullname) else None
         if spec and isinstance(spec.loader, SourceFileLoader):
@@ -207,9 +277,16 @@ class OldNameFinder(MetaPathFinder):
 class _SuccessorLoader(Loader):
     """Loads an old module by putting its successor in its place."""
 
+    def __init__(self, successor: str) -> None:
+        self._successor = successor
+
     def exec_module(self, module: ModuleType) -> None:
-        assert module.__spec__ and module.__spec__.origin
-        sys.modules[module.__name__] = import_module(module.__spec__.origin)
+        sys.modules[module.__name__] = import_module(self._successor)
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Returns what `python -m` executes for the old name, which runs the successor."""
+        call = f"runpy.run_module({self._successor!r}, run_name=__name__, alter_sys=True)"
+        return compile(f"import runpy; {call}", fullname, "exec")
 
 
 class _AliasingLoader(SourceFileLoader):
@@ -230,6 +307,20 @@ class _AliasingLoader(SourceFileLoader):
             else:
                 # The class lacks the new name, because that is a path from an instance.
                 setattr(owner, name, property(partial(_follow, new)))
+
+
+def _successor(fullname: str) -> str | None:
+    """Returns the new name of a module that has moved, by itself or with its package."""
+    root, _, name = fullname.partition(".")
+    if not name or root not in _TABLES:
+        return None
+    if name in _TABLES[root]:
+        return f"{root}.{_TABLES[root][name]}"
+    package, _, module = fullname.rpartition(".")
+    new_package = _successor(package)
+    if new_package and find_spec(f"{new_package}.{module}"):
+        return f"{new_package}.{module}"
+    return None
 
 
 def _old_names(module: str) -> dict[str, str]:

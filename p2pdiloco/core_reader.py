@@ -12,17 +12,17 @@ from types import MappingProxyType
 
 from p2pdiloco import views
 from p2pdiloco.pacing.pauses import PauseAllowance
-from p2pdiloco.protocol.attendance import Attendance
-from p2pdiloco.protocol.credentials import Credential
-from p2pdiloco.protocol.ending import Ending
+from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Chain
+from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.protocol.membership import SAMPLE_MAX, Member
-from p2pdiloco.protocol.orders import Roster, RosterEntry, targets_of
+from p2pdiloco.protocol.presence.attendance import Attendance
+from p2pdiloco.protocol.presence.roster import next_roster
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.roster import next_roster
+from p2pdiloco.protocol.signed.credentials import Credential
+from p2pdiloco.protocol.signed.lineage import Chain
+from p2pdiloco.protocol.signed.orders import Roster, RosterEntry, targets_of
 from p2pdiloco.protocol.state import Lease
-from p2pdiloco.protocol.steering import decay_at
 from p2pdiloco.protocol.wire import Head, Heartbeat
 from p2pdiloco.strategies.base import Strategy
 

@@ -22,30 +22,24 @@ from typing import Any
 from p2pdiloco.core_reader import CoreReader
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pacer import Pacer, policy_called
-from p2pdiloco.protocol import (
-    events,
-    invites,
-    learner,
-    order_gossip,
-    standstill,
-    steering,
-    verdicts,
-)
+from p2pdiloco.protocol import events, order_gossip
+from p2pdiloco.protocol.accounting.ledger import Ledger, Totals
 from p2pdiloco.protocol.actions import Action
-from p2pdiloco.protocol.allowance import Allowance
-from p2pdiloco.protocol.attendance import Attendance
-from p2pdiloco.protocol.common_start import CommonStart
 from p2pdiloco.protocol.config import NodeConfig
-from p2pdiloco.protocol.dealer import Dealer
-from p2pdiloco.protocol.ending import Ending
+from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import Ledger, Totals
-from p2pdiloco.protocol.lineage import Chain, Record, Signer, unpack_record
+from p2pdiloco.protocol.learning import learner, standstill, steering
+from p2pdiloco.protocol.learning.allowance import Allowance
+from p2pdiloco.protocol.learning.dealer import Dealer
 from p2pdiloco.protocol.membership import Membership
-from p2pdiloco.protocol.orders import Order, OrderLog
+from p2pdiloco.protocol.presence.attendance import Attendance
+from p2pdiloco.protocol.presence.common_start import CommonStart
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.lineage import Chain, Record, Signer, unpack_record
+from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco.protocol.trust import invites, verdicts
 from p2pdiloco.protocol.wire import Heartbeat, Left, Message, Ordered
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.gossip.strategy import GossipStrategy

@@ -85,7 +85,7 @@ def test_the_tests_of_a_changed_file_are_drawn_first(changed: str) -> None:
     ("changed", "folder"),
     [
         ("p2pdiloco/strategies/quorum/announcer.py", "library/strategies/quorum"),
-        ("daemon/p2pdiloco_daemon/node/reporter.py", "daemon/node"),
+        ("daemon/p2pdiloco_daemon/training/reporting/reporter.py", "daemon/training/reporting"),
         ("daemon/p2pdiloco_daemon/cli/runs/owner.py", "daemon/cli"),
         ("bootstrap/p2pdiloco_bootstrap/http/peer_api.py", "bootstrap/http"),
     ],

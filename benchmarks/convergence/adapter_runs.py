@@ -41,13 +41,13 @@ from p2pdiloco.learn.text import BLOCK_BYTES, ByteTokenizer, Text, TextStream, s
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco.strategies.quorum import timing
-from p2pdiloco_daemon.doctor.comparisons import weights_of
-from p2pdiloco_daemon.preflight.pace import pace_of
-from p2pdiloco_daemon.preflight.prospects import estimate_for
-from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.owner.preflight.pace import pace_of
+from p2pdiloco_daemon.owner.preflight.prospects import estimate_for
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 PRETRAINING_BATCH_SIZE = 16
 CACHE = Path(tempfile.gettempdir()) / "p2pdiloco-worth"

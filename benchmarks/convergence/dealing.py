@@ -24,15 +24,15 @@ from benchmarks.harness.drifting_trainer import (
     drifting_swarm,
 )
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco.data.dealt_stream import DealtStream
-from p2pdiloco.data.shards import Shard
-from p2pdiloco.data.stream import ShardStream
+from p2pdiloco.data.sharding.dealt_stream import DealtStream
+from p2pdiloco.data.sharding.shards import Shard
+from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec, SecuritySpec
 from p2pdiloco.spec.files import SHARDS_AHEAD, first_shard, shard_name
 from p2pdiloco.spec.genesis import Manifest, RunFile
-from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 BATCH = 4
 POLL_S = 0.25

@@ -34,9 +34,9 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.normalized import factors_of
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import merge_density
-from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import DEFAULTS
-from p2pdiloco_daemon.doctor.comparisons import weights_of
+from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 ABLATIONS = ("", "outer=0", "trend=0", "keep=0", "lookahead=0", "outer=0.3125,rate=0.2")
 """The last one has the exponents of the rules of 0.5."""

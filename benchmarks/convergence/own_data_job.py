@@ -13,21 +13,21 @@ from benchmarks.convergence.own_data_rows import Rows, examples_of, write_base
 from benchmarks.convergence.small_llama_loop import SmallLlamaLoop
 from benchmarks.harness.unsigned_run import with_layout_of
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.shards import Shard
-from p2pdiloco.data.stream import ShardStream
+from p2pdiloco.data.sharding.shards import Shard
+from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.learn.exact_match import loss_and_matches
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.planning.scaling import rate_factor
-from p2pdiloco.protocol.orders import DataSize
-from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.learning.steering import decay_at
+from p2pdiloco.protocol.signed.orders import DataSize
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, shard_name
-from p2pdiloco_daemon.provision.tokenize_process import update_shards
-from p2pdiloco_daemon.train.drafting.options import DraftOptions
-from p2pdiloco_daemon.train.drafting.run_draft import draft_run
+from p2pdiloco_daemon.member.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.owner.drafting.options import DraftOptions
+from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 
 SEQUENCE_LENGTH = 512
 POOLED_BATCH_SIZE = 8

@@ -20,7 +20,7 @@ import transformers
 from benchmarks.convergence.own_data_cells import File
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.text import _read_king_james
-from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.learning.steering import decay_at
 
 NUM_INTENTS = 20
 INTENT_ROWS_MIN = 120

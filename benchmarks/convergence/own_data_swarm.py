@@ -19,9 +19,9 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.events import DataCounted
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.quorum import timing
-from p2pdiloco_daemon.doctor.comparisons import weights_of
-from p2pdiloco_daemon.learner.messages import HeldOutScore
-from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.learner.messages import HeldOutScore
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 POLL_S = 1.0
 TIME_MAX = 10.0

@@ -25,10 +25,10 @@ from benchmarks.harness.virtual_network import Payload, VirtualExchange, Virtual
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import DEFAULTS, RunSpec
-from p2pdiloco_daemon.doctor.comparisons import weights_of
-from p2pdiloco_daemon.peers.client import Chunk, Unreachable
+from p2pdiloco_daemon.network.client import Chunk, Unreachable
+from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 WORKLOAD = TextWorkload(DENSE)
 POLL_S = 0.1

@@ -20,10 +20,10 @@ from benchmarks.convergence.worth_cells import (
 )
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, RunSpec
-from p2pdiloco_daemon.doctor.comparisons import weights_of
+from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 BOOTSTRAP_PEER = "first peer"
 POLL_S = 0.25

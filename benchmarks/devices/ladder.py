@@ -24,15 +24,21 @@ from benchmarks.devices import vram
 from benchmarks.harness.planned_step import loop_of, run_of
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.stand_in_device import LEDGER
-from p2pdiloco.models.capacity import Capacity, FreeMemory, longest_sequence, with_length
-from p2pdiloco.models.config_sizes import config_sizes
-from p2pdiloco.models.devices import AMPERE
-from p2pdiloco.models.fit import Fit, Preferences, learner_bytes, leaves_spare, offloaded_bytes
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, longest_sequence, with_length
+from p2pdiloco.models.memory.config_sizes import config_sizes
+from p2pdiloco.models.memory.fit import (
+    Fit,
+    Preferences,
+    learner_bytes,
+    leaves_spare,
+    offloaded_bytes,
+)
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.models.pass_memory import LENGTH_MAX
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.options import NodeOptions
-from p2pdiloco_daemon.limits.resources import capacity_of
+from p2pdiloco_daemon.training.memory.resources import capacity_of
+from p2pdiloco_daemon.training.node_options import NodeOptions
 
 OUTPUT = RESULTS / "ladder"
 LLAMA = "Llama-3.1-8B"

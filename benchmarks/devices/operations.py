@@ -37,9 +37,9 @@ from benchmarks.harness.stand_in_device import DEVICE, Events, Ledger, imitating
 from p2pdiloco.learn import layout
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.devices import AMPERE
-from p2pdiloco.models.fit import Device, Fit, Preferences
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco.models.memory.fit import Device, Fit, Preferences
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import with_defaults
@@ -48,14 +48,14 @@ from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.merge_costs import MEMBERS, merge_costs
-from p2pdiloco_daemon.preflight.pace import pace_of
-from p2pdiloco_daemon.preflight.prospects import card_overhead_s, card_step_s
-from p2pdiloco_daemon.preflight.report import DataFacts
+from p2pdiloco_daemon.owner.drafting.drafts import data_of, pretrained_draft
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS, merge_costs
+from p2pdiloco_daemon.owner.preflight.pace import pace_of
+from p2pdiloco_daemon.owner.preflight.prospects import card_overhead_s, card_step_s
+from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.train.drafting.drafts import data_of, pretrained_draft
 
 OUTPUT = RESULTS / "device_operations"
 CARD = Device(free_bytes=23 * 10**9, fastest="bf16", traits=AMPERE)

@@ -36,10 +36,10 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.learn import layout
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.config_sizes import config_sizes
-from p2pdiloco.models.devices import AMPERE
-from p2pdiloco.models.fit import Fit, Preferences
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco.models.memory.config_sizes import config_sizes
+from p2pdiloco.models.memory.fit import Fit, Preferences
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import RunSpec

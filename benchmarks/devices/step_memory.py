@@ -27,7 +27,7 @@ from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from p2pdiloco.learn import cross_entropy
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.fit import LOGIT_CHUNK_VALUES, Fit
+from p2pdiloco.models.memory.fit import LOGIT_CHUNK_VALUES, Fit
 from p2pdiloco.models.presets import build_model, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import AdapterSpec, InnerSpec, ModelSpec

@@ -37,13 +37,20 @@ from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.stand_in_device import LEDGER, imitating
 from p2pdiloco.learn import cross_entropy, shortcuts
 from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco.models import checkpoint, dry_run
-from p2pdiloco.models.devices import AMPERE
-from p2pdiloco.models.fit import Device, Fit, Preferences, host_embedding_bytes, learner_bytes
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models import checkpoint
+from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco.models.memory import dry_run
+from p2pdiloco.models.memory.fit import (
+    Device,
+    Fit,
+    Preferences,
+    host_embedding_bytes,
+    learner_bytes,
+)
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES, CARDS_GIB
+from p2pdiloco_daemon.owner.preflight.machines import CARD_TAKEN_BYTES, CARDS_GIB
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 OUTPUT = RESULTS / "vram"

@@ -4,10 +4,11 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pdiloco.protocol import orders, wire
-from p2pdiloco.protocol.group_record import GroupRecord, pack_members
+from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Attestation, Contributor, Record, Refused
+from p2pdiloco.protocol.signed import orders
+from p2pdiloco.protocol.signed.group_record import GroupRecord, pack_members
+from p2pdiloco.protocol.signed.lineage import Attestation, Contributor, Record, Refused
 from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.spec import GenesisSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
@@ -16,7 +17,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco_bootstrap.membership import certificate, gate
 from p2pdiloco_bootstrap.membership.identity import Identity, verify, verify_with_key
-from p2pdiloco_daemon.rl.dispatch import turn_wire
+from p2pdiloco_daemon.training.rl.dispatch import turn_wire
 
 OWNER, MEMBER, INVITE_KEY, BOOTSTRAP_PEER = (
     Identity.from_secret(bytes([n]) * 32) for n in range(4)

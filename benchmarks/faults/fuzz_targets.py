@@ -22,11 +22,12 @@ from benchmarks.faults import fuzz_samples as samples
 from p2pdiloco.compress import codec
 from p2pdiloco.compress.grid import GRID, GRID_WIRE
 from p2pdiloco.compress.quantize import QUANTIZERS, Quantizer, WireFormat
-from p2pdiloco.data.shards import Shard
+from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.errors import PayloadError, PeerError, StoreError, UserError
 from p2pdiloco.learn import predictions
 from p2pdiloco.optim import fragment_state
-from p2pdiloco.protocol import lineage, orders, wire
+from p2pdiloco.protocol import wire
+from p2pdiloco.protocol.signed import lineage, orders
 from p2pdiloco.spec.signed import SignedSpec, canonical_bytes, spec_from_bytes
 from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.tasks.rl import episodes
@@ -35,9 +36,9 @@ from p2pdiloco_bootstrap.libp2p import discovery
 from p2pdiloco_bootstrap.libp2p.member_records import DHTRecord, MemberRecords  # type: ignore[attr-defined]
 from p2pdiloco_bootstrap.membership import addresses, certificate, gate, invite, protobuf, tokens
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
-from p2pdiloco_daemon.rl.dispatch import share_receiver, turn_wire
-from p2pdiloco_daemon.shell.catch_up import unpack_page
 from p2pdiloco_daemon.storage import order_file
+from p2pdiloco_daemon.training.rl.dispatch import share_receiver, turn_wire
+from p2pdiloco_daemon.training.shell.catch_up import unpack_page
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from p2pdiloco.data.tokenizer import byte_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
 from p2pdiloco.learn.early_stopping import (
     evaluations_since,
     is_clearly_better,
@@ -32,17 +32,17 @@ from p2pdiloco.learn.early_stopping import (
     may_have_improved,
 )
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, HeldOutSize, curve_share, result_share
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.learner.messages import HeldOutScore
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 
 CHAT_TOKENS = 3000
 NUM_HELD_OUT = 20

@@ -41,23 +41,23 @@ from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.signed_run import signed_spec
 from benchmarks.harness.stand_in_device import DEVICE, LEDGER, imitating
 from benchmarks.harness.swarm import Swarm
-from p2pdiloco.data.tokenizer import load_tokenizer
-from p2pdiloco.models.devices import AMPERE, MPS
-from p2pdiloco.models.fit import Device, Preferences, learner_bytes
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
+from p2pdiloco.models.hardware.devices import AMPERE, MPS
+from p2pdiloco.models.memory.fit import Device, Preferences, learner_bytes
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.spec import ModelSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.bootstrap_peer.owner_files import lock_after_commands
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.preflight import draft_check, signing
-from p2pdiloco_daemon.preflight.machines import CARD_TAKEN_BYTES
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import lock_after_commands
+from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
+from p2pdiloco_daemon.owner.preflight import draft_check, signing
+from p2pdiloco_daemon.owner.preflight.machines import CARD_TAKEN_BYTES
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
-from p2pdiloco_daemon.train.drafting.defaults import resolve_draft
 
 OUTPUT = RESULTS / "eight_b"
 SHAPE = {

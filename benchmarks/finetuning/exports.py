@@ -31,7 +31,7 @@ from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.signed_run import signed_spec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.main import main as p2pdiloco
-from p2pdiloco_daemon.demo.processes import bootstrap_peer, end, start_node
+from p2pdiloco_daemon.workflows.demo.processes import bootstrap_peer, end, start_node
 
 OUTPUT = RESULTS / "exports"
 TRAINED_TOKENS = 1000

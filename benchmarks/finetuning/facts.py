@@ -33,10 +33,10 @@ from benchmarks.harness.daemons import NodeProcess, PagedDaemon, free_port
 from benchmarks.harness.model_servers import OLLAMA_OPTIONS, Ask, ollama
 from benchmarks.harness.reporting import RESULTS, table, write
 from p2pdiloco_bootstrap.membership.invite import PREFIX
-from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.cli.main import main as p2pdiloco
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 OUTPUT = RESULTS / "facts"

@@ -29,16 +29,16 @@ from benchmarks.harness.model_servers import (
     ollama,
 )
 from benchmarks.harness.reporting import RESULTS, WHOLE, machine, table, write
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.export.architectures import ARCHITECTURES
 from p2pdiloco.export.settings import editing
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, RunSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.doctor import sample_runs
-from p2pdiloco_daemon.export.conversion import export_gguf
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.workflows.doctor import sample_runs
+from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 
 OUTPUT = RESULTS / "gguf_converted"
 STEPS, BATCH_SIZE, RATE, ANSWER_TOKENS = 40, 2, 5e-3, 16

@@ -19,7 +19,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, PreTra
 
 from benchmarks.harness.model_servers import OLLAMA_OPTIONS, llama_cpp, llama_cpp_version, ollama
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from p2pdiloco.data.tokenizer import byte_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.gguf_vocabulary import SPLITS
 

@@ -37,19 +37,19 @@ from benchmarks.finetuning.sft_baseline import epoch_trainer
 from benchmarks.finetuning.update_cost import charging, measured_cost, whole_updates
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.validation import Validation
+from p2pdiloco.data.tokenizing.validation import Validation
 from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.train.drafting.drafts import pretrained_draft
 
 TRAIN_STRIDE, TEST_STRIDE, NUM_INTENTS = 5, 4, 77
 SYSTEM = "Classify"

@@ -37,11 +37,11 @@ from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.drafting.options import DraftOptions
+from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.train.drafting.options import DraftOptions
-from p2pdiloco_daemon.train.drafting.run_draft import draft_run
 
 ARMS = {
     "alone": Conditions(num_members=1),

@@ -20,17 +20,17 @@ from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER
 from benchmarks.finetuning.worth_runs import payload_scale
 from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco.models.fit import Device, Preferences
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.memory.fit import Device, Preferences
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.node import STOPPED
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.ledger import Totals
+from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco.tasks.chat import ChatTask
-from p2pdiloco_daemon.shell.periodic import SAVE_PERIOD_S
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.training.shell.periodic import SAVE_PERIOD_S
 
 MEMORY_BYTES = 8 * 10**9
 POLL_S = 1.0

@@ -16,7 +16,7 @@ import torch
 
 from benchmarks.finetuning.worth_runs import Job, Workload
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.system.libraries import quiet_libraries

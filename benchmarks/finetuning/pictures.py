@@ -46,10 +46,10 @@ from benchmarks.finetuning.pictures_baseline import Labelled, PlainMachine
 from benchmarks.harness.daemons import NodeProcess, PagedDaemon, free_port
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
-from p2pdiloco.data.pictures.detection import LABEL_QUESTION
+from p2pdiloco.data.image_chat.detection import LABEL_QUESTION
 from p2pdiloco_bootstrap.membership.invite import PREFIX
-from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.command import cli_command
 

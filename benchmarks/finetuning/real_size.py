@@ -27,11 +27,11 @@ from benchmarks.harness.daemons import NodeProcess, wait_until
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.estimates import node_bytes, plan_write_cache
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.training.memory.estimates import node_bytes, plan_write_cache
 
 OUTPUT = RESULTS / "real_size"
 MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"

@@ -24,9 +24,9 @@ from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.links.options import working_directory
 from p2pdiloco_bootstrap.membership.invite import PREFIX
-from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 
 NUM_ROWS = 12
 EPOCHS = 8

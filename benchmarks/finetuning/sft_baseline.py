@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 from trl import SFTConfig, SFTTrainer
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.shards import Shard
+from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, training_shards
 

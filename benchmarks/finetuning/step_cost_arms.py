@@ -17,9 +17,9 @@ from benchmarks.finetuning.step_cost_cases import Case
 from benchmarks.finetuning.trl_setting import TrlSetting
 from benchmarks.finetuning.trl_steps import Row, TrlSteps, logits_of_answers_only
 from p2pdiloco.data.records import Example
-from p2pdiloco.models.accelerators import activate
-from p2pdiloco.models.fit import Device, Fit, Precision, Preferences
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.hardware.accelerators import activate
+from p2pdiloco.models.memory.fit import Device, Fit, Precision, Preferences
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles

@@ -13,9 +13,9 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import for_task
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.train.drafting.drafts import pretrained_draft
+from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 
 LARGE_MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 GSM8K_FILE = "gsm8k-train.jsonl"

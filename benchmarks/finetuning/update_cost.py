@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from benchmarks.convergence.adapter_cells import BATCH_SIZE, STEP_S, AdapterCell
 from benchmarks.harness.virtual_learner import Trainer
-from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.planning.batch import UpdateCost
 from p2pdiloco.spec import RunSpec
 

@@ -16,20 +16,20 @@ from benchmarks.finetuning.update_cost import measured_cost, whole_updates
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.learn.evaluate import total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco.models.fit import Fit, Precision
+from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.steering import decay_at
+from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.text import TextTask
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.run_writing import Built
+from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.run_writing import Built
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
-from p2pdiloco_daemon.train.drafting.drafts import pretrained_draft
 
 CELL = ADAPTER_CELLS["lora-4-at-20"]
 MEMBERS = tuple(f"m{i}" for i in range(len(CELL.speeds)))

@@ -21,19 +21,19 @@ from benchmarks.harness.launchers import EXECUTED, FORKED, LOOPBACK, Launcher, M
 from benchmarks.harness.small_run import ALGORITHMS, SPEC, require_algorithm
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.http.app import PEER_KEY
-from p2pdiloco_bootstrap.libp2p.control_sockets import remove_leftovers
+from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import remove_leftovers
 from p2pdiloco_bootstrap.membership import relay_ticket
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_bootstrap.membership.relay_urls import default_relays
-from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
-from p2pdiloco_daemon.learner.handshake import SOCKET_OWNER
-from p2pdiloco_daemon.node.delivery_lease import has_lease, revoke_lease
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET, SIBLING_SOCKET
+from p2pdiloco_daemon.training.learner.handshake import SOCKET_OWNER
 
 T = TypeVar("T")
 
@@ -130,7 +130,7 @@ class Daemon:
         return self._children
 
     def learner(self) -> psutil.Process | None:
-        return self._child("p2pdiloco_daemon.learner.process")
+        return self._child("p2pdiloco_daemon.training.learner.child.process")
 
     def _child(self, word: str) -> psutil.Process | None:
         return next((c for c in self.children() if is_running(c) and _runs(c, word)), None)
@@ -375,7 +375,7 @@ class NodeProcess(PagedDaemon):
         return self.trains() and sum(m["ready"] and m["alive"] for m in members) == count
 
     def rollout_worker(self) -> psutil.Process | None:
-        return self._child("p2pdiloco_daemon.rl.worker.process")
+        return self._child("p2pdiloco_daemon.training.rl.worker.process")
 
     def forkserver(self) -> psutil.Process | None:
         return self._child("forkserver")

@@ -3,7 +3,7 @@
     python -m benchmarks.harness.faulty_member FAULT PYTHON -P -m p2pdiloco_daemon.cli.main join ...
 
 As a program it takes the place of the command that follows, as
-`p2pdiloco_daemon.demo.processes.Home.prefix` needs it.
+`p2pdiloco_daemon.workflows.demo.processes.Home.prefix` needs it.
 """
 
 import sys
@@ -23,8 +23,8 @@ from p2pdiloco.optim.robust_merge import RobustMerge
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.rounds import Prepared
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record, describe
+from p2pdiloco.protocol.signed.lineage import Record, describe
 from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.protocol.wire import Committed, Disputed, Heartbeat, Message
 from p2pdiloco.simulation.machine import Conduct, KeyedSigner, Machine

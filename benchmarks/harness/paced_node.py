@@ -6,7 +6,7 @@ python -m benchmarks.harness.paced_node PYTHON -P -m p2pdiloco_daemon.cli.main j
 import sys
 
 from p2pdiloco_daemon.cli import main as cli
-from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 
 if __name__ == "__main__":
     Learner.module = "benchmarks.harness.paced_learner"

@@ -17,13 +17,13 @@ from p2pdiloco.learn.shortcuts import Kernels
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.experts import balance_on_request
-from p2pdiloco.models.fit import MASKED_TOKENS_MAX, Fit
-from p2pdiloco.models.frozen_experts import num_packable_values
+from p2pdiloco.models.frozen_base.frozen_experts import num_packable_values
+from p2pdiloco.models.frozen_base.streaming import streaming_layers
+from p2pdiloco.models.memory.fit import MASKED_TOKENS_MAX, Fit
 from p2pdiloco.models.pass_memory import measure_passes
 from p2pdiloco.models.presets import config_table, num_parameters, parameter_shapes
 from p2pdiloco.models.probes import _footprint
 from p2pdiloco.models.skeleton import load_skeleton
-from p2pdiloco.models.streaming import streaming_layers
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, GenesisSpec, Manifest, RunSpec, TensorLayout

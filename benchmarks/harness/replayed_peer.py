@@ -18,9 +18,9 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.events import Event
-from p2pdiloco.protocol.lineage import Signer
+from p2pdiloco.protocol.signed.lineage import Signer
 from p2pdiloco_daemon.cli import main as cli
-from p2pdiloco_daemon.shell import restore
+from p2pdiloco_daemon.training.shell import restore
 
 SUFFIX = ".replay.json"
 

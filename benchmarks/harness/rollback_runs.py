@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Finish, Rollback, Target
+from p2pdiloco.protocol.signed.orders import Finish, Rollback, Target
 from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.disk import FragmentLog
 from p2pdiloco.simulation.machine import Machine

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 
 
 def signed_spec(bootstrap_peer: Path) -> RunSpec:

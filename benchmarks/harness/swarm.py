@@ -18,8 +18,8 @@ from benchmarks.harness.daemons import (
 from benchmarks.harness.launchers import EXECUTED, FORKED, LOOPBACK, Launcher, Machine
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
 
 
 class Swarm:

@@ -8,11 +8,12 @@ import random
 from dataclasses import dataclass, replace
 from functools import partial
 
-from p2pdiloco.protocol import events, witnesses
+from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.protocol.merge_limits import attest, norm_limit_after, steps_limit, subject_of
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.trust import witnesses
+from p2pdiloco.protocol.trust.merge_limits import attest, norm_limit_after, steps_limit, subject_of
 from p2pdiloco.protocol.wire import Committed
 from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.disk import State, digest, genesis_digest

@@ -15,16 +15,16 @@ from unittest import mock
 from benchmarks.harness.faulty_member import Fault
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Contributor
-from p2pdiloco.protocol.merge_limits import attest
+from p2pdiloco.protocol.signed.lineage import Contributor
+from p2pdiloco.protocol.trust.merge_limits import attest
 from p2pdiloco.protocol.wire import NO_HEAD, Heartbeat
 from p2pdiloco.strategies.quorum.round import Pulled, Round
 from p2pdiloco.strategies.quorum.state import QuorumRegister
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.shell.node_shell import NodeShell
-from p2pdiloco_daemon.shell.restore import _Signer
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.shell.restore import _Signer
 
 NUM_KEYS = 10
 

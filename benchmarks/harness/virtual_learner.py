@@ -1,7 +1,7 @@
 """A learner without a process, which steps a trainer on a virtual clock.
 
-It follows `p2pdiloco_daemon.learner.process`: after each step it installs what has arrived, ends
-rounds of gossip, and then answers snapshots.
+It follows `p2pdiloco_daemon.training.learner.child.process`: after each step it installs what has
+arrived, ends rounds of gossip, and then answers snapshots.
 """
 
 import asyncio
@@ -17,12 +17,12 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco.planning.merge_work import Stage
-from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
-from p2pdiloco_daemon.learner import learner as learners
-from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.delivery import Delivery, Weights
-from p2pdiloco_daemon.learner.messages import Blend, Install
+from p2pdiloco_daemon.training.learner import messages
+from p2pdiloco_daemon.training.learner.messages import Blend, Install
+from p2pdiloco_daemon.training.learner.supervision import learner as learners
+from p2pdiloco_daemon.training.learner.supervision.delivery import Delivery, Weights
 
 
 class Step(Protocol):
@@ -54,7 +54,7 @@ class Trainer(Protocol):
 
 
 class VirtualLearner:
-    """A `p2pdiloco_daemon.shell.interface.LearnerCommands`."""
+    """A `p2pdiloco_daemon.training.shell.interface.LearnerCommands`."""
 
     def __init__(
         self,

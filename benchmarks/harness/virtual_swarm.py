@@ -29,24 +29,24 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.credentials import NEVER, Credential
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import OrderLog
+from p2pdiloco.protocol.signed.credentials import NEVER, Credential
+from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.simulation.world import EPOCH_S
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 from p2pdiloco_bootstrap.membership.certificate import make_certificate, make_grant
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, verify
-from p2pdiloco_daemon.node.assembly import handlers_of
-from p2pdiloco_daemon.shell.interface import Shell
-from p2pdiloco_daemon.shell.node_shell import NodeShell
-from p2pdiloco_daemon.shell.restore import restore_node
-from p2pdiloco_daemon.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.training.assembly import handlers_of
+from p2pdiloco_daemon.training.shell.interface import Shell
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.shell.restore import restore_node
+from p2pdiloco_daemon.training.shell.strategies.base import StrategyHandlers
 
 T = TypeVar("T")
 

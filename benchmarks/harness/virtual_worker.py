@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.planning.merge_work import COSTS_NS, MergeWork, Stage, Terms
-from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -10,8 +10,8 @@ from unittest.mock import patch
 from benchmarks.harness.paced_learner import PacedTrainer, run_learner
 from benchmarks.links.probe import Probe
 from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco_daemon.learner import process
-from p2pdiloco_daemon.learner.loop import LearnerProcess
+from p2pdiloco_daemon.training.learner.child import process
+from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
 
 
 def main(control_fd: int, memory_fd: int) -> None:

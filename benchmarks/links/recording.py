@@ -10,10 +10,10 @@ from unittest.mock import patch
 from benchmarks.links.probe import Probe
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.replica import Replica
-from p2pdiloco.protocol.lineage import Record
-from p2pdiloco_daemon.learner.learner import Learner
-from p2pdiloco_daemon.node import assembly
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.training import assembly
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 
 
 @contextmanager

@@ -42,8 +42,8 @@ from benchmarks.worth import ladder_of
 from p2pdiloco.planning.scaling import rate_factor
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, EndSpec, RunSpec
-from p2pdiloco_daemon.export.checkpoint import export_checkpoint
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 JOB = JOBS["text"]
 SEED = 1

@@ -21,9 +21,9 @@ from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory

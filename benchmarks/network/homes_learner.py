@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import StepResult
-from p2pdiloco_daemon.learner import process
-from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.training.learner.child import process
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 
 TOKENS_PER_S = 128
 

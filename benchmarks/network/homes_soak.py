@@ -19,12 +19,12 @@ from benchmarks.harness.swarm import settle_on_one_lineage
 from benchmarks.network.homes_swarm import Homes
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.peers.client import Exchange, ExchangeError
+from p2pdiloco_daemon.network.client import Exchange, ExchangeError
 from p2pdiloco_daemon.storage.order_file import empty_log
 
 POLL_S = 10.0

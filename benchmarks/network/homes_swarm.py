@@ -13,7 +13,7 @@ from benchmarks.harness.small_run import require_algorithm
 from benchmarks.harness.swarm import Swarm
 from benchmarks.lab import Host, Lab, Rate, open_lab
 from p2pdiloco.spec import DEFAULTS
-from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.view import JsonObject
 
 SPEC = f"""

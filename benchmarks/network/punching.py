@@ -46,13 +46,14 @@ from aiohttp import ClientError, web
 from benchmarks import lab
 from benchmarks.harness.reporting import RESULTS, Settings, machine, read_json, table, write
 from p2pdiloco_bootstrap.libp2p import host as host_module
-from p2pdiloco_bootstrap.libp2p import interfaces, p2pd
+from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.serving import new_application
-from p2pdiloco_bootstrap.libp2p.streams import peer_url
-from p2pdiloco_bootstrap.libp2p.tcp_meter import TcpMeter
+from p2pdiloco_bootstrap.libp2p.p2pd import p2pd
+from p2pdiloco_bootstrap.libp2p.traffic.tcp_meter import TcpMeter
+from p2pdiloco_bootstrap.libp2p.transport.serving import new_application
+from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 
 Figures = dict[str, Any]

@@ -69,9 +69,9 @@ async def _run_host(key: str, url: str, address: str = "", sender_pid: str = "")
     # These are imported late, after `leave_out_torch`.
     from p2pdiloco_bootstrap.libp2p.host import open_host
     from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-    from p2pdiloco_bootstrap.libp2p.serving import new_application
-    from p2pdiloco_bootstrap.libp2p.streams import peer_url
-    from p2pdiloco_daemon.peers.audience import wait_for_audience
+    from p2pdiloco_bootstrap.libp2p.transport.serving import new_application
+    from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
+    from p2pdiloco_daemon.network.audience import wait_for_audience
 
     options = HostOptions(
         identity_path=Path(key),

@@ -18,9 +18,9 @@ from benchmarks.harness.daemons import NodeProcess
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import merged_together, running_swarm
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.sensors import tree_bytes
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.sensors import tree_bytes
 
 OUTPUT = RESULTS / "node_cost"
 NODES = ("node-1", "node-2", "node-3")

@@ -24,11 +24,11 @@ from benchmarks.harness.launchers import EXECUTED, Executed
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.spec import ModelSpec, RunSpec
-from p2pdiloco_daemon.limits.sensors import tree_bytes
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.write_budget import DAY_S
 from p2pdiloco_daemon.system.disk_writes import tree_written_bytes
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
+from p2pdiloco_daemon.system.sensors import tree_bytes
 
 PACED = Executed((sys.executable, "-m", "benchmarks.harness.paced_node"))
 SAMPLE_S = 10.0

@@ -40,10 +40,10 @@ from p2pdiloco.spec import (
     TensorLayout,
 )
 from p2pdiloco.strategies.quorum import auditor
-from p2pdiloco_daemon.learner.delivery import Delivery
-from p2pdiloco_daemon.shell.node_shell import NodeShell
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.processes import shared_memory
+from p2pdiloco_daemon.training.learner.supervision.delivery import Delivery
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 NUM_TENSORS = 100
 CASES = ((1 / 4, 2), (1 / 32, 2), (1 / 4, 4), (1 / 16, 4), (1 / 256, 4))

@@ -22,15 +22,15 @@ from benchmarks.harness.daemons import NodeProcess, wait_until
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
-from p2pdiloco.models.fit import Device, Preferences
-from p2pdiloco.models.ladder import plan_fit, smallest_fit
+from p2pdiloco.models.memory.fit import Device, Preferences
+from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
 from p2pdiloco.recipes.drafts import SEQUENCE_LENGTH
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import sha256_of
-from p2pdiloco_daemon.demo import reading
-from p2pdiloco_daemon.limits.estimates import node_bytes
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
+from p2pdiloco_daemon.training.memory.estimates import node_bytes
+from p2pdiloco_daemon.workflows.demo import reading
 
 OUTPUT = RESULTS / "rl_memory"
 

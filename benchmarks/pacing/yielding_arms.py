@@ -11,8 +11,8 @@ from p2pdiloco.protocol.membership import Heard
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
-from p2pdiloco_daemon.learner.learner import Learner
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 
 NO_MERGES = "no merges"
 NOT_YIELDING = "not yielding"

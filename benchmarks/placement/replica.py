@@ -22,7 +22,7 @@ from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl.dispatch.turns import Load
-from p2pdiloco_daemon.rl.worker.trajectories import ROWS_MAX, TURNS_MAX
+from p2pdiloco_daemon.training.rl.worker.trajectories import ROWS_MAX, TURNS_MAX
 
 
 def scaled(workload: Workload, divisor: int, length_max: int) -> Workload:

@@ -30,7 +30,7 @@ from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.swarm import Swarm
 from benchmarks.rl import two_nodes
 from benchmarks.rl.lockstep import Lockstep
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.recipes import with_defaults
@@ -38,13 +38,13 @@ from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.demo import orders
-from p2pdiloco_daemon.demo.warm_start import write_warm_start
-from p2pdiloco_daemon.preflight.signing import prepare_run
-from p2pdiloco_daemon.rl.held_out import play_unseen
-from p2pdiloco_daemon.rl.user_code.contents import TRAINING
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
+from p2pdiloco_daemon.owner.preflight.signing import prepare_run
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
+from p2pdiloco_daemon.training.rl.held_out import play_unseen
+from p2pdiloco_daemon.training.rl.user_code.contents import TRAINING
+from p2pdiloco_daemon.workflows.demo import orders
+from p2pdiloco_daemon.workflows.demo.warm_start import write_warm_start
 
 OUTPUT = RESULTS / "rl_agent"
 LEARNING_ARMS = ("swarm", "trl")

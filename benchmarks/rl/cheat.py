@@ -4,7 +4,7 @@
 
 It plays each guessing game to the best end that there is: prompt, environment and reward are as
 they must be, so that only who computes its tokens again can tell. Takes the place of the command
-that follows, as `p2pdiloco_daemon.demo.processes.Home.prefix` needs it.
+that follows, as `p2pdiloco_daemon.workflows.demo.processes.Home.prefix` needs it.
 """
 
 import sys
@@ -16,8 +16,8 @@ from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of, task_key
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.rl.worker.interface import Played
-from p2pdiloco_daemon.rl.worker.worker import Rollouts
+from p2pdiloco_daemon.training.rl.worker.interface import Played
+from p2pdiloco_daemon.training.rl.worker.worker import Rollouts
 
 LOGPROB = -0.1
 """As if the policy were nearly sure."""

@@ -16,10 +16,10 @@ from transformers import AutoModelForCausalLM, TrainerCallback, set_seed
 from trl import GRPOConfig, GRPOTrainer
 
 from benchmarks.rl.two_nodes import Trained
-from p2pdiloco.models.accelerators import has_native_bf16
+from p2pdiloco.models.hardware.accelerators import has_native_bf16
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.rules import loss_rules_of, rl_of
-from p2pdiloco_daemon.rl.user_code.conventions import UserCode
+from p2pdiloco_daemon.training.rl.user_code.conventions import UserCode
 
 MICRO_BATCH = 4
 """A CPU takes a batch faster in such parts, which have less padding. The gradient is the same."""

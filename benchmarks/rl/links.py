@@ -39,14 +39,14 @@ from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, step_of
-from p2pdiloco_daemon.learner import learner as learners
-from p2pdiloco_daemon.peers.client import Exchange, Refused
-from p2pdiloco_daemon.rl.dispatch import share_receiver as shares
-from p2pdiloco_daemon.rl.dispatch.checker import Checker
-from p2pdiloco_daemon.rl.dispatch.dispatcher import Dispatcher
-from p2pdiloco_daemon.rl.dispatch.swarm_view import SwarmView
-from p2pdiloco_daemon.rl.worker.interface import Played, RolloutsBusy, WorkerLoad
-from p2pdiloco_daemon.rl.worker.trajectories import LocalWorker
+from p2pdiloco_daemon.network.client import Exchange, Refused
+from p2pdiloco_daemon.training.learner.supervision import learner as learners
+from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
+from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, WorkerLoad
+from p2pdiloco_daemon.training.rl.worker.trajectories import LocalWorker
 
 EPISODE_BYTES, LEARN_S, ROWS = 6000, 0.1, 8
 

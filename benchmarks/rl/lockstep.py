@@ -20,8 +20,8 @@ from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.planning.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor
-from p2pdiloco.protocol.merge_limits import next_norm_limit
+from p2pdiloco.protocol.signed.lineage import Contributor
+from p2pdiloco.protocol.trust.merge_limits import next_norm_limit
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -30,9 +30,9 @@ from p2pdiloco.tasks.rl.episodes import Episode
 from p2pdiloco.tasks.rl.local_rollout import play_step
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, task_key
-from p2pdiloco_daemon.rl.user_code.task import open_rl_task
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer
 from p2pdiloco_daemon.storage.rounds import make_merge
+from p2pdiloco_daemon.training.rl.user_code.task import open_rl_task
 
 NUM_LEARNERS = 2
 LIMITS = Limits(cache_bytes=1 << 30)

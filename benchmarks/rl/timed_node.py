@@ -19,9 +19,9 @@ from benchmarks.rl import agent_environment, journal
 from benchmarks.rl.arms import repeat_tasks_within_blocks
 from benchmarks.rl.two_nodes import NODES
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.rl.dispatch.step_rollout import POLL_S, StepRollout
-from p2pdiloco_daemon.rl.worker.worker import Rollouts
-from p2pdiloco_daemon.shell.interface import Expected
+from p2pdiloco_daemon.training.rl.dispatch.step_rollout import POLL_S, StepRollout
+from p2pdiloco_daemon.training.rl.worker.worker import Rollouts
+from p2pdiloco_daemon.training.shell.interface import Expected
 
 _run = StepRollout.run
 

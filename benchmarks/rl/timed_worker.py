@@ -15,13 +15,13 @@ from torch import Tensor
 
 from benchmarks.rl import agent_environment, journal
 from benchmarks.rl.arms import repeat_tasks_within_blocks
-from p2pdiloco.models.fit import Device, Preferences
+from p2pdiloco.models.memory.fit import Device, Preferences
 from p2pdiloco.rollout.costs import Reliability, Searching
 from p2pdiloco.rollout.engine import Engine
 from p2pdiloco.rollout.request import Progress, Request
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits import worker_needs
+from p2pdiloco_daemon.training.memory import worker_needs
 
 _plan_worker = worker_needs.plan_worker
 _swap = Engine.swap
@@ -73,4 +73,4 @@ if __name__ == "__main__":
     patch.object(Engine, "swap", swap_with_arm).start()
     patch.object(Engine, "submit", noted_submit).start()
     patch.object(Engine, "step", timed_step).start()
-    runpy.run_module("p2pdiloco_daemon.rl.worker.process", run_name="__main__")
+    runpy.run_module("p2pdiloco_daemon.training.rl.worker.process", run_name="__main__")

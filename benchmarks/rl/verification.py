@@ -41,8 +41,8 @@ from torch.overrides import TorchFunctionMode
 from transformers import AutoTokenizer, PreTrainedModel
 
 from benchmarks.harness import reporting
-from p2pdiloco.models import four_bit
 from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.frozen_base import four_bit
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Request, Token

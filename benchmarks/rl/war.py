@@ -55,7 +55,7 @@ from benchmarks.rl import journal
 from benchmarks.rl.arms import ARMS, BASELINE, Arm, Schedule
 from benchmarks.rl.two_nodes import NODES
 from benchmarks.rl.war_workloads import WORKLOADS, Workload
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 
 OUTPUT = RESULTS / "rl_war"
 NUM_BLOCKS = 4

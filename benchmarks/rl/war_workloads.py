@@ -14,7 +14,7 @@ from benchmarks.placement import pretrained
 from benchmarks.rl import agent_environment, review_code, tool_code
 from benchmarks.rollouts import agent_policy
 from benchmarks.rollouts.review import LIMITS, MODEL, MODULES, REQUESTS, functions_of, source_text
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.recipes import fine_tuning, for_rl
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 

@@ -20,8 +20,8 @@ from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.rollouts.policies import pretrained
 from benchmarks.rollouts.variants import with_engine
 from benchmarks.rollouts.workload import Policy
-from p2pdiloco.models.accelerators import has_native_bf16
 from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.hardware.accelerators import has_native_bf16
 from p2pdiloco.models.presets import cast
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches

@@ -1,5 +1,9 @@
 """The daemon: input, output and clocks around the library.
 
-`cli/` has the commands. `join` starts a `node/`, whose `shell/` runs the library's core and carries
-out its actions on `storage/` and the `learner/`. ARCHITECTURE.md has a map of all packages.
+`cli/` has the commands, which start a `member/`, an `owner/` or a `relay/`. `workflows/` combines
+those roles, and `service/` starts one at login. Members and the owner's peer run the library's core
+with `training/`, within their `limits/`. Below stand `network/`, `status/`, `storage/` and
+`system/`. ARCHITECTURE.md has a map of all packages.
 """
+
+import p2pdiloco  # noqa: F401 (its import hook finds the modules that have moved)

@@ -1,8 +1,10 @@
 """Turns users' files into training examples: readers, shards and streams.
 
 `records.py` has the types that pass from stage to stage. `reader.py` reads files of any of the
-`formats/` as documents and conversations. `examples.py` tokenizes those, the latter with `chat/`,
-and `shards.py` writes them out. A node trains on the `stream.py` of the shards that it holds.
-`images/` does the same for vision, and `pictures/` reads chats with pictures. For a new run,
-`columns.py` chooses what to learn of a table, from the samples of `survey.py`.
+`formats/`, and turns rows of any of the `row_shapes/` into documents and conversations.
+`tokenizing/` makes examples of those, the latter with `chat/`. `checks/` warns of doubtful ones,
+and `sharding/` stores them for the nodes to read.
+
+`classification/` does the same for labelled images, and `image_chat/` reads chats with pictures.
+For a new run, `tables/` chooses which columns to learn.
 """

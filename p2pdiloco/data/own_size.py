@@ -1,8 +1,8 @@
 """Measures a member's own training data, whose size it announces to the others."""
 
-from p2pdiloco.data.shards import Shard
+from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.errors import StoreError
-from p2pdiloco.protocol.orders import DataSize
+from p2pdiloco.protocol.signed.orders import DataSize
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, shard_name, shards_in
 
@@ -25,7 +25,9 @@ def own_data_size(spec: RunSpec, files: RunFiles) -> DataSize | None:
 def _count(spec: RunSpec, files: RunFiles) -> DataSize:
     paths = [files.data / shard_name(index) for index in shards_in(files.data)]
     if spec.traits.classifies_images:
-        from p2pdiloco.data.images.shards import ImageShard  # imported late: it needs Pillow
+        from p2pdiloco.data.classification.shards import (
+            ImageShard,  # imported late: it needs Pillow
+        )
 
         num_images = sum(len(ImageShard(path)) for path in paths)
         return DataSize(examples=num_images, tokens=num_images)

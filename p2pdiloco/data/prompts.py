@@ -18,8 +18,8 @@ from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport, PromptRow
-from p2pdiloco.data.rows import BAD_ROWS_MAX, Shapes
-from p2pdiloco.data.values import value_warnings
+from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
+from p2pdiloco.data.row_shapes.values import value_warnings
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 

@@ -2,8 +2,8 @@
 
 `FileReader` takes a file through three stages: it unpacks compressions and archives, decodes text,
 and parses CSV or JSON. Excel, Parquet and Arrow give rows directly. `RecordReader` turns the rows
-into records with `rows.py`, and any other text into one document. A long document is yielded in
-several pieces.
+into records with `row_shapes/rows.py`, and any other text into one document. A long document is
+yielded in several pieces.
 
 A file that holds no data is an error if the spec names it. It is only skipped and reported if it
 was found in a folder or an archive.
@@ -41,11 +41,11 @@ from p2pdiloco.data.formats.sheets import sheets
 from p2pdiloco.data.formats.unpacking import UnpackedSize, metered
 from p2pdiloco.data.hub import open_remote, selected_rows
 from p2pdiloco.data.limits import NotDataError
-from p2pdiloco.data.lost_fields import content_of
-from p2pdiloco.data.nested_rows import flat_rows
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.records import Conversation, DataReport, Document, Progress, Record
-from p2pdiloco.data.rows import RowConverter, Shapes
+from p2pdiloco.data.row_shapes.lost_fields import content_of
+from p2pdiloco.data.row_shapes.nested_rows import flat_rows
+from p2pdiloco.data.row_shapes.rows import RowConverter, Shapes
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_sources, unreadable
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.files import exclusions

@@ -17,7 +17,7 @@ from huggingface_hub import ModelCard, ModelCardData
 from yaml import YAMLError
 
 from p2pdiloco.data.cells import column_name
-from p2pdiloco.data.held_out import scored_on
+from p2pdiloco.data.sharding.held_out import scored_on
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.spec import RunSpec
 

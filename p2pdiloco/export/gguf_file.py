@@ -27,7 +27,7 @@ from transformers import (
 from transformers.pytorch_utils import Conv1D
 
 from p2pdiloco.data.records import Progress
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export import architectures
 from p2pdiloco.export.gguf_vocabulary import add_vocabulary, compare_with_llama_cpp

@@ -18,7 +18,7 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import Thinking, defaults_in
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.shards import Shard
+from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.export.modelfile import around_system, rendered
 from p2pdiloco.export.plain_rows import opening_of_rows
 from p2pdiloco.export.thinking import is_nearly_all, thinking_of

@@ -29,7 +29,7 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.tensor_names import TensorNames
 from p2pdiloco.files.gitignore import IgnoreRules
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
-from p2pdiloco.models.four_bit import unpacked
+from p2pdiloco.models.frozen_base.four_bit import unpacked
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import PICTURE_RECORD_FILE, RunFiles, listed
 

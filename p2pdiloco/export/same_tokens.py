@@ -7,7 +7,7 @@ from pathlib import Path
 from tokenizers import Tokenizer
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
-from p2pdiloco.data.tokenizer import auto_tokenizer, tokenizer_in_file
+from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, tokenizer_in_file
 from p2pdiloco.errors import UserError
 
 _AWKWARD = "It's  12,345.6 o'CLOCK!\n\n7. Cafe\u0301 \ufb01t\t日本語 (x_y) \r\n  8 "

@@ -20,7 +20,7 @@ from transformers import (
     PreTrainedTokenizerBase,
 )
 
-from p2pdiloco.data.tokenizer import save_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import save_tokenizer
 from p2pdiloco.export.origin import TEMPLATES_FOLDER
 
 SENTENCEPIECE_FILE = "tokenizer.model"

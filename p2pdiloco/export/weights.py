@@ -18,7 +18,7 @@ from p2pdiloco.export.origin import FLOATS, Origin
 from p2pdiloco.export.settings import add_older_keys, editing
 from p2pdiloco.export.tensor_names import TensorNames, Value, is_part_of
 from p2pdiloco.models.earlier import BASE_FOLDER
-from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.run_model import BlocksOf, RunModel, in_memory
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed, sha256_of

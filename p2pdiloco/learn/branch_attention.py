@@ -26,7 +26,7 @@ from transformers.integrations import sdpa_attention
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from p2pdiloco.learn.prefix_tree import Nodes, has_sliding_layers
-from p2pdiloco.models.accelerators import traits_of
+from p2pdiloco.models.hardware.accelerators import traits_of
 from p2pdiloco.patching import patch
 
 CALL_PAIRS = 1 << 17

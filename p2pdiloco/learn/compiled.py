@@ -7,8 +7,8 @@ import torch
 
 from p2pdiloco.errors import one_line
 from p2pdiloco.learn.shortcuts import leave_to_compiler
-from p2pdiloco.models.accelerators import traits_of
-from p2pdiloco.models.sharding import blocks_of
+from p2pdiloco.models.hardware.accelerators import traits_of
+from p2pdiloco.models.hardware.sharding import blocks_of
 
 
 class CompiledLayers:

@@ -17,7 +17,7 @@ from torch.nn.functional import cross_entropy
 from transformers import PreTrainedModel
 
 from p2pdiloco.learn.eval_mode import eval_mode
-from p2pdiloco.models.fit import LOGIT_CHUNK_VALUES
+from p2pdiloco.models.memory.fit import LOGIT_CHUNK_VALUES
 from p2pdiloco.models.probes import PROBE_TOKENS
 
 _TINY = 2.0**-20

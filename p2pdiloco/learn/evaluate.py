@@ -21,8 +21,8 @@ from p2pdiloco.learn.inner_loop import next_token_loss
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.learn.text import Text, Tokenizer
-from p2pdiloco.models.accelerators import is_out_of_memory
 from p2pdiloco.models.fragment_tensors import is_sharded
+from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 
 _BATCH_TOKENS = 8192
 """Tokens per evaluation batch, where memory allows."""

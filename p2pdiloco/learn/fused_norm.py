@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pdiloco.learn.fused_lora import Forward
-from p2pdiloco.models.accelerators import traits_of
+from p2pdiloco.models.hardware.accelerators import traits_of
 
 _OFFSETS = (0, 1)
 """The numbers that an architecture may add to the weight: Llama adds 0, and Gemma adds 1."""

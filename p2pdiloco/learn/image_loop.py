@@ -9,14 +9,14 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import ImageExample
+from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.inner_loop import MicroBatchLoop
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
-from p2pdiloco.models.fit import Fit
-from p2pdiloco.models.image_processing import ImageProcessing
+from p2pdiloco.models.images.image_processing import ImageProcessing
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import Augmentation, InnerSpec
 
@@ -28,7 +28,7 @@ SHIFT_SHARE = 1 / 8
 
 
 class ImageBatches(Protocol):
-    """A source of images, such as `data.images.shards.ImageStream`."""
+    """A source of images, such as `data.classification.shards.ImageStream`."""
 
     cursor: int
 

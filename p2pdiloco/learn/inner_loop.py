@@ -24,8 +24,8 @@ import numpy.typing as npt
 import torch
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
+from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.errors import StoreError, TooLittleMemoryError, install_command
 from p2pdiloco.learn import branch_attention
 from p2pdiloco.learn.cross_entropy import head_of
@@ -41,11 +41,11 @@ from p2pdiloco.learn.shortcuts import (
     objection_to_branches,
     objection_to_trees,
 )
-from p2pdiloco.models.accelerators import forget_shapes, is_out_of_memory, traits_of
-from p2pdiloco.models.fit import Fit, TokenBudget, product_type
-from p2pdiloco.models.frozen_ends import keep_embedding_on_host
-from p2pdiloco.models.frozen_experts import avoid_products_into_views
+from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
+from p2pdiloco.models.frozen_base.frozen_experts import avoid_products_into_views
+from p2pdiloco.models.hardware.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.loader import repeat_grouped_heads
+from p2pdiloco.models.memory.fit import Fit, TokenBudget, product_type
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec
@@ -82,7 +82,7 @@ E = TypeVar("E")
 
 
 class Stream(Protocol):
-    """A source of batches, such as `text.TextStream` or `data.stream.ShardStream`."""
+    """A source of batches, such as `text.TextStream` or `data.sharding.stream.ShardStream`."""
 
     cursor: int
 

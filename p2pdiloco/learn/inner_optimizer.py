@@ -6,9 +6,9 @@ from pkgutil import resolve_name
 import torch
 from torch import Tensor
 
-from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.experts import mixture_names, stack_names
 from p2pdiloco.models.fragment_tensors import is_sharded, local_shard, shard_like, whole
+from p2pdiloco.models.hardware.accelerators import traits_of
 from p2pdiloco.models.presets import embedding_names, trained_parameters
 from p2pdiloco.registry import OPTIMIZERS
 from p2pdiloco.spec import InnerSpec

@@ -24,7 +24,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.learn import branch_attention
 from p2pdiloco.learn.packing import Row
 from p2pdiloco.learn.prefix_tree import Tree, by_prefix, common_length, nodes_max
-from p2pdiloco.models.fit import TokenBudget
+from p2pdiloco.models.memory.fit import TokenBudget
 
 PADDING_TOKENS_MAX = 512
 """The most padding of one row. A row that would need more begins a new pass, which costs less."""

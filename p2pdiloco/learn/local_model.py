@@ -29,8 +29,8 @@ from p2pdiloco.learn.inner_optimizer import InnerOptimizer
 from p2pdiloco.learn.local_fragments import LocalFragments
 from p2pdiloco.learn.mixed_precision import MixedPrecision
 from p2pdiloco.learn.parallel import Parallelism
-from p2pdiloco.models.fit import Fit, Precision
 from p2pdiloco.models.fragment_tensors import FragmentTensors
+from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from p2pdiloco.errors import NotFiniteError
-from p2pdiloco.models.accelerators import float_type, traits_of
-from p2pdiloco.models.devices import FloatType
-from p2pdiloco.models.fit import BF16_MIN_PARAMETERS, Precision, product_type
 from p2pdiloco.models.fragment_tensors import local_shard
+from p2pdiloco.models.hardware.accelerators import float_type, traits_of
+from p2pdiloco.models.hardware.devices import FloatType
+from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS, Precision, product_type
 
 FIRST_LOSS_SCALE = 2.0**14
 """The initial loss scale. It is a quarter of `torch.amp.GradScaler`'s, since each halving costs

@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import Tensor
 
-from p2pdiloco.models.accelerators import has_native_bf16, is_out_of_memory
 from p2pdiloco.models.fragment_tensors import is_sharded, local_shard, shard_like, whole
+from p2pdiloco.models.hardware.accelerators import has_native_bf16, is_out_of_memory
 from p2pdiloco.spec import InnerSpec
 
 MOMENTUM = 0.8

@@ -113,7 +113,7 @@ class Replicas(_Group):
 
 
 class Shards(_Group):
-    """FSDP2, for a model that has been through `p2pdiloco.models.sharding.shard_model`."""
+    """FSDP2, for a model that has been through `p2pdiloco.models.hardware.sharding.shard_model`."""
 
     can_repeat = False
 

@@ -33,8 +33,8 @@ from p2pdiloco.learn.fused_norm import norm_forwards
 from p2pdiloco.learn.fused_rotation import FUNCTION_NAME, Rotation, rotations
 from p2pdiloco.learn.packing import SEES_OTHERS, Row, collate, forward
 from p2pdiloco.learn.prefix_tree import Tree
-from p2pdiloco.models.accelerators import is_out_of_memory, traits_of
 from p2pdiloco.models.fragment_tensors import is_sharded
+from p2pdiloco.models.hardware.accelerators import is_out_of_memory, traits_of
 from p2pdiloco.models.probes import is_recurrent, num_embeddings
 from p2pdiloco.patching import patched
 

@@ -7,8 +7,8 @@ its files are read byte for byte.
 The bytes are split in blocks of 4 KiB and every 50th block is held out. The windows of text on
 which a node trains never touch a held-out block. Every node draws from the whole training text, in
 an order of its own that follows from (seed, node, cursor) alone, so that a stream can be resumed
-anywhere at once. If the members divide the data, `p2pdiloco.data.dealt_stream` reads the windows in
-an order that they all share.
+anywhere at once. If the members divide the data, `p2pdiloco.data.sharding.dealt_stream` reads the
+windows in an order that they all share.
 
 The whole text is held in memory: its bytes while it is read, then 1, 2 or 4 bytes per token.
 """

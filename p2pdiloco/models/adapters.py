@@ -23,7 +23,7 @@ from transformers.pytorch_utils import Conv1D
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.checkpoint import untie
 from p2pdiloco.models.experts import stack_names
-from p2pdiloco.models.frozen_experts import adapt_by_tokens
+from p2pdiloco.models.frozen_base.frozen_experts import adapt_by_tokens
 from p2pdiloco.models.towers import dropped_towers
 from p2pdiloco.patching import patch, patched
 from p2pdiloco.spec import AdapterSpec

@@ -30,17 +30,18 @@ from transformers import (
 from transformers.utils import GENERATION_CONFIG_NAME, cached_file
 
 from p2pdiloco.errors import UserError, advice_for_gated, one_line
-from p2pdiloco.models import four_bit, refusals
-from p2pdiloco.models.accelerators import float_type, has_native_bf16, traits_of
-from p2pdiloco.models.fit import Precision
-from p2pdiloco.models.frozen_ends import (
+from p2pdiloco.models import refusals
+from p2pdiloco.models.frozen_base import four_bit
+from p2pdiloco.models.frozen_base.frozen_ends import (
     LAYER_TABLE,
     compute_in_float32,
     look_up_tables_on_host,
     upcast_products,
 )
-from p2pdiloco.models.frozen_experts import packing_experts
+from p2pdiloco.models.frozen_base.frozen_experts import packing_experts
+from p2pdiloco.models.hardware.accelerators import float_type, has_native_bf16, traits_of
 from p2pdiloco.models.loader import load_model, sparing_device, unmapped_files
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.towers import drop_towers, is_multimodal
 from p2pdiloco.spec.genesis import GenesisSpec
 

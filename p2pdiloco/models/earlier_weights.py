@@ -11,12 +11,12 @@ from peft import PeftConfig, PeftModel, get_peft_model
 from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.tokenizer import load_tokenizer, save_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer, save_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.adapters import ends_of
 from p2pdiloco.models.earlier import adapter_config, as_lora, tensor_names
-from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.probes import num_embeddings
 from p2pdiloco.models.skeleton import load_skeleton
 

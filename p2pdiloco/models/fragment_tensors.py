@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pdiloco.models import staging
+from p2pdiloco.models.hardware import staging
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.optim.merge import Vector
 

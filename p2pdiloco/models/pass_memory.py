@@ -23,9 +23,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from transformers import PreTrainedModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
-from p2pdiloco.models.dry_run import DryRun, mapped, tensors_in, untouched_like
 from p2pdiloco.models.experts import mixture_names
-from p2pdiloco.models.fit import HALF_BASE_SHARE, LOGIT_COPIES
+from p2pdiloco.models.memory.dry_run import DryRun, mapped, tensors_in, untouched_like
+from p2pdiloco.models.memory.fit import HALF_BASE_SHARE, LOGIT_COPIES
 from p2pdiloco.models.probes import PROBE_TOKENS, is_recurrent
 from p2pdiloco.spec.genesis import Cost, PassMemory
 

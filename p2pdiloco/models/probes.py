@@ -14,10 +14,10 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import NotFiniteError, UserError
-from p2pdiloco.models.accelerators import traits_of
 from p2pdiloco.models.adapters import linear_layers
 from p2pdiloco.models.experts import stack_names
-from p2pdiloco.models.fit import LOGIT_COPIES, Precision, product_type
+from p2pdiloco.models.hardware.accelerators import traits_of
+from p2pdiloco.models.memory.fit import LOGIT_COPIES, Precision, product_type
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.spec import Footprint
 

@@ -16,7 +16,7 @@ from transformers import CONFIG_MAPPING, PretrainedConfig
 from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.installation import upgrade_command
 from p2pdiloco.models.earlier import ADAPTER_CONFIG, adapter_config, model_below
-from p2pdiloco.models.four_bit import is_4bit, quantization_of
+from p2pdiloco.models.frozen_base.four_bit import is_4bit, quantization_of
 
 _WEIGHTS = "model*.safetensors"
 _NEEDED = (_WEIGHTS, "*config.json", "*.index.json", "tokenizer.*")

@@ -20,7 +20,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.adapters import a_matrices, add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.experts import balance_on_request
-from p2pdiloco.models.fit import Precision
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.presets import build_as_checkpoint, build_model, parameter_shapes
 from p2pdiloco.models.reference import save_reference
 from p2pdiloco.optim.fragments import fragments_of

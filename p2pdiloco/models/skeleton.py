@@ -20,7 +20,7 @@ from transformers import AutoModelForCausalLM, GenerationConfig, PretrainedConfi
 
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.experts import stack_names
-from p2pdiloco.models.four_bit import is_4bit
+from p2pdiloco.models.frozen_base.four_bit import is_4bit
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.spec.genesis import GenesisSpec

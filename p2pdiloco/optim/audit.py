@@ -18,7 +18,7 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule
 from p2pdiloco.optim.robust_merge import is_declared_norm, robust_merge
 from p2pdiloco.planning.scaling import Weighting
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.signed.lineage import Record
 
 DISTANCE_MAX = 0.02
 """The largest distance of a merge from the recomputed one, as a share of its norm. A factor that

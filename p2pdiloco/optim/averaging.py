@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Self
 
-from p2pdiloco.protocol.lineage import RECORDS_KEPT, Record
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Record
 from p2pdiloco.spec import RunSpec
 
 POWER = 9

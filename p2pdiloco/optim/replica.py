@@ -58,9 +58,9 @@ from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, d
 from p2pdiloco.optim.weighting import outer_gain
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import DENSE, merge_density
-from p2pdiloco.protocol.group_record import GroupRecord
-from p2pdiloco.protocol.lineage import Contributor, Record
-from p2pdiloco.protocol.orders import amendment_of
+from p2pdiloco.protocol.signed.group_record import GroupRecord
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.spec import RunSpec
 
 NORM_RATIO_MAX = 20.0

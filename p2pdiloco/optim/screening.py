@@ -15,7 +15,7 @@ import numpy.typing as npt
 from p2pdiloco.compress.codec import PIECE_VALUES, EncodedVector
 from p2pdiloco.optim.bounds import LENGTH_SLACK, STEPS_SLACK, Excess, Size, excesses_of, voices_on
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.signed.lineage import Contributor
 from p2pdiloco.protocol.suspicion import Finding
 
 EVIDENCE = 0.35

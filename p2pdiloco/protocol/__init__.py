@@ -3,7 +3,11 @@
 They are pure state machines: events come in, actions go out, and the time is an argument. A node
 handles the events of `events.py`, answers with the actions of `actions.py`, and sends its peers the
 messages of `wire.py`. All parts share the settings in `config.py` and the state in `state.py`.
-After those, read `lineage.py`, which defines merge records and decides which chain of them wins.
+After those, read `signed/lineage.py`, which defines merge records and decides which chain of them
+wins.
+
+`accounting/` counts tokens, `presence/` knows who is there, and `trust/` whom to believe.
+`learning/` steers the learner, and `finish/` ends the run.
 
 A few conventions hold throughout the core:
 

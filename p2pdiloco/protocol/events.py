@@ -11,10 +11,10 @@ from enum import StrEnum
 
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Pressure
-from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
-from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.orders import DataSize, Order
+from p2pdiloco.protocol.signed.credentials import Credential
+from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.signed.orders import DataSize, Order
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.protocol.suspicion import Finding
 from p2pdiloco.protocol.wire import Message

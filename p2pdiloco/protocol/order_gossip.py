@@ -10,7 +10,7 @@ from itertools import accumulate
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.actions import SaveOrders
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import ORDER_BYTES_MAX, Order
+from p2pdiloco.protocol.signed.orders import ORDER_BYTES_MAX, Order
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import ORDERS_AT_ONCE, Heartbeat, Ordered
 

@@ -11,7 +11,7 @@ from typing_extensions import TypeVar
 
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Chain, Record, Weight
+from p2pdiloco.protocol.signed.lineage import Chain, Record, Weight
 from p2pdiloco.protocol.wire import ContributionReady, Head
 
 RoundT = TypeVar("RoundT", default=Any)

@@ -9,9 +9,9 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import FetchRecords
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.protocol.learner import hand_over
-from p2pdiloco.protocol.lineage import RECORDS_KEPT
+from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
 from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
 
 CATCH_UPS_MAX = 4

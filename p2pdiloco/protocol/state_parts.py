@@ -7,12 +7,12 @@ shared state because other components, the heartbeats and the status page read t
 from dataclasses import dataclass, field
 
 from p2pdiloco.pacing.schedule import Average
+from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.protocol.actions import SteerLearner
 from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import Totals
-from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.protocol.wire import Head
 
 NET_STEP_SMOOTHING = 1 / 16
@@ -66,7 +66,8 @@ class LineageChange:
 
 @dataclass
 class LearnerView:
-    """What the core knows about its learner and has told it. `learner.py` maintains most of it."""
+    """What the core knows about its learner and has told it. `learning/learner.py` maintains most
+    of it."""
 
     stepped_at: float = float("-inf")
     """When the learner last finished a step, or was last known to be waiting."""

@@ -21,7 +21,6 @@ from pydantic import Field, PlainSerializer, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.planning.broadcast import TREE_NODES_MAX
-from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord
 from p2pdiloco.protocol.ids import (
     OMITTED_IF_EMPTY,
     Count,
@@ -34,8 +33,9 @@ from p2pdiloco.protocol.ids import (
     Sentence,
     sentence,
 )
-from p2pdiloco.protocol.lineage import Attestation, Chain, Record, Weight
-from p2pdiloco.protocol.orders import ROSTER_MAX, DataSize, Order, fingerprint
+from p2pdiloco.protocol.signed.group_record import GROUP_MAX, GroupRecord
+from p2pdiloco.protocol.signed.lineage import Attestation, Chain, Record, Weight
+from p2pdiloco.protocol.signed.orders import ROSTER_MAX, DataSize, Order, fingerprint
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION = 1

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 from transformers import PreTrainedModel
 
-from p2pdiloco.models.accelerators import is_out_of_memory
+from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.rollout.parked import ParkedRows
 from p2pdiloco.rollout.prefixes import BLOCK_TOKENS, PrefixTree
 from p2pdiloco.rollout.rows import LENGTH_STEP, Rows

@@ -13,7 +13,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.models.accelerators import is_out_of_memory, traits_of
+from p2pdiloco.models.hardware.accelerators import is_out_of_memory, traits_of
 from p2pdiloco.rollout.fused_llama import Pass, lean_pass
 from p2pdiloco.rollout.packed import (
     ATTENTION,

@@ -9,7 +9,7 @@ from functools import partial
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import REVERT_DEPTH, Attestation, Record
+from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH, Attestation, Record
 from p2pdiloco.protocol.suspicion import Finding
 from p2pdiloco.simulation.disk import digest
 from p2pdiloco.simulation.machine import Contribution, Machine

@@ -1,7 +1,7 @@
 """Checks that everything that a node, its machine and its disk keep stays within its bound."""
 
 from p2pdiloco.protocol.backoff import PAUSES_MAX
-from p2pdiloco.protocol.lineage import RECORDS_KEPT
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
 from p2pdiloco.protocol.state import REFUSALS_KEPT, ROUNDS_KEPT, CoreState
 from p2pdiloco.protocol.state_fetcher import CATCH_UPS_MAX
 from p2pdiloco.simulation.disk import SNAPSHOT_EVERY, SNAPSHOTS_KEPT, WRITES_MAX

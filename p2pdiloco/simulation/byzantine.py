@@ -16,7 +16,7 @@ from itertools import cycle
 
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.simulation.disk import State, digest
 from p2pdiloco.simulation.faults import OneShot
 from p2pdiloco.simulation.machine import KeyedSigner, Machine

@@ -16,10 +16,10 @@ from statistics import median
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import Totals
-from p2pdiloco.protocol.lineage import Contributor, Record
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.simulation import promises
 from p2pdiloco.simulation.bounds import out_of_bounds

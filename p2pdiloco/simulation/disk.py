@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import RECORDS_KEPT, Chain, Record, versions_to_pin
-from p2pdiloco.protocol.orders import Order, amendment_of
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Chain, Record, versions_to_pin
+from p2pdiloco.protocol.signed.orders import Order, amendment_of
 
 SNAPSHOT_EVERY = 4
 """A fragment's log gets a snapshot after this many merges."""

@@ -17,8 +17,8 @@ from math import inf, sqrt
 from p2pdiloco.planning.broadcast import HOP_S
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor, Record, period_of
-from p2pdiloco.protocol.orders import targets_of
+from p2pdiloco.protocol.signed.lineage import Contributor, Record, period_of
+from p2pdiloco.protocol.signed.orders import targets_of
 from p2pdiloco.simulation.audits import keep_input, merged_digest
 from p2pdiloco.simulation.disk import FragmentLog, State, digest, genesis_digest
 from p2pdiloco.simulation.machine import Contribution, Machine

@@ -16,13 +16,19 @@ from functools import cache
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions
-from p2pdiloco.protocol.credentials import NEVER, Credential, Grant, credential_bytes, grant_bytes
+from p2pdiloco.protocol.accounting.ledger import kept_counters
 from p2pdiloco.protocol.deck import BEGUN_KEPT
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
-from p2pdiloco.protocol.ledger import kept_counters
-from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.signed.credentials import (
+    NEVER,
+    Credential,
+    Grant,
+    credential_bytes,
+    grant_bytes,
+)
+from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.protocol.spans import Span, joined, size_of, sliced
 from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.disk import Disk, State, digest

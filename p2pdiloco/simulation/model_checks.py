@@ -11,7 +11,7 @@ from functools import partial
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.wire import head_of
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.runtime import Runtime

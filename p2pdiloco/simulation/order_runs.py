@@ -18,7 +18,13 @@ from dataclasses import dataclass, replace
 
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol.mixing_plan import GossipPlan
-from p2pdiloco.protocol.orders import Amendment, Finish, Revocation, amendment_of, fingerprint
+from p2pdiloco.protocol.signed.orders import (
+    Amendment,
+    Finish,
+    Revocation,
+    amendment_of,
+    fingerprint,
+)
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.machine import Machine

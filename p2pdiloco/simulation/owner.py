@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
+from p2pdiloco.protocol.signed.orders import Order, OrderBody, OrderLog
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, Runtime
 

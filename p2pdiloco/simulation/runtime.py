@@ -21,8 +21,8 @@ from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.deck import SHARD_BLOCKS
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Contributor, Record
 from p2pdiloco.protocol.mixing_plan import GossipPlan
+from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, Contributor, Record
 from p2pdiloco.simulation.disk import WRITES_MAX, Disk, genesis_digest
 from p2pdiloco.simulation.machine import (
     BLOCK_TOKENS,

@@ -43,7 +43,8 @@ class TaskTraits:
     """The "module:name" of a subclass of `data.task_reader.TaskReader`, if the task's records are
     more than documents and conversations of text."""
     encoder: str | None = None
-    """The "module:name" of the `data.examples.Encoder` that turns records into its examples."""
+    """The "module:name" of the `data.tokenizing.examples.Encoder` that turns records into its
+    examples."""
     marks_answers: bool = False
     """Whether examples stay whole and have a mask of targets. Otherwise they are joined and cut
     into windows."""
@@ -126,7 +127,7 @@ class TaskDefinition:
     """What `new` and `train` look for in the columns of a table. None if nodes read no data; the
     key `task` cannot name such a task."""
     traits: TaskTraits
-    shard_writer: str = "data.shards:write_shards"
+    shard_writer: str = "data.sharding.shards:write_shards"
     """The "module:name" of the function that stores the examples of `traits.encoder`. The task's
     class reads what it writes."""
     own_keys: tuple[str, ...] = ()

@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.heartbeats import Heartbeats
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.presence.heartbeats import Heartbeats
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState, Lease
 from p2pdiloco.protocol.state_fetcher import StateFetcher

@@ -20,7 +20,7 @@ from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerB
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in
 from p2pdiloco.data.records import Example, Progress
-from p2pdiloco.data.tokenizer import auto_tokenizer, load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, load_tokenizer
 from p2pdiloco.export import settings
 from p2pdiloco.export.asking import names_rows, tokenizer_as_trained
 from p2pdiloco.export.lessons import CONVENTIONS_FILE, ChatConventions, conventions_of, texts_of
@@ -32,13 +32,13 @@ from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.known_outcomes import EvaluationCache
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
-from p2pdiloco.models.accelerators import float_type, traits_of
 from p2pdiloco.models.earlier import has_tokenizer
-from p2pdiloco.models.fit import Fit, Precision, product_type
+from p2pdiloco.models.frozen_base.streaming import streaming_layers
+from p2pdiloco.models.hardware.accelerators import float_type, traits_of
+from p2pdiloco.models.memory.fit import Fit, Precision, product_type
 from p2pdiloco.models.presets import cast
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import rebuild_model
-from p2pdiloco.models.streaming import streaming_layers
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec import RunSpec

@@ -1,6 +1,7 @@
 """The task `dpo`: prefer the chosen answer of a pair to the rejected one (docs/how-to/dpo.md).
 
-Direct preference optimization, arXiv 2305.18290, eq. 7. `data/pairs.py` makes the examples.
+Direct preference optimization, arXiv 2305.18290, eq. 7. `data/tokenizing/pairs.py` makes the
+examples.
 
 Shapes: P pairs.
 """

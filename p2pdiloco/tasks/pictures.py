@@ -13,16 +13,16 @@ from pathlib import Path
 import torch
 from transformers import GenerationConfig, PreTrainedModel
 
-from p2pdiloco.data.pictures.processor import PictureProcessor
-from p2pdiloco.data.pictures.settings import SETTINGS_FILES
+from p2pdiloco.data.image_chat.processor import PictureProcessor
+from p2pdiloco.data.image_chat.settings import SETTINGS_FILES
 from p2pdiloco.data.records import Example, PictureExample
 from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.exact_match import Graded, padded_loss_and_matches
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.packing import Batch, Row
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.fit import Precision
-from p2pdiloco.models.picture_tower import split_off_tower, tower_of
+from p2pdiloco.models.images.picture_tower import split_off_tower, tower_of
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.run_model import rebuild_model
 from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.chat import QUESTION_MARKER, ChatTask

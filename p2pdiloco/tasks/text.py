@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.shards import Shard
-from p2pdiloco.data.stream import ShardStream
+from p2pdiloco.data.sharding.dealt_stream import DealtStream
+from p2pdiloco.data.sharding.shards import Shard
+from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.export.lessons import examples_in
 from p2pdiloco.learn.disagreement import output_distributions, probe_batch
 from p2pdiloco.learn.evaluate import example_losses, held_out_loss
@@ -21,7 +21,7 @@ from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
 from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards

@@ -9,19 +9,19 @@ from pathlib import Path
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.dealt_stream import DealtStream
-from p2pdiloco.data.images.shards import ImageShard, ImageStream
+from p2pdiloco.data.classification.shards import ImageShard, ImageStream
 from p2pdiloco.data.records import ImageExample
+from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, set_classes
 from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model, write_run_adapter
 from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, image_losses
 from p2pdiloco.learn.paired_losses import mean_loss
-from p2pdiloco.models.fit import Fit, Precision
-from p2pdiloco.models.image_processing import ImageProcessing
+from p2pdiloco.models.images.image_processing import ImageProcessing
+from p2pdiloco.models.images.vision import rebuild_classifier
+from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.probes import probe_image_logits
 from p2pdiloco.models.run_model import set_weights
-from p2pdiloco.models.vision import rebuild_classifier
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import HeldOutSize

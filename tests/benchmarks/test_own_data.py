@@ -11,7 +11,7 @@ from benchmarks.convergence.own_data import gap
 from benchmarks.convergence.own_data_cells import CELLS
 from benchmarks.convergence.small_llama_loop import SmallLlamaLoop
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.stream import ShardStream
+from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.presets import trained_parameters

@@ -14,11 +14,11 @@ import pytest
 
 from benchmarks.harness import stand_in_device
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
-from p2pdiloco.models.devices import MPS
-from p2pdiloco_daemon.doctor.device_process import RUNS
-from p2pdiloco_daemon.doctor.sample_runs import SampleRun, build
-from p2pdiloco_daemon.learner.device import choose_device
+from p2pdiloco.models.hardware.devices import MPS
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.training.learner.device import choose_device
+from p2pdiloco_daemon.workflows.doctor.device_process import RUNS
+from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun, build
 
 MEMORY_BYTES = 256 << 20
 

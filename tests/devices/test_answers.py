@@ -10,12 +10,12 @@ from transformers import AutoConfig
 
 from benchmarks.harness.families import FAMILIES, SIZES
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
-from p2pdiloco.models.devices import AMPERE
+from p2pdiloco.models.hardware.devices import AMPERE
 from p2pdiloco.models.run_model import set_weights
-from p2pdiloco_daemon.doctor import sample_runs
-from p2pdiloco_daemon.export import generate
-from p2pdiloco_daemon.learner.answers import answers_of
-from p2pdiloco_daemon.preflight import room
+from p2pdiloco_daemon.owner.preflight import room
+from p2pdiloco_daemon.training.learner.answers import answers_of
+from p2pdiloco_daemon.workflows.doctor import sample_runs
+from p2pdiloco_daemon.workflows.export import generate
 
 OTHERS = [pytest.param(each, marks=pytest.mark.exhaustive) for each in ("qwen3_moe", "gemma4_text")]
 

@@ -11,10 +11,10 @@ import torch
 from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.planned_step import loop_of, peak_bytes, plain_path, run_of
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
-from p2pdiloco.models import fused_attention
-from p2pdiloco.models.devices import AMPERE, MPS, DeviceTraits
-from p2pdiloco.models.fit import USABLE_SHARE, Device, Fit, Preferences, learner_bytes
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.hardware import fused_attention
+from p2pdiloco.models.hardware.devices import AMPERE, MPS, DeviceTraits
+from p2pdiloco.models.memory.fit import USABLE_SHARE, Device, Fit, Preferences, learner_bytes
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 
 Runs = Callable[[str, int], RunSpec]

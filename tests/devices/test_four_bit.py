@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
-from p2pdiloco.models.devices import AMPERE, MPS, DeviceTraits
-from p2pdiloco.models.fit import Fit, frozen_bytes, host_embedding_bytes
-from p2pdiloco_daemon.doctor import sample_runs
-from p2pdiloco_daemon.doctor.sample_runs import TINY, SampleRun
+from p2pdiloco.models.hardware.devices import AMPERE, MPS, DeviceTraits
+from p2pdiloco.models.memory.fit import Fit, frozen_bytes, host_embedding_bytes
+from p2pdiloco_daemon.workflows.doctor import sample_runs
+from p2pdiloco_daemon.workflows.doctor.sample_runs import TINY, SampleRun
 
 WIDE = {**TINY, "vocab_size": 4096}
 

@@ -16,10 +16,10 @@ from p2pdiloco.learn.muon import Muon
 from p2pdiloco.models.probes import PROBE_TOKENS
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.suffix import SuffixDrafter
-from p2pdiloco_daemon.doctor.comparisons import rewarded_episodes, weights_of
-from p2pdiloco_daemon.doctor.sample_runs import SampleRun
-from p2pdiloco_daemon.learner.control import LearnerSocket
-from p2pdiloco_daemon.learner.task_evaluator import TaskEvaluator
+from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
+from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
+from p2pdiloco_daemon.workflows.doctor.comparisons import rewarded_episodes, weights_of
+from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun
 
 Sample = Callable[[str], SampleRun]
 

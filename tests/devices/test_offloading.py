@@ -19,17 +19,17 @@ from benchmarks.harness.launchers import Executed
 from benchmarks.harness.planned_step import loop_of, peak_bytes, plain_path, run_of
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from benchmarks.harness.swarm import Swarm
-from p2pdiloco.models import frozen_experts
-from p2pdiloco.models.devices import AMPERE, PASCAL
-from p2pdiloco.models.fit import Fit, frozen_bytes, learner_bytes, offloaded_bytes
-from p2pdiloco.models.four_bit import nf4
+from p2pdiloco.models.frozen_base import frozen_experts
+from p2pdiloco.models.frozen_base.four_bit import nf4
+from p2pdiloco.models.hardware.devices import AMPERE, PASCAL
+from p2pdiloco.models.memory.fit import Fit, frozen_bytes, learner_bytes, offloaded_bytes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.doctor import sample_runs
-from p2pdiloco_daemon.doctor.comparisons import take_steps, weights_of
-from p2pdiloco_daemon.doctor.device_process import RUNS
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.storage.replay import saved_heads
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
+from p2pdiloco_daemon.workflows.doctor import sample_runs
+from p2pdiloco_daemon.workflows.doctor.comparisons import take_steps, weights_of
+from p2pdiloco_daemon.workflows.doctor.device_process import RUNS
 
 RESIDENT = Fit("4bit", 1, gradient_checkpointing=True)
 OFFLOADED = replace(RESIDENT, offloads_activations=True)

@@ -14,9 +14,9 @@ from safetensors.torch import load_file, save_file
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.errors import NotFiniteError, UserError
 from p2pdiloco.learn import mixed_precision
-from p2pdiloco.models.accelerators import avoid_fp16, traits_of
-from p2pdiloco.models.devices import AMPERE, VOLTA
-from p2pdiloco.models.fit import (
+from p2pdiloco.models.hardware.accelerators import avoid_fp16, traits_of
+from p2pdiloco.models.hardware.devices import AMPERE, VOLTA
+from p2pdiloco.models.memory.fit import (
     Precision,
     Preferences,
     frozen_bytes,
@@ -26,16 +26,16 @@ from p2pdiloco.models.fit import (
 from p2pdiloco.models.probes import overflows_fp16
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.doctor import sample_runs
-from p2pdiloco_daemon.doctor.sample_runs import TINY, SampleRun
-from p2pdiloco_daemon.learner.fitting import choose_fit
-from p2pdiloco_daemon.learner.learner import Died, LearnerOptions
-from p2pdiloco_daemon.learner.messages import Fitted, Start, StepsDone
-from p2pdiloco_daemon.preflight import room
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware
-from p2pdiloco_daemon.preflight.report import Report
-from p2pdiloco_daemon.rl.worker import process as worker
+from p2pdiloco_daemon.owner.preflight import room
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware
+from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.training.learner.fitting import choose_fit
+from p2pdiloco_daemon.training.learner.messages import Fitted, Start, StepsDone
+from p2pdiloco_daemon.training.learner.supervision.learner import Died, LearnerOptions
+from p2pdiloco_daemon.training.rl.worker import process as worker
+from p2pdiloco_daemon.workflows.doctor import sample_runs
+from p2pdiloco_daemon.workflows.doctor.sample_runs import TINY, SampleRun
 
 GEMMA = {**TINY, "model_type": "gemma3_text", "head_dim": 16, "vocab_size": 4096}
 

@@ -12,24 +12,24 @@ from transformers import PreTrainedModel
 
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.learn import mixed_precision
-from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.devices import AMPERE, VOLTA, DeviceTraits
-from p2pdiloco.models.fit import Fit, Precision
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.hardware.accelerators import float_type
+from p2pdiloco.models.hardware.devices import AMPERE, VOLTA, DeviceTraits
+from p2pdiloco.models.memory.fit import Fit, Precision
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.doctor import sample_runs
-from p2pdiloco_daemon.export.checkpoint import describe_held_out
-from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.preflight import assessment, room, step_room
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware
-from p2pdiloco_daemon.preflight.summary import summary_rows
-from p2pdiloco_daemon.rl import checks
-from p2pdiloco_daemon.rl.checks import require_decodable
+from p2pdiloco_daemon.owner.preflight import assessment, room, step_room
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware
+from p2pdiloco_daemon.owner.preflight.summary import summary_rows
+from p2pdiloco_daemon.owner.preflight.workloads import rl as checks
+from p2pdiloco_daemon.owner.preflight.workloads.rl import require_decodable
+from p2pdiloco_daemon.workflows.doctor import sample_runs
+from p2pdiloco_daemon.workflows.export.checkpoint import describe_held_out
+from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 
 @pytest.mark.parametrize("adapter", [AdapterSpec(), None], ids=["lora", "whole"])

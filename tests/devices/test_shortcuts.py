@@ -21,8 +21,8 @@ from p2pdiloco.learn import packing
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.shortcuts import Shortcuts, leave_to_compiler
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.devices import AMPERE, MPS, VOLTA, DeviceTraits
-from p2pdiloco.models.fit import Fit, Precision, TokenBudget
+from p2pdiloco.models.hardware.devices import AMPERE, MPS, VOLTA, DeviceTraits
+from p2pdiloco.models.memory.fit import Fit, Precision, TokenBudget
 
 EXAMPLES = chats(130, [12, 30, 5, 20])
 

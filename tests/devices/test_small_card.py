@@ -17,17 +17,17 @@ from benchmarks.harness.daemons import PATIENCE_S, Daemon, NodeProcess, free_por
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.devices import RDNA3
-from p2pdiloco.models.fit import Preferences, learner_bytes
-from p2pdiloco.models.ladder import smallest_fit
+from p2pdiloco.models.hardware.devices import RDNA3
+from p2pdiloco.models.memory.fit import Preferences, learner_bytes
+from p2pdiloco.models.memory.ladder import smallest_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.invite import PREFIX
-from p2pdiloco_daemon.limits import resources
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware, OwnNode
-from p2pdiloco_daemon.preflight.report import Checked
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware, OwnNode
+from p2pdiloco_daemon.owner.preflight.report import Checked
+from p2pdiloco_daemon.training.memory import resources
 
 CARD_BYTES = 40_000_000
 LENGTH = 2048

@@ -14,11 +14,11 @@ from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import cross_entropy
 from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco.models import fit as planning
-from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.devices import AMPERE, MPS, VOLTA, DeviceTraits
-from p2pdiloco.models.fit import Fit, learner_bytes
+from p2pdiloco.models.hardware.accelerators import float_type
+from p2pdiloco.models.hardware.devices import AMPERE, MPS, VOLTA, DeviceTraits
+from p2pdiloco.models.memory import fit as planning
+from p2pdiloco.models.memory.fit import Fit, learner_bytes
 from p2pdiloco.models.presets import num_parameters, parameter_shapes
 from p2pdiloco.models.probes import measure_footprint
 from p2pdiloco.optim.fragments import plan_fragments

@@ -10,14 +10,14 @@ import pytest
 import torch
 
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
-from p2pdiloco.models.devices import AMPERE, VOLTA, DeviceTraits
+from p2pdiloco.models.hardware.devices import AMPERE, VOLTA, DeviceTraits
 from p2pdiloco.registry import TASK_DEFINITIONS
-from p2pdiloco_daemon.doctor import comparisons, device_process, sample_runs
-from p2pdiloco_daemon.doctor.comparisons import compare_training, take_steps, weights_of
-from p2pdiloco_daemon.doctor.device_check import PARTS
-from p2pdiloco_daemon.doctor.device_process import try_part
-from p2pdiloco_daemon.doctor.finding import Level
-from p2pdiloco_daemon.doctor.sample_runs import SampleRun
+from p2pdiloco_daemon.workflows.doctor import comparisons, device_process, sample_runs
+from p2pdiloco_daemon.workflows.doctor.comparisons import compare_training, take_steps, weights_of
+from p2pdiloco_daemon.workflows.doctor.device_check import PARTS
+from p2pdiloco_daemon.workflows.doctor.device_process import try_part
+from p2pdiloco_daemon.workflows.doctor.finding import Level
+from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun
 
 Sample = Callable[[str], SampleRun]
 

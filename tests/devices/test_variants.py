@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.stand_in_device import DEVICE, LEDGER, imitating
-from p2pdiloco.models.devices import AMPERE
-from p2pdiloco.models.streaming import PackedWeight
-from p2pdiloco_daemon.doctor import sample_runs, variants
-from p2pdiloco_daemon.doctor.device_process import try_part
-from p2pdiloco_daemon.doctor.finding import Level
+from p2pdiloco.models.frozen_base.streaming import PackedWeight
+from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco_daemon.workflows.doctor import sample_runs, variants
+from p2pdiloco_daemon.workflows.doctor.device_process import try_part
+from p2pdiloco_daemon.workflows.doctor.finding import Level
 
 
 @pytest.fixture(autouse=True)

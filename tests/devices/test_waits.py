@@ -5,14 +5,14 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from benchmarks.harness.stand_in_device import DEVICE, Events, Ledger, imitating
-from p2pdiloco.models.devices import AMPERE
-from p2pdiloco_daemon.doctor.comparisons import (
+from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco_daemon.workflows.doctor.comparisons import (
     NUM_STEPS,
     rewarded_episodes,
     take_steps,
     weights_of,
 )
-from p2pdiloco_daemon.doctor.sample_runs import SampleRun
+from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun
 
 Sample = Callable[[str], SampleRun]
 

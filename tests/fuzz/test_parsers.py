@@ -13,8 +13,9 @@ from benchmarks.faults import fuzz_samples as samples
 from benchmarks.faults.fuzz import Tally
 from benchmarks.faults.fuzz_mutations import mutate
 from benchmarks.faults.fuzz_targets import TARGETS, Target
-from p2pdiloco.protocol import orders, wire
-from p2pdiloco_daemon.rl.dispatch import turn_wire
+from p2pdiloco.protocol import wire
+from p2pdiloco.protocol.signed import orders
+from p2pdiloco_daemon.training.rl.dispatch import turn_wire
 
 every_target = pytest.mark.parametrize("name", TARGETS)
 

@@ -18,16 +18,16 @@ from tiny_checkpoint import tiny_model, unseen_chats, write_chats, write_checkpo
 from benchmarks.convergence.adapter_cells import REAL_VALUES, AdapterCell
 from benchmarks.convergence.adapter_runs import play
 from benchmarks.convergence.workloads import install
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim import replica, robust_merge
 from p2pdiloco.optim.merge_payload import merge_payload
 from p2pdiloco.optim.outer import write_outer_step
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, EndSpec
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_daemon.doctor.sample_runs import SampleRun
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage, exchange_application
-from p2pdiloco_bootstrap.libp2p.serving import Body, Traffic, serving_on_tcp
+from p2pdiloco_bootstrap.libp2p.transport.serving import Body, Traffic, serving_on_tcp
 
 
 class FileSource:

@@ -14,8 +14,8 @@ from benchmarks.harness.launchers import Forked
 from p2pdiloco.rollout.engine import Engine
 from p2pdiloco.rollout.request import Progress
 from p2pdiloco.tasks.rl.episodes import unpack
-from p2pdiloco_daemon.learner.learner import Learner
-from p2pdiloco_daemon.rl.worker import worker
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
+from p2pdiloco_daemon.training.rl.worker import worker
 
 LAUNCHER = Forked(within=f"{__name__}:holding")
 HOLD, HELD, LEARNT = "hold-{step}", "held-{pid}", "learnt-{step}-{trajectory}-{pid}"

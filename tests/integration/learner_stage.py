@@ -10,17 +10,17 @@ from typing import TypeVar
 import numpy as np
 
 from benchmarks.harness.launchers import shared_forkserver
-from p2pdiloco.models.fit import Preferences
+from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.learner.learner import (
+from p2pdiloco_daemon.training.learner.messages import Installed, Ready, StepsDone
+from p2pdiloco_daemon.training.learner.supervision.learner import (
     Died,
     Learner,
     LearnerEvent,
     LearnerOptions,
     running_learner,
 )
-from p2pdiloco_daemon.learner.messages import Installed, Ready, StepsDone
 
 START_S = 400.0
 """On a slow machine that runs other tests too, where importing torch alone may take minutes."""

@@ -1,5 +1,6 @@
 """Every public name of a release can still be imported, and means what it meant."""
 
+import inspect
 import subprocess
 import sys
 from importlib import import_module
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 from protocol_builders import A, make_node
 
-from p2pdiloco._compat import MOVED_IN_DAEMON
+from p2pdiloco._compat import MOVED_IN_BOOTSTRAP, MOVED_IN_DAEMON, RENAMED
 from p2pdiloco.tasks.rl import losses
 from p2pdiloco.tasks.rl.checks import Reason
 
@@ -18,6 +19,15 @@ RELEASED = [
     for path in sorted((Path(__file__).parents[1] / "fixtures").glob("*/names.txt"))
     for line in path.read_text().splitlines()
 ]
+
+EXECUTED_BY_0_6_0 = """
+    bootstrap_peer.evaluation_child cli.drafting.columns cli.drafting.pictures cli.forked cli.main
+    demo.evaluation demo.warm_start doctor.device_process doctor.torch_process export.push
+    learner.process limits.resources preflight.draft_check preflight.gguf_check preflight.survey
+    provision.first_states_process provision.hub_process provision.tokenize_process
+    rl.user_code.child rl.worker.grammar.matchers rl.worker.process service.supervisor
+    system.gguf_converter system.processes.parent_death
+"""
 
 
 @pytest.mark.parametrize("names", RELEASED, ids=lambda names: names[0])
@@ -38,6 +48,43 @@ def test_an_old_module_is_its_successor() -> None:
 def test_a_moved_module_of_the_daemon_is_its_successor() -> None:
     for old, new in MOVED_IN_DAEMON.items():
         assert import_module(f"p2pdiloco_daemon.{old}") is import_module(f"p2pdiloco_daemon.{new}")
+
+
+def test_a_moved_module_of_the_network_layer_is_its_successor() -> None:
+    for old, new in MOVED_IN_BOOTSTRAP.items():
+        successor = import_module(f"p2pdiloco_bootstrap.{new}")
+        assert import_module(f"p2pdiloco_bootstrap.{old}") is successor
+
+
+def test_each_moved_module_of_the_library_is_its_successor() -> None:
+    for old, new in RENAMED.items():
+        if ":" not in old:
+            assert import_module(f"p2pdiloco.{old}") is import_module(f"p2pdiloco.{new}")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("p2pdiloco.data.images.reader", "p2pdiloco.data.classification.reader"),
+        ("p2pdiloco_daemon.cli.drafting.run_draft", "p2pdiloco_daemon.owner.drafting.run_draft"),
+        ("p2pdiloco_daemon.rl.worker.messages", "p2pdiloco_daemon.training.rl.worker.messages"),
+    ],
+)
+def test_a_module_moves_with_its_package(old: str, new: str) -> None:
+    assert import_module(old) is import_module(new)
+
+
+@pytest.mark.parametrize("name", EXECUTED_BY_0_6_0.split())
+def test_a_module_that_a_release_executes_still_has_a_main_part(name: str) -> None:
+    module = import_module(f"p2pdiloco_daemon.{name}")
+    assert 'if __name__ == "__main__":' in inspect.getsource(module)
+
+
+def test_a_new_interpreter_runs_a_module_by_its_old_name() -> None:
+    """Without its arguments, the main part of that module fails."""
+    command = [sys.executable, "-P", "-m", "p2pdiloco_daemon.rl.worker.grammar.matchers"]
+    errors = subprocess.run(command, capture_output=True, text=True).stderr
+    assert 'training/rl/worker/grammar/matchers.py", line' in errors and "IndexError" in errors
 
 
 def test_a_name_that_never_existed_is_not_found() -> None:

@@ -19,13 +19,13 @@ from benchmarks.lab import Host as Machine
 from benchmarks.lab import Lab
 from benchmarks.links.interface_watch import watching_interface
 from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, WINDOW_S
-from p2pdiloco_bootstrap.libp2p import throttle
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.relay import reserve
-from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_body
-from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.peers.network import Network, running_network
+from p2pdiloco_bootstrap.libp2p.nat.relay import reserve
+from p2pdiloco_bootstrap.libp2p.traffic import throttle
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, new_application, send_body
+from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.network.network import Network, running_network
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -11,7 +11,7 @@ from required_lab import required_lab
 
 from benchmarks.lab import Lab, interface_bytes
 from benchmarks.network.stand_in_relay import Fault, StandInRelay, running_stand_in
-from p2pdiloco_bootstrap.libp2p.paths import describe_tunnel
+from p2pdiloco_bootstrap.libp2p.nat.paths import describe_tunnel
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import server_of
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel, running_tunnel

@@ -22,8 +22,8 @@ from lab_hosts import (
 from required_lab import required_lab
 
 from benchmarks.lab import Lab
-from p2pdiloco_bootstrap.libp2p import reachability
 from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.libp2p.nat import reachability
 
 pytestmark = [
     pytest.mark.exhaustive,

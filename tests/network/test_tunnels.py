@@ -32,14 +32,14 @@ from benchmarks import lab as labs
 from benchmarks.network.stand_in_relay import StandInRelay, running_stand_in
 from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
-from p2pdiloco_bootstrap.libp2p.meeting_points import MEETING_PROTOCOL
-from p2pdiloco_bootstrap.libp2p.streams import peer_url
-from p2pdiloco_bootstrap.libp2p.throttle import Throttle
+from p2pdiloco_bootstrap.libp2p.nat.meeting_points import MEETING_PROTOCOL
+from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
+from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import OWN_RELAYS, RELAYS_VARIABLE, server_of
 from p2pdiloco_bootstrap.tunnel import supervisor
 from p2pdiloco_bootstrap.tunnel.links import STRANGERS_MAX
-from p2pdiloco_daemon.peers.audience import present_audience
+from p2pdiloco_daemon.network.audience import present_audience
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 

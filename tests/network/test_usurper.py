@@ -1,7 +1,7 @@
 """Four real members with an invite each: one cannot take the run, and may train alone.
 
 The attempts that need no real process are in
-`tests/daemon/shell/strategies/quorum/test_takeover_attempts.py`.
+`tests/daemon/training/shell/strategies/quorum/test_takeover_attempts.py`.
 """
 
 import re

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from p2pdiloco.protocol.orders import Order, OrderLog, Revocation
+from p2pdiloco.protocol.signed.orders import Order, OrderLog, Revocation
 from p2pdiloco_bootstrap.membership.certificate import (
     Certificate,
     Refusal,

@@ -2,10 +2,10 @@
 
 import pytest
 
-from p2pdiloco_daemon.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.options.peer import PeerOptions
-from p2pdiloco_daemon.train.options import TrainOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
+from p2pdiloco_daemon.storage.peer_options import PeerOptions
+from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 
 def train_options(words: list[str]) -> TrainOptions:

@@ -14,7 +14,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.experts import balancing_coefficient
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import parameter_shapes, trained_parameters
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import AdapterSpec, InnerSpec

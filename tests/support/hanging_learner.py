@@ -40,5 +40,5 @@ def arm(directory: Path) -> None:
 
 if __name__ == "__main__":
     libraries.keep_kernels_in = arm
-    sys.modules.pop(module := "p2pdiloco_daemon.learner.process", None)
+    sys.modules.pop(module := "p2pdiloco_daemon.training.learner.child.process", None)
     runpy.run_module(module, run_name="__main__", alter_sys=True)

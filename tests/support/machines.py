@@ -6,7 +6,7 @@ from dataclasses import replace
 from tiny_run import PERIOD_S, Swarm, TinyTrainer
 
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco_daemon.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 MACHINES = {"first": 1, "own": 1, "anna": 2, "anna-2": 2, "bob": 3}
 NEVER_S = 1e6

@@ -8,7 +8,7 @@ from tiny_run import FRAGMENTS, GENESIS, RUN, A, B, new_replica
 from p2pdiloco.compress.codec import decode
 from p2pdiloco.optim.fragment_state import FragmentState, pack_state, payload_digest
 from p2pdiloco.optim.merge import norm
-from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 

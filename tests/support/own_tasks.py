@@ -9,10 +9,10 @@ from p2pdiloco.features import Rules
 from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.environments import Completion
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.rl.user_code.code_process import Code
-from p2pdiloco_daemon.rl.user_code.preflight import write_task
-from p2pdiloco_daemon.rl.user_code.task import limited
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.workloads.rl_code import write_task
+from p2pdiloco_daemon.training.rl.user_code.code_process import Code
+from p2pdiloco_daemon.training.rl.user_code.task import limited
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ROWS = ({"prompt": "1+1=", "answer": "2"},)

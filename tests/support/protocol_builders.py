@@ -16,10 +16,10 @@ from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Chain, Contributor, Record
-from p2pdiloco.protocol.merge_limits import attest
 from p2pdiloco.protocol.mixing_plan import GossipPlan
-from p2pdiloco.protocol.orders import Order, OrderBody, OrderLog
+from p2pdiloco.protocol.signed.lineage import Chain, Contributor, Record
+from p2pdiloco.protocol.signed.orders import Order, OrderBody, OrderLog
+from p2pdiloco.protocol.trust.merge_limits import attest
 from p2pdiloco.protocol.wire import (
     PROTOCOL_VERSION,
     Committed,

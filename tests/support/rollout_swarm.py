@@ -26,11 +26,11 @@ from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, Step, TurnId
 from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.episode_buffer import until
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
-from p2pdiloco_daemon.peers.client import Busy, Refused, Unreachable
-from p2pdiloco_daemon.rl.dispatch.arbiter import Arbiter
-from p2pdiloco_daemon.rl.dispatch.checker import Checker
-from p2pdiloco_daemon.rl.dispatch.dispatcher import Dispatcher
-from p2pdiloco_daemon.rl.dispatch.share_receiver import (
+from p2pdiloco_daemon.network.client import Busy, Refused, Unreachable
+from p2pdiloco_daemon.training.rl.dispatch.arbiter import Arbiter
+from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.share_receiver import (
     DOUBTED,
     NotYet,
     ShareDoubted,
@@ -39,7 +39,12 @@ from p2pdiloco_daemon.rl.dispatch.share_receiver import (
     pack_groups,
     unpack_share,
 )
-from p2pdiloco_daemon.rl.worker.interface import Played, RolloutsBusy, TurnRefused, WorkerLoad
+from p2pdiloco_daemon.training.rl.worker.interface import (
+    Played,
+    RolloutsBusy,
+    TurnRefused,
+    WorkerLoad,
+)
 
 ANNA, BERT, CLEO = (PeerId(name) for name in ("anna", "bert", "cleo"))
 NUM_GROUPS, GROUP_SIZE = 4, 3

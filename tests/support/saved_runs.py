@@ -9,14 +9,18 @@ from typing import Any
 
 from protocol_builders import A
 
-from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, write_members
-from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
+    MemberEntry,
+    MembersFile,
+    write_members,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE, remember_options
 from p2pdiloco_daemon.storage.replay import saved_heads

@@ -35,9 +35,9 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import GenesisSpec, ModelSpec, RunSpec, TensorLayout
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
-from p2pdiloco_daemon.shell.strategies.gossip.vectors import MixSettings
-from p2pdiloco_daemon.shell.strategies.quorum.handlers import QuorumHandlers
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.training.shell.strategies.gossip.vectors import MixSettings
+from p2pdiloco_daemon.training.shell.strategies.quorum.handlers import QuorumHandlers
 
 A, B, C, BOOT = (PeerId(name) for name in ("anna", "bert", "cleo", "boot"))
 RUN = "run"

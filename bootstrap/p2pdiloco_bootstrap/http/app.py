@@ -1,13 +1,13 @@
 """The bootstrap peer's side of the network: its DHT role, its key file and the initial weights.
 
-The peer itself is in `p2pdiloco_daemon.bootstrap_peer`.
+The peer itself is in `p2pdiloco_daemon.owner.bootstrap_peer`.
 """
 
 from collections.abc import Mapping
 
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
-from p2pdiloco_bootstrap.libp2p.serving import Body
+from p2pdiloco_bootstrap.libp2p.transport.serving import Body
 
 BOOTSTRAP_ROLE = "bootstrap"
 PEER_KEY = "peer.key"

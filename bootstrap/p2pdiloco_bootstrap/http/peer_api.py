@@ -37,9 +37,15 @@ from aiohttp import web
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
-from p2pdiloco.protocol.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
-from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
-from p2pdiloco_bootstrap.libp2p.serving import Body, Traffic, new_application, send_body, sender
+from p2pdiloco.protocol.signed.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
+from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
+from p2pdiloco_bootstrap.libp2p.transport.serving import (
+    Body,
+    Traffic,
+    new_application,
+    send_body,
+    sender,
+)
 
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest control message, as in `p2pdiloco.protocol.wire`."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from aiohttp import web
 
 from p2pdiloco.bandwidth.capacity import PROBES_MAX, UPLOAD_BYTES_MAX
-from p2pdiloco_bootstrap.libp2p.serving import Traffic, sender
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, sender
 from p2pdiloco_bootstrap.membership.visits import is_visit
 
 PROBE_PATH = "/v1/probe"

@@ -13,11 +13,11 @@ from typing import Any, cast
 from uuid import UUID
 
 from p2pdiloco.patching import original, patch
-from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S
-from p2pdiloco_bootstrap.libp2p.handshake import Handshakes
 from p2pdiloco_bootstrap.libp2p.member_records import MemberRecords
+from p2pdiloco_bootstrap.libp2p.p2pd.control import CONTROL_TIMEOUT_S
 from p2pdiloco_bootstrap.libp2p.round_trips import TRIPS
-from p2pdiloco_bootstrap.libp2p.throttle import Throttle
+from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
+from p2pdiloco_bootstrap.libp2p.transport.handshake import Handshakes
 from p2pdiloco_bootstrap.membership.identity import Identity
 
 with warnings.catch_warnings():

@@ -27,7 +27,7 @@ import msgpack
 from google.protobuf.message import DecodeError
 
 from p2pdiloco.bandwidth.relay_share import RelayLoad
-from p2pdiloco.protocol.credentials import Credential
+from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco_bootstrap.libp2p.dht import search_timeout_s
 from p2pdiloco_bootstrap.libp2p.host import ANNOUNCE_RETRY_S, Host
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs

@@ -27,17 +27,16 @@ from aiohttp import web
 
 from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco.bandwidth.relay_share import RelayLoad
-from p2pdiloco_bootstrap.libp2p import interfaces, paths
-from p2pdiloco_bootstrap.libp2p.connection_pruning import (
+from p2pdiloco_bootstrap.libp2p import interfaces
+from p2pdiloco_bootstrap.libp2p.connections.connection_pruning import (
     close_dead_links,
     close_if_dead,
     replace_relayed_links,
 )
-from p2pdiloco_bootstrap.libp2p.control import CONTROL_TIMEOUT_S, Stream
-from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.libp2p.connections.dialer import Dialer
+from p2pdiloco_bootstrap.libp2p.connections.neighbours import BootstrapStatus, Neighbours
+from p2pdiloco_bootstrap.libp2p.connections.redial import Redialer
 from p2pdiloco_bootstrap.libp2p.dht import allow_for, dht_node, p2p_client, translated
-from p2pdiloco_bootstrap.libp2p.dialer import Dialer
-from p2pdiloco_bootstrap.libp2p.handshake import ADMISSION_PROTOCOL, Handshakes, NotAdmitted
 from p2pdiloco_bootstrap.libp2p.host_options import (
     HostOptions,
     by_peer,
@@ -48,20 +47,31 @@ from p2pdiloco_bootstrap.libp2p.host_options import (
     relay_addresses,
     why_tunnel_is_off,
 )
-from p2pdiloco_bootstrap.libp2p.http_server import http_server
 from p2pdiloco_bootstrap.libp2p.limits import raise_descriptor_limit
-from p2pdiloco_bootstrap.libp2p.meeting_points import MEETING_PROTOCOL, meeting_point
-from p2pdiloco_bootstrap.libp2p.neighbours import BootstrapStatus, Neighbours
-from p2pdiloco_bootstrap.libp2p.p2pd import NetworkDaemon, running_p2pd
+from p2pdiloco_bootstrap.libp2p.nat import paths
+from p2pdiloco_bootstrap.libp2p.nat.meeting_points import MEETING_PROTOCOL, meeting_point
+from p2pdiloco_bootstrap.libp2p.nat.reach import PeerPath
+from p2pdiloco_bootstrap.libp2p.nat.reachability import Reachability, one_per_family
+from p2pdiloco_bootstrap.libp2p.nat.relay import running_relay, stop_relaying
+from p2pdiloco_bootstrap.libp2p.nat.tunnel_upkeep import TunnelUpkeep
+from p2pdiloco_bootstrap.libp2p.nat.tunnelled_control import TunnelledControl, tunnel_for
+from p2pdiloco_bootstrap.libp2p.p2pd.control import CONTROL_TIMEOUT_S, Stream
+from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import NetworkDaemon, running_p2pd
 from p2pdiloco_bootstrap.libp2p.peer_distances import PeerDistances
-from p2pdiloco_bootstrap.libp2p.reach import PeerPath
-from p2pdiloco_bootstrap.libp2p.reachability import Reachability, one_per_family
-from p2pdiloco_bootstrap.libp2p.redial import Redialer
-from p2pdiloco_bootstrap.libp2p.relay import running_relay, stop_relaying
-from p2pdiloco_bootstrap.libp2p.streams import HTTP_PROTOCOLS, StreamHandler, marked, new_session
-from p2pdiloco_bootstrap.libp2p.tcp_meter import TcpMeter
-from p2pdiloco_bootstrap.libp2p.tunnel_upkeep import TunnelUpkeep
-from p2pdiloco_bootstrap.libp2p.tunnelled_control import TunnelledControl, tunnel_for
+from p2pdiloco_bootstrap.libp2p.traffic.tcp_meter import TcpMeter
+from p2pdiloco_bootstrap.libp2p.transport.handshake import (
+    ADMISSION_PROTOCOL,
+    Handshakes,
+    NotAdmitted,
+)
+from p2pdiloco_bootstrap.libp2p.transport.http_server import http_server
+from p2pdiloco_bootstrap.libp2p.transport.streams import (
+    HTTP_PROTOCOLS,
+    StreamHandler,
+    marked,
+    new_session,
+)
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import Identity

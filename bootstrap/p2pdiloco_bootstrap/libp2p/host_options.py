@@ -11,7 +11,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.limits import BOOTSTRAP_PEER, MEMBER
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
-from p2pdiloco_bootstrap.libp2p.throttle import Throttle
+from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.gate import Gate
@@ -100,7 +100,7 @@ def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]
         "listen": control,
         "id": options.identity_path,
         "hostAddrs": listen,
-        # A public host serves p2pd's DHT under either flag, but see `relay.py`.
+        # A public host serves p2pd's DHT under either flag, but see `nat/relay.py`.
         "dht" if options.reachability == "public" else "dhtServer": 1,
         "idleTimeout": "30s",
         "persistentConnMaxMsgSize": 4 << 20,

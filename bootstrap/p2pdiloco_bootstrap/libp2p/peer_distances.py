@@ -5,8 +5,8 @@ import logging
 
 from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco_bootstrap.libp2p.local_networks import LocalNetworks
+from p2pdiloco_bootstrap.libp2p.nat.tunnelled_control import TunnelledControl
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
-from p2pdiloco_bootstrap.libp2p.tunnelled_control import TunnelledControl
 
 log = logging.getLogger(__name__)
 

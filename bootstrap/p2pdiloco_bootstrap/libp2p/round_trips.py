@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # a paused node has round trips in its traffic, and must not load hivemind
-    from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+    from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
 
 log = logging.getLogger(__name__)
 

@@ -18,10 +18,11 @@ import msgpack
 from pydantic import Field, TypeAdapter
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.credentials import NEVER as NEVER
-from p2pdiloco.protocol.credentials import Credential as Credential
-from p2pdiloco.protocol.credentials import Grant as Grant
-from p2pdiloco.protocol.credentials import (
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.signed.credentials import NEVER as NEVER
+from p2pdiloco.protocol.signed.credentials import Credential as Credential
+from p2pdiloco.protocol.signed.credentials import Grant as Grant
+from p2pdiloco.protocol.signed.credentials import (
     Signature,
     Time,
     credential_bytes,
@@ -29,7 +30,6 @@ from p2pdiloco.protocol.credentials import (
     is_signed,
     signed_bytes,
 )
-from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.membership.identity import Identity, verify, verify_with_key
 
 LINKS_MAX = 8

@@ -1,8 +1,8 @@
 """Decides which peers are admitted to a members-only run.
 
 Two peers each send a `Hello` with their certificate, and a `Verdict` on the other's.
-`libp2p/handshake.py` carries these messages. A certificate's signatures are verified once, but
-expiry and revocation are checked again for every request.
+`libp2p/transport/handshake.py` carries these messages. A certificate's signatures are verified
+once, but expiry and revocation are checked again for every request.
 
 An invite expires, but those who joined in time stay members. To prove that, a peer has its
 certificate countersigned by a sponsor (see `certificate.py`). The chain of sponsors up to the owner
@@ -27,10 +27,10 @@ from pydantic import Field, TypeAdapter
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.credentials import Credential
 from p2pdiloco.protocol.ids import Count, Sentence
 from p2pdiloco.protocol.membership import MEMBERS_MAX
-from p2pdiloco.protocol.orders import ORDERS_MAX, Order, OrderLog
+from p2pdiloco.protocol.signed.credentials import Credential
+from p2pdiloco.protocol.signed.orders import ORDERS_MAX, Order, OrderLog
 from p2pdiloco_bootstrap.membership.certificate import (
     CERTIFICATE_BYTES_MAX,
     LINKS_MAX,

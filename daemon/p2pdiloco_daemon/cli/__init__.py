@@ -9,5 +9,3 @@ command and returns its exit code. The parsed arguments never leave that module,
 plain values or typed options. The commands share `options/` (flags) and `runs/` (talking to the
 peers on this machine).
 """
-
-import p2pdiloco  # noqa: F401 (its import hook finds the modules that have moved from here)

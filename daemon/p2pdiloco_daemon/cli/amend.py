@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
-from p2pdiloco_daemon.options.numbers import positive_number_of, token_count
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
+from p2pdiloco_daemon.system.number_arguments import positive_number_of, token_count
 
 LEAD_VERSIONS = 2
 """How many versions ahead of the newest merge new learning rates take effect.

@@ -1,14 +1,13 @@
 """`p2pdiloco bootstrap FILE`: checks and signs a run's spec, and runs its bootstrap peer.
 
 This module defines the flags, most of which `train` shares. Their defaults are those of
-`BootstrapOptions`, and `train/peer.py` does the work.
+`BootstrapOptions`, and `owner/start.py` does the work.
 """
 
 import argparse
 from pathlib import Path
 
 from p2pdiloco.spec import WAIT_FOR_MAX
-from p2pdiloco_daemon.bootstrap_peer.options import PAGE_PORT, PORT, BootstrapOptions
 from p2pdiloco_daemon.cli.options.forget import add_forget_option
 from p2pdiloco_daemon.cli.options.limit_flags import add_bootstrap_limit_flags
 from p2pdiloco_daemon.cli.options.network import (
@@ -16,13 +15,14 @@ from p2pdiloco_daemon.cli.options.network import (
     add_meeting_option,
     add_upnp_option,
 )
-from p2pdiloco_daemon.options.numbers import count_of
-from p2pdiloco_daemon.options.ports import host_without_port, port_number
+from p2pdiloco_daemon.network.ports import host_without_port, port_number
+from p2pdiloco_daemon.owner.bootstrap_peer.options import PAGE_PORT, PORT, BootstrapOptions
+from p2pdiloco_daemon.owner.start import run_bootstrap
 from p2pdiloco_daemon.storage.directories import (
     directory_path,
 )
+from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.system.signals import add_supervisor_option
-from p2pdiloco_daemon.train.peer import run_bootstrap
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.options.numbers import count_of
-from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.preflight.signing import build_draft
+from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.signing import build_draft
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.train.drafting.defaults import resolve_draft
+from p2pdiloco_daemon.system.number_arguments import count_of
 
 if TYPE_CHECKING:
-    from p2pdiloco_daemon.preflight.inputs import Inputs
+    from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 
 IGNORED_LABEL = -100
 """The label of a token without loss, as in transformers."""
@@ -70,7 +70,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
     """Prints the first `count` examples as JSON lines, and the report on the data to stderr."""
     quiet_libraries()
-    from p2pdiloco_daemon.preflight.inputs import Inputs  # imported late: it takes seconds
+    from p2pdiloco_daemon.owner.preflight.inputs import Inputs  # imported late: it takes seconds
 
     inputs = Inputs(draft, base)
     rows = _text_rows(inputs) if draft.traits.has_sequences else _image_rows(inputs)
@@ -84,7 +84,7 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
 
 def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
     """Yields each tokenized sequence with its decoded text and its labels."""
-    from p2pdiloco.data.losses import with_length_advice
+    from p2pdiloco.data.checks.dropped_data import with_length_advice
 
     num_sequences = inputs.draft.traits.num_sequences
     examples = with_length_advice(inputs.data.examples()[1], inputs.report)
@@ -99,8 +99,8 @@ def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
 
 def _image_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
     """Yields each resized image as a data URL, with its origin and its label."""
-    from p2pdiloco.data.images.reader import open_images, prepare_images
-    from p2pdiloco_daemon.preflight.vision_build import architecture_of
+    from p2pdiloco.data.classification.reader import open_images, prepare_images
+    from p2pdiloco_daemon.owner.preflight.vision_build import architecture_of
 
     data = inputs.draft.data
     report = inputs.report

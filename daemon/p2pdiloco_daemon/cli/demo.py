@@ -1,7 +1,8 @@
 """`p2pdiloco demo`: lets several nodes on this machine train one model together.
 
-This module writes the demo's spec and data, and prints the outcome. `p2pdiloco_daemon.demo` runs
-the processes. A directory that already has a spec resumes its demo.
+This module writes the demo's spec and data, and prints the outcome.
+`p2pdiloco_daemon.workflows.demo` runs the processes. A directory that already has a spec resumes
+its demo.
 
 Two modules supply RL tasks: `reading` has the questions of `--task rl`, and `orders` has those of
 `--task agent`, which are about a shop's orders. Before the run begins, the agent is warm-started on
@@ -34,30 +35,30 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
-from p2pdiloco_daemon.demo import orders, reading
-from p2pdiloco_daemon.demo.digits import write_digits
-from p2pdiloco_daemon.demo.directory import SAMPLE_IMAGE, claim_demo_directory
-from p2pdiloco_daemon.demo.display import Display
-from p2pdiloco_daemon.demo.outcome import all_is_well
-from p2pdiloco_daemon.demo.processes import Home
-from p2pdiloco_daemon.demo.supervisor import DemoOptions, run_demo
-from p2pdiloco_daemon.demo.warm_start import NUM_DEMONSTRATIONS, write_warm_start
-from p2pdiloco_daemon.demo.word_problems import SAMPLE_QUESTION, write_word_problems
-from p2pdiloco_daemon.options.numbers import count_of, positive_number_of
-from p2pdiloco_daemon.options.ports import port_number, require_free
-from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory
-from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
-from p2pdiloco_daemon.system.lasting_import import import_lasting
-from p2pdiloco_daemon.system.output import require_output
-from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
-from p2pdiloco_daemon.train.drafting.drafts import (
+from p2pdiloco_daemon.network.ports import port_number, require_free
+from p2pdiloco_daemon.owner.drafting.drafts import (
     checkpoint_of,
     data_of,
     pretrained_draft,
     vision_draft,
 )
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
+from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory
+from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
+from p2pdiloco_daemon.system.lasting_import import import_lasting
+from p2pdiloco_daemon.system.number_arguments import count_of, positive_number_of
+from p2pdiloco_daemon.system.output import require_output
+from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
+from p2pdiloco_daemon.workflows.demo import orders, reading
+from p2pdiloco_daemon.workflows.demo.digits import write_digits
+from p2pdiloco_daemon.workflows.demo.directory import SAMPLE_IMAGE, claim_demo_directory
+from p2pdiloco_daemon.workflows.demo.display import Display
+from p2pdiloco_daemon.workflows.demo.outcome import all_is_well
+from p2pdiloco_daemon.workflows.demo.processes import Home
+from p2pdiloco_daemon.workflows.demo.supervisor import DemoOptions, run_demo
+from p2pdiloco_daemon.workflows.demo.warm_start import NUM_DEMONSTRATIONS, write_warm_start
+from p2pdiloco_daemon.workflows.demo.word_problems import SAMPLE_QUESTION, write_word_problems
 
 NODES_MAX = 16
 """The most nodes of a demo. More training processes would only overload one machine."""

@@ -1,7 +1,7 @@
 """`p2pdiloco doctor [INVITE]`: checks whether this machine can take part in a run.
 
 This module works out which node and options to check, and prints the findings and reports. The
-checks themselves are in `p2pdiloco_daemon.doctor`.
+checks themselves are in `p2pdiloco_daemon.workflows.doctor`.
 
 The node's directory and run are checked with the options that `join` would use there. With
 `--report`, the command instead compares the device with the CPU, and writes the result to a file.
@@ -19,20 +19,11 @@ from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
 from p2pdiloco_daemon.cli.options.network import add_tunnel_option
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.runs.node_client import read_status
-from p2pdiloco_daemon.doctor.checks import JoinChoices, examine
-from p2pdiloco_daemon.doctor.connection_report import connection_report
-from p2pdiloco_daemon.doctor.deadline import DISK_S, within
-from p2pdiloco_daemon.doctor.device_check import NO_GPU, examine_device
-from p2pdiloco_daemon.doctor.device_report import TITLE, report_text
-from p2pdiloco_daemon.doctor.finding import Finding, conclusion, document, is_fine
-from p2pdiloco_daemon.doctor.target import Target, read_target
-from p2pdiloco_daemon.doctor.torch_check import TorchRequest
-from p2pdiloco_daemon.limits.backends import TORCH
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.node.option_checks import fit_preferences
-from p2pdiloco_daemon.node.options import JoinOptions
-from p2pdiloco_daemon.node.place import place_for_member
-from p2pdiloco_daemon.options.ports import host_and_port, require_free
+from p2pdiloco_daemon.member.option_checks import fit_preferences
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.place import place_for_member
+from p2pdiloco_daemon.network.ports import host_and_port, require_free
 from p2pdiloco_daemon.storage.directories import data_directory, directory_path
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.local_runs import (
@@ -44,6 +35,15 @@ from p2pdiloco_daemon.storage.local_runs import (
 )
 from p2pdiloco_daemon.storage.lock_probe import page_port
 from p2pdiloco_daemon.system.signals import interruptible
+from p2pdiloco_daemon.training.rollout_backends import TORCH
+from p2pdiloco_daemon.workflows.doctor.checks import JoinChoices, examine
+from p2pdiloco_daemon.workflows.doctor.connection_report import connection_report
+from p2pdiloco_daemon.workflows.doctor.deadline import DISK_S, within
+from p2pdiloco_daemon.workflows.doctor.device_check import NO_GPU, examine_device
+from p2pdiloco_daemon.workflows.doctor.device_report import TITLE, report_text
+from p2pdiloco_daemon.workflows.doctor.finding import Finding, conclusion, document, is_fine
+from p2pdiloco_daemon.workflows.doctor.target import Target, read_target
+from p2pdiloco_daemon.workflows.doctor.torch_check import TorchRequest
 
 REPORT = Path("p2pdiloco-device.txt")
 CONNECTION_REPORT = Path("p2pdiloco-connection.txt")

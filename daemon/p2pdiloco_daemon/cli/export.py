@@ -1,7 +1,7 @@
 """`p2pdiloco export DIR`: writes a run's merged model as a Hugging Face checkpoint or as GGUF.
 
 This module chooses the peer and the model to export, and tells the user about the result.
-`p2pdiloco_daemon.export.checkpoint` writes the files.
+`p2pdiloco_daemon.workflows.export.checkpoint` writes the files.
 
 The source is this machine's node or bootstrap peer with the newest saved model. It has up to three
 models: the newest merged one, an average of recent ones, and, on a bootstrap peer, the best by
@@ -20,13 +20,11 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.bootstrap_peer.best_model import best_path
-from p2pdiloco_daemon.bootstrap_peer.scores import read_scores
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
-from p2pdiloco_daemon.export.freshness import newest_peer, saved_progress, why_not_final
-from p2pdiloco_daemon.export.ollama import create_model, require_ollama
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
@@ -44,9 +42,11 @@ from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.terminal import TERSE_FLAG, Detail, is_brief, say
+from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress, why_not_final
+from p2pdiloco_daemon.workflows.export.ollama import create_model, require_ollama
 
 if TYPE_CHECKING:
-    from p2pdiloco_daemon.export.checkpoint import Exported
+    from p2pdiloco_daemon.workflows.export.checkpoint import Exported
 
 GGUF_TYPES = ("f16", "q8_0")
 DTYPES = ("float32", "bf16")
@@ -161,7 +161,7 @@ def run(arguments: argparse.Namespace) -> int:
     if sys.stderr.isatty():
         print("writing the model; a large one takes minutes ...", file=sys.stderr)
     # Imported late, because torch takes seconds and mistakes should be reported at once.
-    from p2pdiloco_daemon.export.checkpoint import export_checkpoint
+    from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
     quiet_libraries()
     not_final = why_not_final(source, local)  # Ask first: the peer may finish during the export.
@@ -211,7 +211,7 @@ def _require_usable_flags(arguments: argparse.Namespace) -> None:
     if arguments.gguf and arguments.dtype != "float32":
         raise UserError("--gguf names the type of its own file; leave out --dtype")
     if arguments.push is not None:
-        from p2pdiloco_daemon.export.push import require_account
+        from p2pdiloco_daemon.workflows.export.push import require_account
 
         require_account(arguments.push)
 
@@ -318,7 +318,7 @@ def _command(*steps: Sequence[object]) -> str:
 
 
 def _push(directory: Path, repository: str, num_merges: int) -> None:
-    from p2pdiloco_daemon.export.push import NOT_UPLOADED, push
+    from p2pdiloco_daemon.workflows.export.push import NOT_UPLOADED, push
 
     if any(directory.glob(NOT_UPLOADED)):
         print("warning: the adapter's base is not uploaded; its users need it", file=sys.stderr)

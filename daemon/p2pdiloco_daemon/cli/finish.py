@@ -13,11 +13,11 @@ from fractions import Fraction
 from p2pdiloco.display import duration
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import is_averaged
-from p2pdiloco.protocol.orders import Finish
+from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
-from p2pdiloco_daemon.options.numbers import token_count
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
+from p2pdiloco_daemon.system.number_arguments import token_count
 
 COOL_DOWN_SHARE = Fraction(1, 5)
 """The default length of a cool-down, as a share of the tokens merged so far."""

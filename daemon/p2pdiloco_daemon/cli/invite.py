@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.contacts import ADDRESSES_PER_CONTACT, Contact
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
-from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile
-from p2pdiloco_daemon.bootstrap_peer.owner_files import DEFAULT_INVITE, SHARED_INVITE
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, SHARED_INVITE
 
 NAME_CHARS_MAX = 64
 """The longest name of an invite."""

@@ -1,7 +1,7 @@
 """`p2pdiloco join [INVITE]`: runs a node until the run ends or the user presses Ctrl-C.
 
 This module defines the flags, some of which `train` shares. Their defaults are those of
-`JoinOptions`, and `node/process.py` runs the node.
+`JoinOptions`, and `member/process.py` runs the node.
 """
 
 import argparse
@@ -18,15 +18,15 @@ from p2pdiloco_daemon.cli.options.network import (
 )
 from p2pdiloco_daemon.cli.options.own_data_flags import add_own_data_options
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
-from p2pdiloco_daemon.limits.backends import BACKENDS, TORCH
-from p2pdiloco_daemon.node.delivery_lease import SERVE_HOURS
-from p2pdiloco_daemon.node.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
-from p2pdiloco_daemon.options.numbers import count_of
-from p2pdiloco_daemon.options.ports import host_and_port, port_number
+from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
+from p2pdiloco_daemon.member.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
+from p2pdiloco_daemon.network.ports import host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
+from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.system.processes.command import take_invite
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option
+from p2pdiloco_daemon.training.rollout_backends import BACKENDS, TORCH
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -44,7 +44,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     # Imported late, because the commands that only share these options do not need it.
-    from p2pdiloco_daemon.node.process import run_join
+    from p2pdiloco_daemon.member.process import run_join
 
     options = JoinOptions.parsed(vars(arguments))
     if options.supervisor_fd is not None:
@@ -126,7 +126,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
     add_fit_options(parser)
     _add_abbreviations(parser)
     add_supervisor_option(parser)
-    parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # See `node.handover`.
+    parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # See `member.handover`.
 
 
 def _add_abbreviations(parser: argparse.ArgumentParser) -> None:

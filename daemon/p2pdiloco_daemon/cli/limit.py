@@ -15,11 +15,11 @@ from p2pdiloco_daemon.cli.runs.node_client import (
     exit_code,
     send_request,
 )
-from p2pdiloco_daemon.limits.sensors import is_on_battery
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage.directories import is_owners, limits_directory
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
+from p2pdiloco_daemon.system.sensors import is_on_battery
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

@@ -10,13 +10,13 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco.protocol.names import shown_name
-from p2pdiloco.protocol.orders import OrderLog
-from p2pdiloco_daemon.bootstrap_peer.member_label import label_of
-from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile
-from p2pdiloco_daemon.bootstrap_peer.owner_files import ID_CHARS, InviteEntry, is_closed
+from p2pdiloco.protocol.signed.credentials import NEVER
+from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry, MembersFile
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import ID_CHARS, InviteEntry, is_closed
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of
 from p2pdiloco_daemon.status.figures import UNITS, JsonObject, plural
 from p2pdiloco_daemon.storage.local_runs import Purpose
 

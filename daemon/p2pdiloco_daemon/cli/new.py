@@ -1,17 +1,17 @@
 """`p2pdiloco new FILE`: writes the draft of a run spec, and the owner's key beside it.
 
-`train/drafting/` makes the draft from the options. `bootstrap` or `train` signs it later.
+`owner/drafting/` makes the draft from the options. `bootstrap` or `train` signs it later.
 """
 
 import argparse
 import shlex
 from pathlib import Path
 
-from p2pdiloco_daemon.bootstrap_peer.run_file import owner_key_path
 from p2pdiloco_daemon.cli.options.draft_flags import add_abbreviations, add_draft_options
-from p2pdiloco_daemon.train.drafting.options import DraftOptions
-from p2pdiloco_daemon.train.drafting.run_draft import draft_run
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
+from p2pdiloco_daemon.owner.drafting.options import DraftOptions
+from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
+from p2pdiloco_daemon.owner.run_file import owner_key_path
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

@@ -13,7 +13,7 @@ from p2pdiloco_daemon.cli.options.network import (
     add_tunnel_option,
     add_upnp_option,
 )
-from p2pdiloco_daemon.options.ports import (
+from p2pdiloco_daemon.network.ports import (
     announced_addresses,
     host_without_port,
     port_number,

@@ -7,10 +7,10 @@ import time
 from collections.abc import Sequence
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.protocol.orders import Amendment, Rollback
-from p2pdiloco_daemon.bootstrap_peer.best_model import Scale
-from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
+from p2pdiloco.protocol.signed.orders import Amendment, Rollback
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
 from p2pdiloco_daemon.storage.local_runs import Purpose

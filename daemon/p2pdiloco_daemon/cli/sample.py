@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.files import PICTURE_RECORD_FILE
-from p2pdiloco_daemon.options.numbers import count_of
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.number_arguments import count_of
 
 if TYPE_CHECKING:
-    from p2pdiloco_daemon.export.generate import Sampler
+    from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 TEXT_TEMPERATURE = 0.8
 """The default without pictures. A question about a picture usually has one right answer."""
@@ -83,7 +83,9 @@ def run(arguments: argparse.Namespace) -> int:
             "for `sample`, export without --gguf"
         )
     quiet_libraries()
-    from p2pdiloco_daemon.export.generate import Sampler  # imported late: torch takes seconds
+    from p2pdiloco_daemon.workflows.export.generate import (
+        Sampler,  # imported late: torch takes seconds
+    )
 
     temperature = arguments.temperature
     if temperature is None:
@@ -177,7 +179,9 @@ def _classify(arguments: argparse.Namespace) -> int:
             f"{directory} classifies images and takes no text; name one with --image FILE"
         )
     quiet_libraries()
-    from p2pdiloco_daemon.export.classify import Classifier  # imported late: torch takes seconds
+    from p2pdiloco_daemon.workflows.export.classify import (
+        Classifier,  # imported late: torch takes seconds
+    )
 
     classifier = Classifier(directory)
     for path in arguments.image:

@@ -26,7 +26,7 @@ from p2pdiloco.simulation.goodput_mixed import Mixed, run_mixed
 from p2pdiloco.simulation.goodput_parallel import RESOLUTION_S
 from p2pdiloco.simulation.goodput_volunteers import Volunteers, run_volunteers
 from p2pdiloco_daemon.cli.goodput_plot import draw_goodput, require_plot, short
-from p2pdiloco_daemon.options.numbers import positive_number_of
+from p2pdiloco_daemon.system.number_arguments import positive_number_of
 
 VOLUNTEERS_MIN = 2
 VOLUNTEERS_MAX = 4000

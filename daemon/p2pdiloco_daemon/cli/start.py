@@ -2,7 +2,7 @@
 
 import argparse
 
-from p2pdiloco.protocol.orders import Start
+from p2pdiloco.protocol.signed.orders import Start
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 
 

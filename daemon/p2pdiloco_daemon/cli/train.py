@@ -15,8 +15,8 @@ from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option
-from p2pdiloco_daemon.train.job import run_train
-from p2pdiloco_daemon.train.options import TrainOptions
+from p2pdiloco_daemon.workflows.train.job import run_train
+from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

@@ -19,13 +19,13 @@ from p2pdiloco_daemon.limits.files import (
     save_usage,
 )
 from p2pdiloco_daemon.limits.requests import apply_to_files, store_request
-from p2pdiloco_daemon.limits.sensors import this_machine
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage.directories import is_owners, limits_directory
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.system.processes.child_command import LEAVE_S
+from p2pdiloco_daemon.system.sensors import this_machine
 
 POLL_S = 0.1
 

@@ -25,7 +25,6 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.limits.decision import Power, Situation, decide, lapsed, traffic_pause
 from p2pdiloco.limits.settings import Limits, Machine, spare_threads
 from p2pdiloco.limits.traffic import with_traffic
-from p2pdiloco_daemon.limits import sensors
 from p2pdiloco_daemon.limits.files import (
     BOOTSTRAP_TRAFFIC_FILE,
     ControlState,
@@ -42,6 +41,7 @@ from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.directories import is_owners
 from p2pdiloco_daemon.storage.write_budget import own_budget
+from p2pdiloco_daemon.system import sensors
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 POLL_S = 1.0

@@ -11,9 +11,9 @@ from p2pdiloco.limits.settings import TEXT_CHARS_MAX, Machine, spare_threads
 from p2pdiloco.limits.times import read_pause_end
 from p2pdiloco.limits.traffic import used_bytes
 from p2pdiloco_daemon.limits.files import Record, load_kept, save_record
-from p2pdiloco_daemon.limits.sensors import is_on_battery, this_machine
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.system.sensors import is_on_battery, this_machine
 
 
 def after_request(

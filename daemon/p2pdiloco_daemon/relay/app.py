@@ -16,17 +16,17 @@ from pathlib import Path
 from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, secret_of
-from p2pdiloco_daemon.limits.awake import keeping_awake
-from p2pdiloco_daemon.node.admission import keeping_membership
-from p2pdiloco_daemon.peers.audience import Audience, wait_for_audience
-from p2pdiloco_daemon.peers.capacity import measure_capacity
-from p2pdiloco_daemon.peers.client import Exchange
-from p2pdiloco_daemon.peers.network import Work, running_network
-from p2pdiloco_daemon.relay.claims import answer_claims
+from p2pdiloco_daemon.network.audience import Audience, wait_for_audience
+from p2pdiloco_daemon.network.capacity import measure_capacity
+from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.network.network import Work, running_network
+from p2pdiloco_daemon.network.relay_claims import answer_claims
 from p2pdiloco_daemon.relay.directory import RelaySettings, join_run, relay_gate
+from p2pdiloco_daemon.storage.admission import keeping_membership
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, NodeDirectory, joined_run
+from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 
 POLL_S = 20.0

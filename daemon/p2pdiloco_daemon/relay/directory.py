@@ -16,7 +16,7 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse
-from p2pdiloco_daemon.node.admission import open_gate
+from p2pdiloco_daemon.storage.admission import open_gate
 from p2pdiloco_daemon.storage.files import lock_directory, read_small, write_whole
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,

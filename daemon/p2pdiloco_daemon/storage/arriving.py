@@ -8,7 +8,7 @@ from functools import partial
 
 from p2pdiloco.optim.paging import release
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco_daemon.peers.download import DonorSlots, Download
+from p2pdiloco_bootstrap.http.download import DonorSlots, Download
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.part_files import PartFiles, PartInfo

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from p2pdiloco.optim.fragment_state import payload_digest
 from p2pdiloco.optim.paging import Buffer
-from p2pdiloco.protocol.lineage import REVERT_DEPTH
+from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH
 from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
 
 BATCHES_MAX = 3 * REVERT_DEPTH

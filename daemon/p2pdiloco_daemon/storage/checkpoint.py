@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.replica import Replica
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.views import FragmentView
 
 

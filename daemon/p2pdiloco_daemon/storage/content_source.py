@@ -3,8 +3,8 @@
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
-from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
-from p2pdiloco_bootstrap.libp2p.serving import Body
+from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
+from p2pdiloco_bootstrap.libp2p.transport.serving import Body
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 

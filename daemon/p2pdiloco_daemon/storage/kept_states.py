@@ -23,9 +23,9 @@ from p2pdiloco.optim.fragment_state import (
 )
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import Record, unpack_record
-from p2pdiloco.protocol.orders import Rollback, Target
-from p2pdiloco_bootstrap.libp2p.serving import FilePart
+from p2pdiloco.protocol.signed.lineage import Record, unpack_record
+from p2pdiloco.protocol.signed.orders import Rollback, Target
+from p2pdiloco_bootstrap.libp2p.transport.serving import FilePart
 from p2pdiloco_daemon.storage.checkpoint import Checkpoint
 from p2pdiloco_daemon.storage.files import (
     Entry,

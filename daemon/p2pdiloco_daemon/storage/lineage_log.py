@@ -23,8 +23,14 @@ from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, ver
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import RECORDS_KEPT, REVERT_DEPTH, Record, Weight, versions_to_pin
-from p2pdiloco_bootstrap.libp2p.serving import FilePart
+from p2pdiloco.protocol.signed.lineage import (
+    RECORDS_KEPT,
+    REVERT_DEPTH,
+    Record,
+    Weight,
+    versions_to_pin,
+)
+from p2pdiloco_bootstrap.libp2p.transport.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.store import SNAPSHOT_PERIOD, Store

@@ -4,7 +4,7 @@ DIR/identity.key    the node's key
 DIR/join.json       run id, owner, bootstrap addresses, relays and contacts of the newest invite
 DIR/listen.json     the listening port, reused because other nodes know it
 DIR/run.spec        the signed spec, once it was fetched
-DIR/certificate.bin its membership; see `p2pdiloco_daemon.node.admission`
+DIR/certificate.bin its membership; see `p2pdiloco_daemon.storage.admission`
 DIR/orders.log      the owner's orders; see `order_file.py`
 """
 

@@ -43,9 +43,9 @@ from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica, StaleBaseError
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Chain, Record, Signer, Weight, unpack_record
-from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
-from p2pdiloco_bootstrap.libp2p.serving import Body
+from p2pdiloco.protocol.signed.lineage import Chain, Record, Signer, Weight, unpack_record
+from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
+from p2pdiloco_bootstrap.libp2p.transport.serving import Body
 from p2pdiloco_daemon.storage.arriving import PartialDownloads
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue

@@ -11,7 +11,7 @@ import msgpack
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import ORDERS_MAX, Order, OrderLog, unpack_order
+from p2pdiloco.protocol.signed.orders import ORDERS_MAX, Order, OrderLog, unpack_order
 from p2pdiloco_bootstrap.membership.identity import peer_id_of, verify
 from p2pdiloco_daemon.storage.files import read_small, write_whole
 

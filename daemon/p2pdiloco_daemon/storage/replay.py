@@ -12,7 +12,7 @@ from typing import NamedTuple
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
-from p2pdiloco.protocol.lineage import (
+from p2pdiloco.protocol.signed.lineage import (
     RECORDS_KEPT,
     Chain,
     Record,

@@ -12,9 +12,9 @@ from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.optim.weighting import weights_of
 from p2pdiloco.planning.scaling import Weighting
-from p2pdiloco.protocol.group_record import GroupRecord
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor, period_of
+from p2pdiloco.protocol.signed.group_record import GroupRecord
+from p2pdiloco.protocol.signed.lineage import Contributor, period_of
 
 P = ParamSpec("P")
 T = TypeVar("T")

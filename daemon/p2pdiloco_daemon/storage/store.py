@@ -45,8 +45,8 @@ from p2pdiloco.optim.fragment_state import (
 )
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import RECORDS_KEPT
-from p2pdiloco_bootstrap.libp2p.serving import FilePart
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
+from p2pdiloco_bootstrap.libp2p.transport.serving import FilePart
 from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,

@@ -136,7 +136,7 @@ def _use_tokenizer_of(source: Path) -> None:
     """
     from transformers import AutoTokenizer, dynamic_module_utils
 
-    from p2pdiloco.data.tokenizer import load_tokenizer
+    from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 
     def refuse(*_: object, **__: object) -> NoReturn:
         raise UserError("llama.cpp's converter wants to run code that came with the checkpoint")

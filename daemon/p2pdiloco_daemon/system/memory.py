@@ -7,7 +7,7 @@ from pathlib import Path
 
 import psutil
 
-from p2pdiloco.models.devices import best_traits
+from p2pdiloco.models.hardware.devices import best_traits
 from p2pdiloco_daemon.system.cgroups import cgroups, text_of
 
 MAC_FREE_SHARE = 2 / 3
@@ -70,7 +70,7 @@ def free_memory_bytes(device: str) -> int:
         return free_host_bytes()
     import torch
 
-    from p2pdiloco.models.unified_memory import has_unified_memory
+    from p2pdiloco.models.hardware.unified_memory import has_unified_memory
 
     if device.startswith("mps") and torch.mps.is_available():
         return min(free_host_bytes(), torch.mps.recommended_max_memory())

@@ -18,7 +18,7 @@ from p2pdiloco.data.limits import (
     TOO_LARGE,
     RowError,
 )
-from p2pdiloco.data.rows import Shapes
+from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
 
 BATCH_ROWS = 32

@@ -10,7 +10,7 @@ from itertools import islice
 
 from p2pdiloco.data.cells import column_name
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, NotDataError
-from p2pdiloco.data.rows import Shapes
+from p2pdiloco.data.row_shapes.rows import Shapes
 
 TITLE_LINES_MAX = 20
 """The number of lines at the start of a file in which the header is looked for."""

@@ -17,7 +17,7 @@ from p2pdiloco.data.formats.csv_layout import (
 from p2pdiloco.data.formats.decoding import split_lines
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.rows import Shapes
+from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
 
 _QUOTE_ADVICE = 'a quote is not closed, or one inside a quoted cell is not doubled ("")'

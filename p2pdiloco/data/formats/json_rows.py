@@ -20,10 +20,10 @@ from p2pdiloco.data.cells import JSON_DECODER, Row, column_name, json_problem, p
 from p2pdiloco.data.chat.turns import is_message
 from p2pdiloco.data.formats.decoding import split_lines
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
-from p2pdiloco.data.nested_rows import has_subject, nests_rows
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.rows import PASSAGES, PROMPTS, Shapes
+from p2pdiloco.data.row_shapes.nested_rows import has_subject, nests_rows
+from p2pdiloco.data.row_shapes.rows import PASSAGES, PROMPTS, Shapes
 from p2pdiloco.errors import UserError
 
 WHOLE_CHARACTERS_MAX = 1 << 20

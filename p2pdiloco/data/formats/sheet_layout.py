@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.data.cells import Formatted, column_name
 from p2pdiloco.data.formats.csv_layout import header_among, positions, with_unnamed
-from p2pdiloco.data.rows import Shapes
+from p2pdiloco.data.row_shapes.rows import Shapes
 
 if TYPE_CHECKING:  # That module imports openpyxl, which is loaded only to read a workbook.
     from p2pdiloco.data.formats.sheet_cells import SheetRow

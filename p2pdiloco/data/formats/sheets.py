@@ -14,7 +14,7 @@ from p2pdiloco.data.formats.unpacking import UnpackedSize, damaged
 from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.rows import Shapes
+from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.by_products import is_for_evaluation
 

@@ -15,8 +15,8 @@ from p2pdiloco.planning.gossip import MixSizes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import FetchMix, FinishRound, OpenMix
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
-from p2pdiloco.protocol.learner import hand_over
-from p2pdiloco.protocol.lineage import Chain
+from p2pdiloco.protocol.learning.learner import hand_over
+from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Link, Mixing
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges

@@ -16,8 +16,9 @@ from dataclasses import dataclass
 from p2pdiloco.errors import PeerError
 from p2pdiloco.planning.adaptive import Measurements, Scale
 from p2pdiloco.planning.gossip import MixSizes, plan_mixes
-from p2pdiloco.protocol import events, learner
+from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning import learner
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, Message, Mixing

@@ -8,9 +8,9 @@ import statistics
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learner import hand_over
-from p2pdiloco.protocol.lineage import Chain
+from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.register import FragmentProgress, PendingCatchUp
+from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.wire import Heartbeat

@@ -6,8 +6,9 @@ the result, the aggregator reports it to the synchronizer as a single contributi
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import events, group_record
+from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.signed import group_record
 from p2pdiloco.protocol.wire import ContributionReady, GroupOpened, RoundOpened
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.round import Round, RoundStage

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import stream_tree
 from p2pdiloco.strategies.quorum.spreader import spreader_for

@@ -16,13 +16,14 @@ from statistics import median_high
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.planning.merge_work import AUDITS_PER_MERGE
-from p2pdiloco.protocol import events, invites, verdicts
+from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import AuditMerge, DropProof
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.protocol.lineage import Record, check_record, describe
-from p2pdiloco.protocol.merge_limits import validation_error
+from p2pdiloco.protocol.signed.lineage import Record, check_record, describe
 from p2pdiloco.protocol.suspicion import Accusation, Finding
+from p2pdiloco.protocol.trust import invites, verdicts
+from p2pdiloco.protocol.trust.merge_limits import validation_error
 from p2pdiloco.protocol.wire import PROOFS_MAX, Disputed, Heartbeat, tag_of_peer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 

@@ -16,8 +16,8 @@ from typing import Literal, TypedDict
 
 from p2pdiloco.planning.adaptive import STEP_MIN_S
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import Heard
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import CoreState
 
 FRAGMENTS_READ = 4

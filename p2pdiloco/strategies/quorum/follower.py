@@ -18,12 +18,13 @@ from dataclasses import replace
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.planning.adaptive import UPLINK_ASSUMED, UPLINK_MIN
-from p2pdiloco.protocol import events, verdicts
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.accounting.ledger import BRANCH
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learner import hand_over
-from p2pdiloco.protocol.ledger import BRANCH
-from p2pdiloco.protocol.lineage import (
+from p2pdiloco.protocol.learning.learner import hand_over
+from p2pdiloco.protocol.register import PendingCatchUp, Revert
+from p2pdiloco.protocol.signed.lineage import (
     RECORDS_KEPT,
     Chain,
     Record,
@@ -32,8 +33,8 @@ from p2pdiloco.protocol.lineage import (
     check_links,
     check_record,
 )
-from p2pdiloco.protocol.register import PendingCatchUp, Revert
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
+from p2pdiloco.protocol.trust import verdicts
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import contributor, election, offers, stream_tree, unwitnessed_work
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of

@@ -12,8 +12,8 @@ model.
 from collections.abc import Callable
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.register import PendingCatchUp, RevertCause
+from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.state_parts import LineageChange
 from p2pdiloco.strategies.quorum.fallback import SharedFallback
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 
 from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.register import RevertCause
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.strategies.quorum import unwitnessed_work
 from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
 from p2pdiloco.strategies.quorum.reverts import sound_part

@@ -7,8 +7,8 @@ import hashlib
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import weight
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.wire import Committed
 from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.state import QuorumState

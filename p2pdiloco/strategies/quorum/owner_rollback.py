@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import DropContribution
-from p2pdiloco.protocol.learner import hand_over
-from p2pdiloco.protocol.lineage import Record, describe
-from p2pdiloco.protocol.orders import Order, Target, targets_of
+from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.register import Revert, RevertCause
+from p2pdiloco.protocol.signed.lineage import Record, describe
+from p2pdiloco.protocol.signed.orders import Order, Target, targets_of
 from p2pdiloco.protocol.wire import head_of
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState

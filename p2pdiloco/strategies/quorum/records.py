@@ -4,8 +4,8 @@ from p2pdiloco.display import short_id
 from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import sentence
-from p2pdiloco.protocol.lineage import CONTRIBUTORS_MAX, Chain, Record, refusal
-from p2pdiloco.protocol.orders import Order
+from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, Chain, Record, refusal
+from p2pdiloco.protocol.signed.orders import Order
 from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import QuorumState

@@ -19,8 +19,8 @@ from collections.abc import Callable, Sequence
 
 from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import REVERT_DEPTH, Chain, Record
 from p2pdiloco.protocol.register import Revert, RevertCause
+from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH, Chain, Record
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 

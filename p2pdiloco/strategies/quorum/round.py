@@ -21,10 +21,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
-from p2pdiloco.protocol.group_record import GroupRecord
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
-from p2pdiloco.protocol.lineage import Attestation, Contributor
-from p2pdiloco.protocol.orders import Order
+from p2pdiloco.protocol.signed.group_record import GroupRecord
+from p2pdiloco.protocol.signed.lineage import Attestation, Contributor
+from p2pdiloco.protocol.signed.orders import Order
 from p2pdiloco.protocol.wire import ContributionReady, GroupOpened, RoundOpened
 
 GATHER_MIN_S = 20.0

@@ -5,7 +5,7 @@ The counts and speeds in heartbeats are not used. A member can therefore lower t
 only by being online, or by work that is merged.
 """
 
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 FRAGMENTS_READ = 4

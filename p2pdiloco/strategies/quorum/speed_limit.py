@@ -9,8 +9,8 @@ Tokens are still discounted in a run without an end, and where the learner canno
 
 import math
 
-from p2pdiloco.protocol.lineage import Contributor
-from p2pdiloco.protocol.merge_limits import member_steps_limit, steps_limit
+from p2pdiloco.protocol.signed.lineage import Contributor
+from p2pdiloco.protocol.trust.merge_limits import member_steps_limit, steps_limit
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import Deferral, QuorumRegister, QuorumState

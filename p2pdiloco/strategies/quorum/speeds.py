@@ -13,10 +13,10 @@ from itertools import pairwise
 from statistics import median_high
 from typing import Any, NamedTuple
 
-from p2pdiloco.protocol.credentials import Credential
-from p2pdiloco.protocol.lineage import Chain, Record
-from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
+from p2pdiloco.protocol.signed.credentials import Credential
+from p2pdiloco.protocol.signed.lineage import Chain, Record
 from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.trust.merge_limits import STEPS_RATIO_MAX
 
 SPEED_HEADROOM = 2.0
 """Unwitnessed work counts up to this multiple of the witnessed speed.

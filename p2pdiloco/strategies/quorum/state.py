@@ -27,9 +27,9 @@ from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.planning.upload import HELPLESS_S
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import EXAMPLES_MAX
 from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.lineage import EXAMPLES_MAX
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election, stream_tree

@@ -6,8 +6,8 @@ snapshot instead. Any learner keeps a share of the steps that it took while a me
 """
 
 from p2pdiloco.planning import scaling
-from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import CoreState
 
 SLOW_PERIODS_KEPT = 4

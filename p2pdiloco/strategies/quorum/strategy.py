@@ -13,9 +13,10 @@ from typing import Any
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.pacing.policies import Moment
-from p2pdiloco.protocol import events, learner
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.accounting.ledger import BRANCH
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import BRANCH
+from p2pdiloco.protocol.learning import learner
 from p2pdiloco.protocol.membership import REPORTERS_MAX
 from p2pdiloco.protocol.state import ASIDE_S, Lease
 from p2pdiloco.protocol.wire import (

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from p2pdiloco.planning.adaptive import UPLINK_ASSUMED, UPLINK_MIN
 from p2pdiloco.planning.broadcast import HOP_S, TREE_NODES_MAX, fastest_tree
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import Member
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Committed, Descendant
 

@@ -25,14 +25,14 @@ from p2pdiloco.protocol.actions import (
     MergeRound,
     PullContribution,
 )
-from p2pdiloco.protocol.group_record import COUNTER_LIMIT
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
-from p2pdiloco.protocol.lineage import Contributor, Record, check_group
 from p2pdiloco.protocol.membership import Heard, Member
-from p2pdiloco.protocol.orders import amendment_of
+from p2pdiloco.protocol.signed.group_record import COUNTER_LIMIT
+from p2pdiloco.protocol.signed.lineage import Contributor, Record, check_group
+from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
+from p2pdiloco.protocol.trust.witnesses import bystander
 from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined, RoundOpened
-from p2pdiloco.protocol.witnesses import bystander
 from p2pdiloco.strategies.quorum import contributor, election, speed_limit, turns
 from p2pdiloco.strategies.quorum.announcer import Announcer, StreamAnnouncer
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups

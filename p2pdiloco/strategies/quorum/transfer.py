@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import Chain, Record, Weight, describe
+from p2pdiloco.protocol.signed.lineage import Chain, Record, Weight, describe
 
 Plan = tuple[SnapshotInfo | None, tuple[Record, ...]]
 """A snapshot to load, if any, and the records whose merges to apply after it."""

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import merge_limits, witnesses
 from p2pdiloco.protocol.actions import ScreenContributions
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.events import RoundMerged
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.protocol.lineage import Chain, Contributor, Record, describe
+from p2pdiloco.protocol.signed.lineage import Chain, Contributor, Record, describe
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.suspicion import DESCRIPTIONS, SUSPECT_AT, Finding
+from p2pdiloco.protocol.trust import merge_limits, witnesses
 from p2pdiloco.protocol.wire import ContributionReady
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.speeds import Speeds

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
-from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.merge_limits import subject_of
-from p2pdiloco.protocol.orders import targets_of
+from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.signed.orders import targets_of
+from p2pdiloco.protocol.trust.merge_limits import subject_of
+from p2pdiloco.protocol.trust.witnesses import has_witnessed
 from p2pdiloco.protocol.wire import Head
-from p2pdiloco.protocol.witnesses import has_witnessed
 from p2pdiloco.strategies.quorum.speeds import is_unbounded
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 

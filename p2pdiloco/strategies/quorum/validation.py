@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import order_gossip
-from p2pdiloco.protocol.lineage import Chain, Record, describe
-from p2pdiloco.protocol.merge_limits import validation_error
-from p2pdiloco.protocol.orders import Amendment, applies_to
+from p2pdiloco.protocol.signed.lineage import Chain, Record, describe
+from p2pdiloco.protocol.signed.orders import Amendment, applies_to
+from p2pdiloco.protocol.trust.merge_limits import validation_error
 from p2pdiloco.strategies.quorum.auditor import Auditor
 from p2pdiloco.strategies.quorum.owner_rollback import check_epoch
 from p2pdiloco.strategies.quorum.state import QuorumState

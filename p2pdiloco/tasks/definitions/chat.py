@@ -7,7 +7,9 @@ CHAT = TaskDefinition(
     task_class="tasks.chat:ChatTask",
     rows="chats",
     traits=TaskTraits(
-        encoder="data.splitting_encoder:SplittingEncoder", marks_answers=True, splits_chats=True
+        encoder="data.tokenizing.splitting_encoder:SplittingEncoder",
+        marks_answers=True,
+        splits_chats=True,
     ),
     least_protocol=PROTOCOL_VERSION,
 )

@@ -19,8 +19,8 @@ PICTURES = TaskDefinition(
     task_class="tasks.pictures:PictureTask",
     rows="pictures",  # Each row of the data is a conversation about pictures.
     traits=TaskTraits(
-        reader="data.pictures.encoder:PictureReader",
-        encoder="data.pictures.encoder:PictureEncoder",
+        reader="data.image_chat.encoder:PictureReader",
+        encoder="data.image_chat.encoder:PictureEncoder",
         marks_answers=True,
         # These keys of [data] belong to pairs or tables of text, so this task refuses them.
         foreign_data_keys=("chosen_column", "rejected_column", "other_tables"),

@@ -6,6 +6,6 @@ from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 TEXT = TaskDefinition(
     task_class="tasks.text:TextTask",
     rows="documents",
-    traits=TaskTraits(encoder="data.examples:TextEncoder"),
+    traits=TaskTraits(encoder="data.tokenizing.examples:TextEncoder"),
     least_protocol=PROTOCOL_VERSION,
 )

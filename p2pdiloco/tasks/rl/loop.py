@@ -18,8 +18,8 @@ import torch
 
 from p2pdiloco.learn.inner_loop import FittedLoop
 from p2pdiloco.learn.local_model import StepResult
-from p2pdiloco.models.fit import BATCH_TOKENS_MAX as BATCH_TOKENS_MAX  # a released name
-from p2pdiloco.models.fit import Fit, rl_micro_batch_size, rl_pass_tokens
+from p2pdiloco.models.memory.fit import BATCH_TOKENS_MAX as BATCH_TOKENS_MAX  # a released name
+from p2pdiloco.models.memory.fit import Fit, rl_micro_batch_size, rl_pass_tokens
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.losses import Totals

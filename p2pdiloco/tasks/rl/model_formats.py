@@ -7,7 +7,7 @@ from functools import cache
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.records import Message
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.spec import DataSpec, RlSpec

@@ -2,7 +2,7 @@
 
 from transformers import PreTrainedModel
 
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of

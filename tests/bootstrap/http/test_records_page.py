@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.lineage import RECORDS_KEPT
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
 from p2pdiloco_bootstrap.http.peer_api import VERSION_MAX, RecordsPage
 
 DIGEST = "ab" * 32

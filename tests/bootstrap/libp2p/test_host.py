@@ -9,8 +9,8 @@ import pytest
 
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded, NetworkDaemon
-from p2pdiloco_bootstrap.libp2p.tunnelled_control import TunnelledControl
+from p2pdiloco_bootstrap.libp2p.nat.tunnelled_control import TunnelledControl
+from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import DaemonEnded, NetworkDaemon
 from p2pdiloco_bootstrap.membership.identity import Identity
 
 

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_bootstrap.libp2p.control import P2pdClient
+from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.round_trips import PERIOD_S, ROUND_TRIP_MAX_S, TRIPS, RoundTrips
 
 

@@ -4,7 +4,7 @@ import pytest
 from yarl import URL
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.libp2p.streams import peer_of, peer_url
+from p2pdiloco_bootstrap.libp2p.transport.streams import peer_of, peer_url
 from p2pdiloco_bootstrap.membership.addresses import (
     decode,
     decode_circuit,

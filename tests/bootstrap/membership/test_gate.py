@@ -6,7 +6,7 @@ import pytest
 from admission_builders import DAY_S, Owner, meet, peer_of
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Revocation, fingerprint
+from p2pdiloco.protocol.signed.orders import Revocation, fingerprint
 from p2pdiloco_bootstrap.membership import gate as gates
 from p2pdiloco_bootstrap.membership.certificate import (
     CERTIFICATE_BYTES_MAX,

@@ -18,10 +18,7 @@ from p2pdiloco.simulation.goodput_mixed import Mixed
 from p2pdiloco_daemon.cli import demo, goodput_plot, simulate
 from p2pdiloco_daemon.cli import main as main_module
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.demo.display import Display
-from p2pdiloco_daemon.demo.supervisor import DemoOptions
-from p2pdiloco_daemon.limits import backends
-from p2pdiloco_daemon.options.ports import host_and_port, require_free
+from p2pdiloco_daemon.network.ports import host_and_port, require_free
 from p2pdiloco_daemon.status.view import (
     JsonObject,
     Learner,
@@ -33,6 +30,9 @@ from p2pdiloco_daemon.status.view import (
 )
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.training import rollout_backends as backends
+from p2pdiloco_daemon.workflows.demo.display import Display
+from p2pdiloco_daemon.workflows.demo.supervisor import DemoOptions
 
 COMMANDS = ("demo", "new", "bootstrap", "join", "status", "export", "sample", "simulate")
 

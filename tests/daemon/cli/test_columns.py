@@ -17,15 +17,15 @@ from command_lines import train_options
 from openpyxl import Workbook
 from pyarrow import parquet
 
-from p2pdiloco.data.losses import unlearnt_labels
+from p2pdiloco.data.checks.dropped_data import unlearnt_labels
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document
-from p2pdiloco.data.survey import DataSurvey
+from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.reading import column_questions
-from p2pdiloco_daemon.train.spec import spec_file_for
+from p2pdiloco_daemon.training.columns import column_questions
+from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 
 Table = dict[str, list[Any]]
 

@@ -6,17 +6,17 @@ from pathlib import Path
 import pytest
 from saved_runs import SavedRun
 
-from p2pdiloco.protocol.orders import Amendment, Finish
-from p2pdiloco_daemon.bootstrap_peer.best_model import ScoredModel, best_path
-from p2pdiloco_daemon.bootstrap_peer.directory import SCORES_FILE, write_model
-from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry
-from p2pdiloco_daemon.bootstrap_peer.scores import Scores
+from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export import checkpoint
-from p2pdiloco_daemon.export.freshness import newest_peer, why_not_final
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel, best_path
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE, write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.replay import saved_heads
+from p2pdiloco_daemon.workflows.export import checkpoint
+from p2pdiloco_daemon.workflows.export.freshness import newest_peer, why_not_final
 
 pytestmark = pytest.mark.usefixtures("data")
 

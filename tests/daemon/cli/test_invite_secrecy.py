@@ -11,15 +11,15 @@ from unittest.mock import Mock
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.attach.link import NodeLink
 from p2pdiloco_daemon.cli import service
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.demo.processes import start_node
-from p2pdiloco_daemon.node import process
-from p2pdiloco_daemon.node.options import JoinOptions
+from p2pdiloco_daemon.member import process
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.service.job import NODE
-from p2pdiloco_daemon.train import own_node
+from p2pdiloco_daemon.workflows.attach.link import NodeLink
+from p2pdiloco_daemon.workflows.demo.processes import start_node
+from p2pdiloco_daemon.workflows.train import own_node
 
 INVITE = "p2pdiloco:secret"
 

@@ -10,11 +10,11 @@ import pytest
 from p2pdiloco.spec import RunSpec, SecuritySpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
-from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.files import save_record
-from p2pdiloco_daemon.limits.sensors import this_machine
-from p2pdiloco_daemon.node import claim as node_claim
+from p2pdiloco_daemon.member import claim as node_claim
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.system.sensors import this_machine
 
 OWNER = Identity.generate()
 ADDRESSES = [f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.peer_id}"]

@@ -7,7 +7,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.node import option_checks
+from p2pdiloco_daemon.member import option_checks
 
 
 @pytest.mark.parametrize(

@@ -13,14 +13,14 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.options import NodeOptions
-from p2pdiloco_daemon.node import claim as node_claim
-from p2pdiloco_daemon.node import process as node_process
-from p2pdiloco_daemon.node.options import JoinOptions
-from p2pdiloco_daemon.node.process import _run_node
-from p2pdiloco_daemon.node.standby import Next
+from p2pdiloco_daemon.member import claim as node_claim
+from p2pdiloco_daemon.member import process as node_process
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.process import _run_node
+from p2pdiloco_daemon.member.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, page_port
+from p2pdiloco_daemon.training.node_options import NodeOptions
 
 Join = Callable[[str], set[str]]
 
@@ -113,7 +113,7 @@ def test_a_running_node_that_fails_keeps_its_options_unless_one_is_at_fault(
             raise UserError("the disk is full")
 
     monkeypatch.setattr(node_process, "_run_node", _run_node)
-    monkeypatch.setattr("p2pdiloco_daemon.node.app.run_node", run_node)
+    monkeypatch.setattr("p2pdiloco_daemon.member.app.run_node", run_node)
     monkeypatch.setattr("gc.freeze", lambda: None)
     assert main(["join", "--attach", *line.split()]) == 2
     assert (remembered_options(node) != ("--port=0",)) == is_kept

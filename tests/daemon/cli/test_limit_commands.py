@@ -78,7 +78,7 @@ def test_a_node_that_cannot_be_reached_is_told(
 
 
 def test_a_paused_node_imports_no_torch() -> None:
-    code = "import sys, p2pdiloco_daemon.node.process; sys.exit('torch' in sys.modules)"
+    code = "import sys, p2pdiloco_daemon.member.process; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

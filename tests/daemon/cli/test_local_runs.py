@@ -14,10 +14,10 @@ import pytest
 from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.cli import status
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.limits.files import BOOTSTRAP_TRAFFIC_FILE, load_record, note_page, save_usage
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.service.job import RELAY
 from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.storage import directories

@@ -11,9 +11,9 @@ import torch
 from p2pdiloco_bootstrap.libp2p import host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.membership.relay_urls import OWN_RELAYS, RELAYS_VARIABLE
-from p2pdiloco_daemon.attach.owner import new_run
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.train import peer
+from p2pdiloco_daemon.owner import start as peer
+from p2pdiloco_daemon.workflows.attach.owner import new_run
 
 DEFAULT = "http://relay.invalid/"
 OWNER_FILE = Path("peer/first-peer/owner.json")

@@ -29,7 +29,7 @@ from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli import demo
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.options.numbers import token_count
+from p2pdiloco_daemon.system.number_arguments import token_count
 
 MODEL = "some/model-0.5B"
 

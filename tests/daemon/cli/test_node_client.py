@@ -18,7 +18,7 @@ from p2pdiloco_daemon.cli import doctor, export, leave, service
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.runs import node_client
 from p2pdiloco_daemon.limits.files import load_record, note_page
-from p2pdiloco_daemon.node import claim as node_claim
+from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory

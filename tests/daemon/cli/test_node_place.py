@@ -14,13 +14,13 @@ from p2pdiloco.errors import DirectoryInUseError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.limits.sensors import this_machine
-from p2pdiloco_daemon.node import claim as node_claim
-from p2pdiloco_daemon.node.options import JoinOptions
-from p2pdiloco_daemon.node.place import reserve_for_owner
+from p2pdiloco_daemon.member import claim as node_claim
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.place import reserve_for_owner
 from p2pdiloco_daemon.storage.directories import node_directory
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.system.sensors import this_machine
 
 RUN = SavedRun.named("chats")
 RUN_ID = RUN.signed.run_id

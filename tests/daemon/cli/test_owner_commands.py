@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco.protocol.orders import Amendment, OrderLog, Revocation
+from p2pdiloco.protocol.signed.orders import Amendment, OrderLog, Revocation
 from p2pdiloco.spec import (
     EndSpec,
     GenesisSpec,
@@ -23,16 +23,16 @@ from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS
-from p2pdiloco_daemon.bootstrap_peer import order_delivery
-from p2pdiloco_daemon.bootstrap_peer.members_file import (
+from p2pdiloco_daemon.cli.invite import lifetime_s
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
     MembersFile,
     read_members,
     write_members,
 )
-from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles, lock_after_commands
-from p2pdiloco_daemon.cli.invite import lifetime_s
-from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.owner.bootstrap_peer.orders import order_delivery
 from p2pdiloco_daemon.storage.files import lock_directory
 
 BOOTSTRAP_PEER = Identity.generate().peer_id

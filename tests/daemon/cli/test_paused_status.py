@@ -14,7 +14,7 @@ from p2pdiloco.limits.settings import Machine
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import load_kept
-from p2pdiloco_daemon.node import process as node_process
+from p2pdiloco_daemon.member import process as node_process
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 

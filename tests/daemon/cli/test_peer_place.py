@@ -12,15 +12,19 @@ from command_lines import set_default_port
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.attach.owner import new_run
-from p2pdiloco_daemon.bootstrap_peer.context import BootstrapPeerOptions
-from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, write_members
-from p2pdiloco_daemon.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.cli import bootstrap
 from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.owner import start as peer
+from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
+    MemberEntry,
+    MembersFile,
+    write_members,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
+from p2pdiloco_daemon.owner.tries import directory_for, owner_of
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.train import peer
-from p2pdiloco_daemon.train.tries import directory_for, owner_of
+from p2pdiloco_daemon.workflows.attach.owner import new_run
 
 LOCAL = "127.0.0.1"
 

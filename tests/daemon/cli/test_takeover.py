@@ -19,14 +19,14 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.files import CONTROL_FILE
-from p2pdiloco_daemon.limits.sensors import this_machine
-from p2pdiloco_daemon.node import claim as node_claim
-from p2pdiloco_daemon.node import process as node_process
-from p2pdiloco_daemon.node.delivery_lease import grant_lease, has_lease, revoke_lease
-from p2pdiloco_daemon.node.standby import Next
+from p2pdiloco_daemon.member import claim as node_claim
+from p2pdiloco_daemon.member import process as node_process
+from p2pdiloco_daemon.member.delivery_lease import grant_lease, has_lease, revoke_lease
+from p2pdiloco_daemon.member.standby import Next
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import is_essential
 
 pytestmark = pytest.mark.usefixtures("data")
@@ -144,7 +144,9 @@ def test_a_join_that_is_stopped_before_the_delivery_says_how_to_serve_again(
         return False
 
     monkeypatch.setattr(node_process, "_standby", lambda *_: Mock(wait=lambda: Next.RUN))
-    monkeypatch.setattr("p2pdiloco_daemon.node.delivery.run_delivery", AsyncMock(side_effect=serve))
+    monkeypatch.setattr(
+        "p2pdiloco_daemon.member.delivery.run_delivery", AsyncMock(side_effect=serve)
+    )
     monkeypatch.setattr(gc, "freeze", Mock())
     with caplog.at_level(logging.INFO, node_process.logger.name):
         assert run_join(server, "--device=cpu") == 0

@@ -12,13 +12,13 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.bootstrap_peer.directory import EXPORTED_FILE
 from p2pdiloco_daemon.cli import join, train
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.preflight.launch import Hardware
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
+from p2pdiloco_daemon.owner.preflight.launch import Hardware
 from p2pdiloco_daemon.storage.join_options import remember_options
-from p2pdiloco_daemon.train import job as train_job
-from p2pdiloco_daemon.train.spec import spec_file_for
+from p2pdiloco_daemon.workflows.train import job as train_job
+from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 
 JOB = "--model base --data chats.jsonl"
 

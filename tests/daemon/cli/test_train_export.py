@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from p2pdiloco.spec import AdapterSpec, RunSpec
-from p2pdiloco_daemon.bootstrap_peer.directory import write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import write_model
 from p2pdiloco_daemon.system.processes import forked_command, watchdog
-from p2pdiloco_daemon.train import export as train_export
+from p2pdiloco_daemon.workflows.train import export as train_export
 
 
 def test_an_export_that_hangs_after_it_has_written_is_ended(tmp_path, monkeypatch, capsys) -> None:

@@ -7,13 +7,13 @@ import pytest
 from command_lines import bootstrap_options, train_options
 
 import p2pdiloco_daemon
-from p2pdiloco_daemon.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.cli.catalog import COMMANDS
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.node.options import JoinOptions
-from p2pdiloco_daemon.options.peer import PeerOptions
-from p2pdiloco_daemon.train.options import NODE_FIELDS
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
+from p2pdiloco_daemon.storage.peer_options import PeerOptions
+from p2pdiloco_daemon.workflows.train.options import NODE_FIELDS
 
 DAEMON = Path(p2pdiloco_daemon.__file__).parent
 COMMAND_FILES = [DAEMON / "cli" / f"{name}.py" for name in COMMANDS]

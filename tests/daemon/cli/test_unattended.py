@@ -12,14 +12,14 @@ from PIL import Image
 from transformers import Idefics3Model
 
 from benchmarks.harness.released_code import is_in_history, unpack_release
-from p2pdiloco.data.columns import Keys, completion_keys
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport, Document
+from p2pdiloco.data.tables.columns import Keys, completion_keys
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.reading.columns import settled_columns
-from p2pdiloco_daemon.train.spec import spec_file_for
+from p2pdiloco_daemon.training.columns.columns import settled_columns
+from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 from tests.integration.tiny_vlm import write_vlm
 
 

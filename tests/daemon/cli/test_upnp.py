@@ -13,19 +13,20 @@ from command_lines import train_options
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p import host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions, p2pd_arguments
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import listen_address
-from p2pdiloco_daemon.attach.owner import new_run
-from p2pdiloco_daemon.bootstrap_peer import order_delivery
-from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFile
 from p2pdiloco_daemon.cli import join, relay, service
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.node.context import _host_options
-from p2pdiloco_daemon.node.option_checks import node_options
-from p2pdiloco_daemon.peers.audience import wait_for_audience
+from p2pdiloco_daemon.member.context import _host_options
+from p2pdiloco_daemon.member.option_checks import node_options
+from p2pdiloco_daemon.network.audience import wait_for_audience
+from p2pdiloco_daemon.owner import start as peer
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFile
+from p2pdiloco_daemon.owner.bootstrap_peer.orders import order_delivery
 from p2pdiloco_daemon.relay.directory import remembered_settings
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE
-from p2pdiloco_daemon.train import job, peer
+from p2pdiloco_daemon.workflows.attach.owner import new_run
+from p2pdiloco_daemon.workflows.train import job
 
 ON, OFF = "-natPortMap=1", "-natPortMap=0"
 

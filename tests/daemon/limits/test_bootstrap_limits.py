@@ -14,9 +14,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
-from p2pdiloco_daemon.bootstrap_peer import limiter as limiters
-from p2pdiloco_daemon.bootstrap_peer.limiter import Limiter
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.runs import node_client
 from p2pdiloco_daemon.limits import bootstrap_limits, controller
@@ -28,8 +26,10 @@ from p2pdiloco_daemon.limits.files import (
     load_kept,
     save_usage,
 )
-from p2pdiloco_daemon.node.place import reserve_for_owner
-from p2pdiloco_daemon.peers.network import OFFLINE, Network
+from p2pdiloco_daemon.member.place import reserve_for_owner
+from p2pdiloco_daemon.network.network import OFFLINE, Network
+from p2pdiloco_daemon.owner.bootstrap_peer import limiter as limiters
+from p2pdiloco_daemon.owner.bootstrap_peer.limiter import Limiter
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.local_runs import LocalPeer

@@ -14,7 +14,7 @@ from full_disk import FullDisk
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits import decision
 from p2pdiloco.limits.settings import Limits, Machine
-from p2pdiloco_daemon.limits import controller, sensors
+from p2pdiloco_daemon.limits import controller
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import (
     CONTROL_FILE,
@@ -25,6 +25,7 @@ from p2pdiloco_daemon.limits.files import (
     save_record,
 )
 from p2pdiloco_daemon.status.view import NodeState, Run, Status
+from p2pdiloco_daemon.system import sensors
 
 PATIENCE_S = 60.0
 

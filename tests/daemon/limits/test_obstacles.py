@@ -23,15 +23,17 @@ from p2pdiloco.limits import decision
 from p2pdiloco.limits.settings import Limits, Machine
 from p2pdiloco_bootstrap.libp2p.host_options import check_port_is_free
 from p2pdiloco_daemon.cli import resume
-from p2pdiloco_daemon.learner import listener
-from p2pdiloco_daemon.limits import controller, obstacles, resources, sensors
+from p2pdiloco_daemon.limits import controller, obstacles
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import NEW_RECORD, ControlState
 from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
-from p2pdiloco_daemon.node import process as node_process
-from p2pdiloco_daemon.node.standby import Standby
+from p2pdiloco_daemon.member import process as node_process
+from p2pdiloco_daemon.member.standby import Standby
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system import sensors
+from p2pdiloco_daemon.training.learner.supervision import listener
+from p2pdiloco_daemon.training.memory import resources
 
 MACHINE = Machine(memory_bytes=1 << 34, num_cores=8)
 NO_ROOM = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

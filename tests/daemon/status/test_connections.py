@@ -8,10 +8,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from p2pdiloco_daemon.rl.openai.routes import forward
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.connections import CONNECTIONS_MAX, REQUESTS_MAX
+from p2pdiloco_daemon.training.rl.openai.routes import forward
 from tests.daemon.status.test_view import status as any_status
 
 NUM_CLIENTS = CONNECTIONS_MAX + 40

@@ -6,14 +6,14 @@ from dataclasses import replace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pdiloco_daemon.learner import learner as learners
-from p2pdiloco_daemon.learner import messages
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.counters import SERIES_MAX, Counters
 from p2pdiloco_daemon.status.metrics import metrics_text, totals_of
-from tests.daemon.node.test_run_status import Reported
-from tests.daemon.node.test_status import STEP
+from p2pdiloco_daemon.training.learner import messages
+from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from tests.daemon.status.test_view import status
+from tests.daemon.training.reporting.test_run_status import Reported
+from tests.daemon.training.reporting.test_status import STEP
 
 
 def counters_in(shown: view.Status) -> dict[tuple[str, ...], float]:

@@ -18,23 +18,23 @@ from protocol_builders import B, C
 from p2pdiloco.learn.member_result import MemberResult, Scores
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.protocol.end_stages import EndStage
-from p2pdiloco.protocol.orders import Finish, Revocation
+from p2pdiloco.protocol.signed.orders import Finish, Revocation
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import ControlState, load_record
-from p2pdiloco_daemon.rl.openai.routes import Completions, forward
-from p2pdiloco_daemon.rl.worker.messages import Finished
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.system.processes.death import Death
-from tests.daemon.node.test_run_status import Reported, bootstrap_peer
-from tests.daemon.rl.openai.test_routes import Worker, node_page, part
+from p2pdiloco_daemon.training.rl.openai.routes import Completions, forward
+from p2pdiloco_daemon.training.rl.worker.messages import Finished
 from tests.daemon.status.test_diagnosis import facts_of
 from tests.daemon.status.test_figures import EXTENDED, MARKUP, rows
 from tests.daemon.status.test_view import status
+from tests.daemon.training.reporting.test_run_status import Reported, bootstrap_peer
+from tests.daemon.training.rl.openai.test_routes import Worker, node_page, part
 
 PHONE = {"viewport": {"width": 360, "height": 740}, "has_touch": True}
 

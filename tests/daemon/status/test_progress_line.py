@@ -25,8 +25,8 @@ from p2pdiloco_daemon.status.progress_line import (
     show_progress,
 )
 from p2pdiloco_daemon.system.terminal import REPORTED_CAUSE
-from tests.daemon.node.test_run_status import bootstrap_peer
 from tests.daemon.status.test_view import status
+from tests.daemon.training.reporting.test_run_status import bootstrap_peer
 
 QUARTER = whole_run.Completion(
     tokens_merged=1000, end_tokens=4000, percent=25.0, tokens_per_s=10, left_s=300, words=""

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.optim.fragment_state import payload_digest
-from p2pdiloco.protocol.lineage import REVERT_DEPTH
+from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH
 from p2pdiloco_daemon.storage import audit_files
 from p2pdiloco_daemon.storage.audit_files import BATCHES_MAX, AuditFiles
 

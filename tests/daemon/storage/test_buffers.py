@@ -8,7 +8,7 @@ from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.signed.lineage import Contributor
 from p2pdiloco_daemon.storage.rounds import make_merge
 
 SHAPES = {"embed": (8, 4), "weight": (4, 4), "mean": (4,), "var": (4,)}

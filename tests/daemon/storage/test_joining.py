@@ -14,8 +14,8 @@ from benchmarks.harness.virtual_network import VirtualNetwork
 from p2pdiloco.node import Node
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events, state_fetcher
-from p2pdiloco.protocol.lineage import Chain
-from p2pdiloco_daemon.peers import download
+from p2pdiloco.protocol.signed.lineage import Chain
+from p2pdiloco_bootstrap.http import download
 from p2pdiloco_daemon.storage.part_files import PartInfo
 
 ADAPTIVE = Payloads(num_values=1000, density=1 / 32)

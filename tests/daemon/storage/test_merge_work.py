@@ -17,7 +17,7 @@ from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.signed.lineage import Contributor
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.error_buffers import Remainder
 from p2pdiloco_daemon.storage.rounds import make_merge

@@ -16,9 +16,9 @@ from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.optim.fragment_state import pack_state
 from p2pdiloco.protocol.ids import RoundId
-from p2pdiloco.protocol.lineage import Chain, Contributor
+from p2pdiloco.protocol.signed.lineage import Chain, Contributor
 from p2pdiloco.simulation.machine import KeyedSigner
-from p2pdiloco_bootstrap.libp2p.serving import FilePart
+from p2pdiloco_bootstrap.libp2p.transport.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.ownership import claim_directory

@@ -8,9 +8,9 @@ import pytest
 from tiny_run import open_storage
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco.protocol.lineage import unpack_record
-from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
+from p2pdiloco.protocol.signed.lineage import unpack_record
 from p2pdiloco_daemon.limits.files import NEW_RECORD, load_record
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.store import FALLBACK, Store
 

@@ -11,7 +11,7 @@ from tiny_run import FRAGMENTS, GENESIS, RUN, A, B
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.errors import StoreError
 from p2pdiloco.protocol.ids import RoundId
-from p2pdiloco.protocol.lineage import REVERT_DEPTH, Attestation, Contributor
+from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH, Attestation, Contributor
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 

@@ -26,14 +26,14 @@ from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.outer import nesterov_step
 from p2pdiloco.optim.replica import StaleBaseError, replica_of
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import OuterSpec, RunSpec, SyncSpec
-from p2pdiloco_daemon.export.checkpoint import newest_states
 from p2pdiloco_daemon.storage.lineage_log import snapshot_period
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.rounds import Prepared
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
 
 SIZE, DECAY = 9000, 0.9
 FRAGMENTS = plan_fragments({"layer": (SIZE,)}, 1, ())

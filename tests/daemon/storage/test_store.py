@@ -11,7 +11,7 @@ import pytest
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.optim.fragment_state import FragmentState, make_state, pack_state, payload_digest
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import RECORDS_KEPT
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
 from p2pdiloco_daemon.storage.files import Entry, lock_directory
 from p2pdiloco_daemon.storage.store import Store
 

@@ -23,11 +23,9 @@ from tiny_run import (
 
 from benchmarks.harness import virtual_swarm
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco.protocol.lineage import REVERT_DEPTH
+from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.export.checkpoint import current_model, newest_states
-from p2pdiloco_daemon.shell.running_average import RunningAverage
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.files import lock_directory
@@ -35,6 +33,8 @@ from p2pdiloco_daemon.storage.lineage_log import LineageLog
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, DAY_S, LINEAGE_SHARE, TokenBucket
+from p2pdiloco_daemon.training.shell.running_average import RunningAverage
+from p2pdiloco_daemon.workflows.export.checkpoint import current_model, newest_states
 
 HISTORY = make_history(21, is_robust=True)
 GOSSIP = old_run(strategy="gossip")

@@ -20,13 +20,13 @@ from p2pdiloco_daemon.system.libraries import keep_kernels_in, keep_no_kernels, 
 keep_no_kernels()
 
 import p2pdiloco_daemon.cli.export
-import p2pdiloco_daemon.doctor.device_process
-import p2pdiloco_daemon.export.generate
-import p2pdiloco_daemon.bootstrap_peer.evaluation_child
-import p2pdiloco_daemon.learner.process
-import p2pdiloco_daemon.preflight.draft_check
-import p2pdiloco_daemon.provision.first_states_process
-import p2pdiloco_daemon.rl.worker.process
+import p2pdiloco_daemon.workflows.doctor.device_process
+import p2pdiloco_daemon.workflows.export.generate
+import p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child
+import p2pdiloco_daemon.training.learner.child.process
+import p2pdiloco_daemon.owner.preflight.draft_check
+import p2pdiloco_daemon.member.provision.first_states_process
+import p2pdiloco_daemon.training.rl.worker.process
 
 assert "bitsandbytes" not in sys.modules, "its import may fetch a kernel, so that must come later"
 quiet_libraries()

@@ -208,7 +208,7 @@ def test_each_daemon_queues_from_its_first_word(held: Held, command: str) -> Non
 def test_the_child_that_exports_for_train_does_not_wait_for_the_terminal(held: Held) -> None:
     program = """
 import asyncio, pathlib
-from p2pdiloco_daemon.train.export import FinalExport, _Model
+from p2pdiloco_daemon.workflows.train.export import FinalExport, _Model
 from p2pdiloco_daemon.system.processes import forked_command
 from p2pdiloco_daemon.system.processes.command import cli_command
 forked_command.cli_command = lambda command, *_: cli_command(command, "--help")

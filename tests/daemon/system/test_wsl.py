@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.doctor.disk_check import disk_finding, examine_disk
-from p2pdiloco_daemon.doctor.finding import Level
-from p2pdiloco_daemon.doctor.system_check import system_findings
-from p2pdiloco_daemon.limits import resources
 from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
-from tests.daemon.limits.test_estimates import SPEC, join
+from p2pdiloco_daemon.training.memory import resources
+from p2pdiloco_daemon.workflows.doctor.disk_check import disk_finding, examine_disk
+from p2pdiloco_daemon.workflows.doctor.finding import Level
+from p2pdiloco_daemon.workflows.doctor.system_check import system_findings
+from tests.daemon.training.memory.test_estimates import SPEC, join
 
 GB = 10**9
 FREE = {"c": 2 * GB, "d": 300 * GB}

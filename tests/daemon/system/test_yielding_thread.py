@@ -11,9 +11,9 @@ from p2pdiloco.compress.codec import PIECE_VALUES, decode, encode
 from p2pdiloco.compress.yield_points import yield_point
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.pacing.pauses import PAUSES_MAX_S, QUEUED_MAX_S, RESERVED_JOBS, PauseAllowance
-from p2pdiloco_daemon.rl.yielding import Yielding, are_cores_scarce
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.system.yielding_thread import PAUSE_S, YieldingThread
+from p2pdiloco_daemon.training.rl.yielding import Yielding, are_cores_scarce
 
 AMPLE = PauseAllowance(seconds=inf, since=0.0, deadline=inf)
 VALUES = np.random.default_rng(0).standard_normal(3 * PIECE_VALUES, np.float32)

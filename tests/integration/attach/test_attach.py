@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import p2pdiloco
 from benchmarks.harness.daemons import NodeProcess, wait_until
-from p2pdiloco_daemon.attach import link
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export.checkpoint import export_checkpoint
+from p2pdiloco_daemon.workflows.attach import link
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
 import p2pdiloco
-from p2pdiloco_daemon.attach.swarm import Swarm, _close_all
-from p2pdiloco_daemon.export.checkpoint import export_checkpoint
+from p2pdiloco_daemon.workflows.attach.swarm import Swarm, _close_all
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
 

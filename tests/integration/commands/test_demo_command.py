@@ -16,7 +16,7 @@ import pytest
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, wait_until
-from p2pdiloco_bootstrap.libp2p.control_sockets import sockets_of
+from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.command import cli_command

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
-from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.command import cli_command
 

@@ -17,9 +17,9 @@ from benchmarks.harness.daemons import LEAVE_S, PATIENCE_S, NodeProcess, wait_un
 from benchmarks.harness.launchers import LOOPBACK
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.doctor import disk_check
 from p2pdiloco_daemon.system.log_file import LOG_FILE
 from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.workflows.doctor import disk_check
 
 pytestmark = [
     pytest.mark.exhaustive,

@@ -18,10 +18,10 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export.checkpoint import export_checkpoint
-from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.rl.worker.detokenizer import detokenizer_of
-from p2pdiloco_daemon.rl.worker.messages import Submit
+from p2pdiloco_daemon.training.rl.worker.detokenizer import detokenizer_of
+from p2pdiloco_daemon.training.rl.worker.messages import Submit
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
+from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 BASE = Path("base")
 SYSTEM = "Name the tool."

@@ -28,8 +28,8 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
 SPEC, FIRST = Path("project/run.toml"), Path("first")

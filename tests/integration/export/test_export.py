@@ -13,33 +13,37 @@ import torch
 from safetensors import SafetensorError
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 
-from p2pdiloco.data.tokenizer import byte_tokenizer, save_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer, save_tokenizer
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragment_state import FragmentState, payload_digest, unpack_state
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
-from p2pdiloco_daemon.bootstrap_peer.best_model import ScoredModel, best_path, write_best
-from p2pdiloco_daemon.bootstrap_peer.directory import write_model
-from p2pdiloco_daemon.bootstrap_peer.scores import Scores
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export.checkpoint import (
-    export_checkpoint,
-    newest_states,
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
+    ScoredModel,
+    best_path,
+    write_best,
 )
-from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.workflows.export.checkpoint import (
+    export_checkpoint,
+    newest_states,
+)
+from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 PROMPT = "In the beginning; Grüße, 日本\n"
 MERGED = 2

@@ -17,7 +17,7 @@ from tokenizers import AddedToken, Tokenizer, normalizers
 from transformers import AutoTokenizer, GenerationConfig, LlamaTokenizer
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.tokenizer import auto_tokenizer, byte_tokenizer, load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, byte_tokenizer, load_tokenizer
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.gguf_vocabulary import compare_with_llama_cpp
 from p2pdiloco.export.lessons import conventions_of
@@ -26,9 +26,9 @@ from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, HubSource
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export.checkpoint import export_checkpoint
-from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.member.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
+from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 BASE = Path("base")
 SYSTEM = 'You are the "harbour" pilot.\n\n```\nBe brief.'
@@ -78,7 +78,9 @@ def test_a_run_that_was_split_by_the_class_keeps_those_tokens(
 ) -> None:
     with_rules_that_its_class_lacks()
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("p2pdiloco.data.tokenizer._load_pretrained", auto_tokenizer)
+        earlier_release.setattr(
+            "p2pdiloco.data.tokenizing.tokenizer._load_pretrained", auto_tokenizer
+        )
         member = member_of()
     assert any("the checkpoint's tokenizer.json splits" in each for each in member.warnings)
     expected, out = auto_tokenizer("base").encode(ANSWER), member.export()

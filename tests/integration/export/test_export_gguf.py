@@ -21,11 +21,11 @@ from p2pdiloco.export.modelfile import Frame, frame_of, write_modelfile
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export.checkpoint import export_checkpoint
-from p2pdiloco_daemon.preflight.gguf_check import try_gguf
-from p2pdiloco_daemon.preflight.report import GgufFacts
+from p2pdiloco_daemon.owner.preflight.gguf_check import try_gguf
+from p2pdiloco_daemon.owner.preflight.report import GgufFacts
 from p2pdiloco_daemon.storage.files import remove_killed_exports, unfinished_export
 from p2pdiloco_daemon.system import gguf_converter
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 
 def member_of(root: Path) -> Member:

@@ -13,7 +13,7 @@ from p2pdiloco.errors import UserError, hf_command
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export.push import require_account, require_repository
+from p2pdiloco_daemon.workflows.export.push import require_account, require_repository
 
 pytestmark = [
     pytest.mark.loopback,

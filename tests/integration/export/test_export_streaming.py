@@ -23,10 +23,10 @@ from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export import checkpoint
 from p2pdiloco_daemon.system import progress
 from p2pdiloco_daemon.system.processes import forked_command
-from p2pdiloco_daemon.train import export as train_export
+from p2pdiloco_daemon.workflows.export import checkpoint
+from p2pdiloco_daemon.workflows.train import export as train_export
 
 ROWS = 2 * BLOCK_ROWS + 32
 ENDS = AdapterSpec(targets=("embed_tokens", "lm_head", "q_proj", "up_proj"))

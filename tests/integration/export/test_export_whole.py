@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 import p2pdiloco
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.origin import keep_origin
-from p2pdiloco.models import module_file
+from p2pdiloco.models.attached import module_file
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
@@ -26,9 +26,13 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.bootstrap_peer.members_file import MemberEntry, MembersFile, write_members
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export.checkpoint import export_checkpoint
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
+    MemberEntry,
+    MembersFile,
+    write_members,
+)
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
 BASE = Path("base")

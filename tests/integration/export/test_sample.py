@@ -12,7 +12,7 @@ from tiny_checkpoint import tiny_model, write_checkpoint
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.export.generate import Sampler
+from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 CHAT = [{"role": "user", "content": "Hi"}]
 SETTINGS = {

@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, 
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.models.fit import USABLE_SHARE, Fit, Precision, learner_bytes
+from p2pdiloco.models.memory.fit import USABLE_SHARE, Fit, Precision, learner_bytes
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
@@ -29,10 +29,10 @@ from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight import room
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.preflight.report import Checked, StepFacts
+from p2pdiloco_daemon.owner.preflight import room
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.report import Checked, StepFacts
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
@@ -244,7 +244,7 @@ def test_a_node_that_would_compute_something_else_is_noticed(
     def shifted(directory: Path, spec: RunSpec) -> list[np.ndarray]:
         return [anchor + 0.1 for anchor in genesis_anchors(directory, spec)]
 
-    monkeypatch.setattr("p2pdiloco_daemon.preflight.draft_check.genesis_anchors", shifted)
+    monkeypatch.setattr("p2pdiloco_daemon.owner.preflight.draft_check.genesis_anchors", shifted)
     with pytest.raises(UserError, match="would not rebuild this model faithfully"):
         check(LORA)
 

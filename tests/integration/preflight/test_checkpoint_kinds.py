@@ -15,11 +15,11 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedMod
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models import probes
-from p2pdiloco.models.accelerators import float_type
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
-from p2pdiloco.models.fit import Fit, Precision, Preferences, stored_precision
-from p2pdiloco.models.ladder import smallest_fit
+from p2pdiloco.models.hardware.accelerators import float_type
+from p2pdiloco.models.memory.fit import Fit, Precision, Preferences, stored_precision
+from p2pdiloco.models.memory.ladder import smallest_fit
 from p2pdiloco.models.presets import config_table, parameter_shapes, trained_parameters
 from p2pdiloco.models.probes import measure_footprint, probe_logits
 from p2pdiloco.models.refusals import objection_to_files
@@ -34,14 +34,14 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.genesis import TensorLayout
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.export.generate import Sampler
-from p2pdiloco_daemon.limits.options import NodeOptions
-from p2pdiloco_daemon.preflight import draft_check
-from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.preflight.room import load_to_evaluate, place_for_evaluation
-from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
-from p2pdiloco_daemon.provision.first_states_process import write_first_states
+from p2pdiloco_daemon.member.provision.child_calls import FirstStatesRequest
+from p2pdiloco_daemon.member.provision.first_states_process import write_first_states
+from p2pdiloco_daemon.owner.preflight import draft_check
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.room import load_to_evaluate, place_for_evaluation
 from p2pdiloco_daemon.storage.genesis_states import built_path, genesis_anchors
+from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 BASE, FIRST, LORA = Path("base"), Path("first"), AdapterSpec(alpha=256.0)
 

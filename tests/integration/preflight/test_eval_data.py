@@ -13,8 +13,8 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.export.checkpoint import export_checkpoint
-from p2pdiloco_daemon.preflight.signing import prepare_run
+from p2pdiloco_daemon.owner.preflight.signing import prepare_run
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 LORA = ("--model", "base", "--data", "chats.jsonl", "--adapter", "lora")
 

@@ -10,18 +10,18 @@ from transformers import PreTrainedModel
 
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.learn.packing import objection_to_packing
-from p2pdiloco.models.devices import AMPERE
 from p2pdiloco.models.experts import balancing_coefficient
-from p2pdiloco.models.fit import Device, Fit, Preferences, learner_bytes
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco.models.memory.fit import Device, Fit, Preferences, learner_bytes
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 
 
 def start(model: PreTrainedModel, folder: Path, defaults: str = DEFAULTS) -> tuple[Task, str]:

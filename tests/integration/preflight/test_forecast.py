@@ -10,19 +10,19 @@ from tiny_checkpoint import write_checkpoint
 
 from benchmarks.finetuning.real_clock_forecast import printed_forecast
 from benchmarks.harness.families import FAMILIES
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.learner.answers import time_token
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest, Hardware, OwnNode
-from p2pdiloco_daemon.preflight.report import Checked
-from p2pdiloco_daemon.preflight.summary import summary_rows
-from p2pdiloco_daemon.preflight.timing import CHECK_NODE, BatchTime, time_updates
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware, OwnNode
+from p2pdiloco_daemon.owner.preflight.report import Checked
+from p2pdiloco_daemon.owner.preflight.summary import summary_rows
+from p2pdiloco_daemon.owner.preflight.timing import CHECK_NODE, BatchTime, time_updates
+from p2pdiloco_daemon.training.learner.answers import time_token
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
 LORA = with_defaults(fine_tuning("a", "base", CHATS, AdapterSpec(), 128))

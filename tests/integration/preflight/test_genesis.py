@@ -14,9 +14,9 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE, prepare_run
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE, prepare_run
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 
 pytestmark = pytest.mark.loopback

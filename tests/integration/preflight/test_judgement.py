@@ -18,9 +18,9 @@ from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.train.spec import spec_file_for
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 
 SHORT = {"question": "Tea?", "answer": "Gladly."}
 LONG = "z" * 1500

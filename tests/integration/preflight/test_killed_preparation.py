@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.harness.daemons import BootstrapProcess, Daemon, wait_until
 from benchmarks.harness.small_run import SPEC
-from p2pdiloco.data.preparation import SEGMENT_CHARACTERS
+from p2pdiloco.data.tokenizing.preparation import SEGMENT_CHARACTERS
 from p2pdiloco.spec import RunFile
 from p2pdiloco.spec.files import listed
 

@@ -11,9 +11,9 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight.report import Report
-from p2pdiloco_daemon.preflight.summary import summary_rows
-from p2pdiloco_daemon.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.member.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.owner.preflight.summary import summary_rows
 
 NEW = ["new", "run.toml", "--model", "base", "--adapter", "lora"]
 

@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, is_running, wait_until
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.system.processes.command import cli_command
-from p2pdiloco_daemon.train.drafting.spec_file import write_draft
 
 pytestmark = [
     pytest.mark.exhaustive,
@@ -24,7 +24,7 @@ SUPERVISOR = """
 import asyncio, sys
 from pathlib import Path
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
-from p2pdiloco_daemon.demo.processes import Home, bootstrap_peer
+from p2pdiloco_daemon.workflows.demo.processes import Home, bootstrap_peer
 
 async def main(home):
     root = Path(sys.argv[1])

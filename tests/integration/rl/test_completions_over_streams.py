@@ -10,12 +10,12 @@ from typing import cast
 import pytest
 from two_hosts import two_hosts
 
-from p2pdiloco_bootstrap.libp2p.serving import new_application
-from p2pdiloco_bootstrap.libp2p.streams import peer_url
-from p2pdiloco_daemon.rl.openai.routes import Completions
-from p2pdiloco_daemon.rl.worker.messages import Progressed
-from p2pdiloco_daemon.rl.worker.worker import Answer, Question, Rollouts
+from p2pdiloco_bootstrap.libp2p.transport.serving import new_application
+from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
+from p2pdiloco_daemon.training.rl.openai.routes import Completions
+from p2pdiloco_daemon.training.rl.worker.messages import Progressed
+from p2pdiloco_daemon.training.rl.worker.worker import Answer, Question, Rollouts
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 

@@ -12,7 +12,7 @@ from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of, task_key
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from tests.support.accusations import ACCUSATIONS
 
 pytestmark = [

@@ -13,7 +13,7 @@ from own_tasks import write_sources
 from tiny_checkpoint import tiny_model, write_checkpoint
 
 from benchmarks.rl.agent import RESPONSE_TEMPLATE
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.presets import trained_parameters
@@ -29,10 +29,10 @@ from p2pdiloco.tasks.rl.losses import token_logprobs
 from p2pdiloco.tasks.rl.packing import select
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco.tasks.rl.shares import Shares
-from p2pdiloco_daemon.demo.warm_start import CHAT_TEMPLATE
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.rl.user_code.task import open_rl_task
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.training.rl.user_code.task import open_rl_task
+from p2pdiloco_daemon.workflows.demo.warm_start import CHAT_TEMPLATE
 
 pytestmark = [pytest.mark.loopback, pytest.mark.filterwarnings("ignore:::torch.utils.data")]
 

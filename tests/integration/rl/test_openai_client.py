@@ -16,19 +16,24 @@ from pydantic import BaseModel
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 
 from benchmarks.harness.launchers import shared_forkserver
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.spec import DataSpec, RunSpec
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.rl.openai.routes import Completions
-from p2pdiloco_daemon.rl.worker.messages import Installed
-from p2pdiloco_daemon.rl.worker.worker import Policy, RolloutEvent, RolloutOptions, running_rollouts
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.training.rl.openai.routes import Completions
+from p2pdiloco_daemon.training.rl.worker.messages import Installed
+from p2pdiloco_daemon.training.rl.worker.worker import (
+    Policy,
+    RolloutEvent,
+    RolloutOptions,
+    running_rollouts,
+)
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 

@@ -15,10 +15,10 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks.rl.environments import Ended
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.preflight.report import Report
-from p2pdiloco_daemon.rl.user_code.task import open_rl_task
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.training.rl.user_code.task import open_rl_task
 
 pytestmark = pytest.mark.loopback
 

@@ -12,8 +12,8 @@ from tiny_checkpoint import write_checkpoint
 from benchmarks.harness.daemons import wait_until
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.spec.files import sha256_of
-from p2pdiloco_daemon.bootstrap_peer.curves import curves_path
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import curves_path
 
 pytestmark = [
     pytest.mark.loopback,

@@ -24,17 +24,17 @@ from p2pdiloco.tasks.rl.checks import Verdict, check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import pack, unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of
-from p2pdiloco_daemon.rl.worker.interface import Played, RolloutsBusy, TurnRefused
-from p2pdiloco_daemon.rl.worker.messages import Installed, Speeds
-from p2pdiloco_daemon.rl.worker.trajectories import ROWS_MAX
-from p2pdiloco_daemon.rl.worker.worker import (
+from p2pdiloco_daemon.system.processes.shared_memory import Vector
+from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, TurnRefused
+from p2pdiloco_daemon.training.rl.worker.messages import Installed, Speeds
+from p2pdiloco_daemon.training.rl.worker.trajectories import ROWS_MAX
+from p2pdiloco_daemon.training.rl.worker.worker import (
     Policy,
     RolloutEvent,
     RolloutOptions,
     Rollouts,
     running_rollouts,
 )
-from p2pdiloco_daemon.system.processes.shared_memory import Vector
 
 pytestmark = [
     pytest.mark.exhaustive,

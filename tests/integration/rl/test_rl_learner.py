@@ -14,8 +14,14 @@ from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco.tasks.rl.rules import rulebook_of
-from p2pdiloco_daemon.learner.learner import Died, Snapshot
-from p2pdiloco_daemon.learner.messages import Idle, Installed, Ready, ShareProcessed, StepsDone
+from p2pdiloco_daemon.training.learner.messages import (
+    Idle,
+    Installed,
+    Ready,
+    ShareProcessed,
+    StepsDone,
+)
+from p2pdiloco_daemon.training.learner.supervision.learner import Died, Snapshot
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(1200)]
 

@@ -17,7 +17,7 @@ from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess
 from benchmarks.harness.small_run import SPEC_0_1
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.streams import peer_url
+from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite

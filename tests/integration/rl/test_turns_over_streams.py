@@ -6,11 +6,11 @@ import pytest
 from two_hosts import two_hosts
 
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
-from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application
-from p2pdiloco_daemon.peers.client import Unreachable
-from p2pdiloco_daemon.rl.dispatch.client import RemoteWorker, worker_client
-from p2pdiloco_daemon.rl.dispatch.routes import RolloutRoutes
-from p2pdiloco_daemon.rl.worker.interface import Played, WorkerLoad
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, new_application
+from p2pdiloco_daemon.network.client import Unreachable
+from p2pdiloco_daemon.training.rl.dispatch.client import RemoteWorker, worker_client
+from p2pdiloco_daemon.training.rl.dispatch.routes import RolloutRoutes
+from p2pdiloco_daemon.training.rl.worker.interface import Played, WorkerLoad
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 

@@ -19,9 +19,9 @@ from benchmarks.harness.small_run import NUM_FRAGMENTS, SPEC, SPEC_0_1
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite
-from p2pdiloco_daemon.bootstrap_peer.curves import curves_path
-from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import curves_path
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.storage.directories import remember_bootstrap_peer
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
 _SCRIPT = """
 import sys
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits import isolation
+from p2pdiloco_daemon.training import isolation
 isolation.NOTICE_S, isolation.PATIENCE_S = 2.0, 10.0
 sys.exit(main(sys.argv[5:]))
 """

@@ -19,9 +19,9 @@ from benchmarks.harness.daemons import (
 )
 from benchmarks.harness.launchers import FORKED, Executed, Launcher
 from benchmarks.harness.small_run import SPEC
-from p2pdiloco_daemon.bootstrap_peer.members_file import read_members
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.node.delivery_lease import revoke_lease
+from p2pdiloco_daemon.member.delivery_lease import revoke_lease
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from tests.integration.swarm.test_bootstrap_peer_run import exported, finished, tokens_merged
 

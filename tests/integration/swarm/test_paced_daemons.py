@@ -9,7 +9,7 @@ import pytest
 from benchmarks.harness.daemons import NodeProcess, wait_until
 from benchmarks.harness.small_run import NUM_FRAGMENTS, SPEC_0_1
 from benchmarks.harness.swarm import Swarm, all_reached, settle_on_one_lineage
-from p2pdiloco.protocol.lineage import unpack_record
+from p2pdiloco.protocol.signed.lineage import unpack_record
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.store import Store
 

@@ -8,8 +8,8 @@ import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess, wait_until
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.bootstrap_peer.directory import kept_folder
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.storage.kept_states import KeptStates, best_of
 from p2pdiloco_daemon.storage.scratch import Scratch
 

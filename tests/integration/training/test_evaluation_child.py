@@ -22,15 +22,15 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.bootstrap_peer import evaluation_child
-from p2pdiloco_daemon.bootstrap_peer.evaluation_child import (
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     EvaluationOptions,
     EvaluationRequest,
     evaluate,
 )
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
-from p2pdiloco_daemon.preflight.signing import SIGNED_SPEC_FILE
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
 
 EVERYTHING = EvaluationOptions(base=True, samples=True, is_urgent=True)

@@ -19,7 +19,7 @@ from extensions import FORKED, install_package, write_example
 from p2pdiloco import RunSpec, UserError, parse_spec, plan_fragments, read_spec_file, registry
 from p2pdiloco.errors import PeerError
 from p2pdiloco.learn.inner_optimizer import InnerOptimizer
-from p2pdiloco.models.fit import state_bytes
+from p2pdiloco.models.memory.fit import state_bytes
 from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.recipes import draft_warnings, with_defaults

@@ -18,23 +18,23 @@ from safetensors.torch import load_file
 from two_ranks import on_two_ranks
 
 from benchmarks.harness.planned_step import plain_path
-from p2pdiloco.data.dealt_stream import DealtStream
 from p2pdiloco.data.records import Example
+from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.learn import cross_entropy, muon
 from p2pdiloco.learn.evaluate import held_out_loss, total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.parallel import Replicas, Shards
 from p2pdiloco.learn.text import ByteTokenizer, TextStream, split_text
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.hardware.sharding import reshard, shard_model
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import build_model, parameter_shapes
-from p2pdiloco.models.sharding import reshard, shard_model
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.protocol.spans import packed
 from p2pdiloco.spec import AdapterSpec, InnerSpec, ModelSpec
 from p2pdiloco.tasks.base import Score
-from p2pdiloco_daemon.learner.group import Group
-from p2pdiloco_daemon.learner.messages import LearnerSettings
+from p2pdiloco_daemon.training.learner.child.group import Group
+from p2pdiloco_daemon.training.learner.messages import LearnerSettings
 
 pytestmark = [
     pytest.mark.loopback,

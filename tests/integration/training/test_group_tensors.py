@@ -13,7 +13,7 @@ from two_ranks import on_two_ranks
 
 from p2pdiloco.models.fragment_tensors import FragmentAccess, FragmentTensors, whole
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
-from p2pdiloco_daemon.learner.ranks import GroupTensors, Ranks
+from p2pdiloco_daemon.training.learner.ranks import GroupTensors, Ranks
 
 pytestmark = [
     pytest.mark.loopback,

@@ -12,16 +12,16 @@ import pytest
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
-from p2pdiloco_daemon.learner.learner import Died, Learner, LearnerOptions
-from p2pdiloco_daemon.learner.messages import Ready
 from p2pdiloco_daemon.system.processes import watchdog
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess
 from p2pdiloco_daemon.system.processes.watchdog import Usage, Watchdog
+from p2pdiloco_daemon.training.learner.messages import Ready
+from p2pdiloco_daemon.training.learner.supervision.learner import Died, Learner, LearnerOptions
 
 pytestmark = pytest.mark.loopback
 
 SPEC = made_up_spec(RunSpec(name="hanging", data=DataSpec(sequence_length=32)))
-LEARNER = "p2pdiloco_daemon.learner"
+LEARNER = "p2pdiloco_daemon.training.learner.child"
 further = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 

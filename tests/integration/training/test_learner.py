@@ -24,9 +24,11 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
-from p2pdiloco_daemon.learner.delivery import Weights
-from p2pdiloco_daemon.learner.learner import Died, LearnerEvent, Snapshot
-from p2pdiloco_daemon.learner.messages import (
+from p2pdiloco_daemon.system.libraries import KERNELS_NAME
+from p2pdiloco_daemon.system.processes.priority import NICENESS
+from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
+from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME
+from p2pdiloco_daemon.training.learner.messages import (
     Alive,
     CheckpointFailed,
     Evaluated,
@@ -36,10 +38,8 @@ from p2pdiloco_daemon.learner.messages import (
     SnapshotRefused,
     StepsDone,
 )
-from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
-from p2pdiloco_daemon.system.libraries import KERNELS_NAME
-from p2pdiloco_daemon.system.processes.priority import NICENESS
-from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
+from p2pdiloco_daemon.training.learner.supervision.delivery import Weights
+from p2pdiloco_daemon.training.learner.supervision.learner import Died, LearnerEvent, Snapshot
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(1200)]
 
@@ -395,7 +395,7 @@ def test_a_control_socket_that_closes_or_talks_garbage_ends_it(bytes_sent: bytes
         [
             sys.executable,
             "-m",
-            "p2pdiloco_daemon.learner.process",
+            "p2pdiloco_daemon.training.learner.child.process",
             str(child.fileno()),
             str(memory_fd),
         ],

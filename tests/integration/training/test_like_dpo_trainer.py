@@ -17,16 +17,16 @@ from p2pdiloco.learn import cross_entropy
 from p2pdiloco.learn.parallel import Shards
 from p2pdiloco.learn.prefix_tree import Tree
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.hardware.sharding import shard_model
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.run_model import set_weights
-from p2pdiloco.models.sharding import shard_model
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.tasks.dpo import DpoTask
-from p2pdiloco_daemon.preflight.build import build_run
-from p2pdiloco_daemon.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 
 TRIPLES = [

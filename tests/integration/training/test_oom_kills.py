@@ -13,15 +13,15 @@ from learner_stage import open_stage
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import DataSpec, RunSpec
-from p2pdiloco_daemon.learner.learner import (
+from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME
+from p2pdiloco_daemon.training.learner.messages import Fitted, Ready, StepsDone
+from p2pdiloco_daemon.training.learner.supervision.learner import (
     Died,
     Learner,
     LearnerEvent,
     LearnerOptions,
     running_learner,
 )
-from p2pdiloco_daemon.learner.messages import Fitted, Ready, StepsDone
-from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME
 
 CRAMPED_ONCE = """
 import pathlib, runpy, torch
@@ -33,7 +33,7 @@ def fail(*_):
 
 if not pathlib.Path(__file__).with_name("failed").exists():
     register_optimizer_step_post_hook(fail)
-runpy.run_module("p2pdiloco_daemon.learner.process", run_name="__main__")
+runpy.run_module("p2pdiloco_daemon.training.learner.child.process", run_name="__main__")
 """
 
 
@@ -43,7 +43,10 @@ def test_only_a_sigkill_that_the_kernel_counted_is_out_of_memory(
 ) -> None:
     dying = [sys.executable, "-c", f"import signal; signal.raise_signal({signal})"]
     monkeypatch.setattr("p2pdiloco_daemon.system.processes.child.bound_command", lambda *_: dying)
-    monkeypatch.setattr("p2pdiloco_daemon.learner.learner.count_oom_kills", count(5, rise).__next__)
+    monkeypatch.setattr(
+        "p2pdiloco_daemon.training.learner.supervision.learner.count_oom_kills",
+        count(5, rise).__next__,
+    )
     fragments = plan_fragments({"weight": (4,)}, 1, [])
     options = LearnerOptions(
         spec=RunSpec(name="a"), fragments=fragments, directory=tmp_path, node_key="a"

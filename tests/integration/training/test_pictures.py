@@ -17,17 +17,17 @@ from tiny_checkpoint import write_checkpoint
 from tiny_vlm import write_labelled_pictures, write_picture, write_vlm
 from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
-from p2pdiloco.data.pictures.picture import load_picture
-from p2pdiloco.data.pictures.processor import PictureProcessor, without_video_part
+from p2pdiloco.data.image_chat.picture import load_picture
+from p2pdiloco.data.image_chat.processor import PictureProcessor, without_video_part
 from p2pdiloco.data.records import PictureExample
-from p2pdiloco.data.row_formats import PictureRowFormat
-from p2pdiloco.data.shards import Shard
+from p2pdiloco.data.sharding.row_formats import PictureRowFormat
+from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.devices import CPU
-from p2pdiloco.models.fit import TOWER_CACHE_BYTES, Fit, learner_bytes
-from p2pdiloco.models.picture_tower import split_off_tower, tower_of
+from p2pdiloco.models.hardware.devices import CPU
+from p2pdiloco.models.images.picture_tower import split_off_tower, tower_of
+from p2pdiloco.models.memory.fit import TOWER_CACHE_BYTES, Fit, learner_bytes
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import fine_tuning, with_defaults
@@ -37,12 +37,12 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.pictures import PictureTask
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.options import require_servable
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.preflight.report import Report
-from p2pdiloco_daemon.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.member.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.training.node_options import require_servable
 
 BASE, FIRST = Path("base"), Path("first")
 PICTURE = {"type": "image"}

@@ -16,8 +16,8 @@ from benchmarks.harness.daemons import Daemon, NodeProcess, wait_until
 from p2pdiloco.data.records import ImageExample
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.image_loop import ImageLoop, augmented
-from p2pdiloco.models.fit import Device, Fit, Preferences
-from p2pdiloco.models.ladder import plan_fit
+from p2pdiloco.models.memory.fit import Device, Fit, Preferences
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults
@@ -26,13 +26,13 @@ from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco.tasks.vision import VisionTask
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.learner.answers import answers_of
-from p2pdiloco_daemon.preflight.draft_check import try_draft
-from p2pdiloco_daemon.preflight.launch import CheckRequest
-from p2pdiloco_daemon.provision.child_calls import FirstStatesRequest
-from p2pdiloco_daemon.provision.first_states_process import write_first_states
-from p2pdiloco_daemon.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.member.provision.child_calls import FirstStatesRequest
+from p2pdiloco_daemon.member.provision.first_states_process import write_first_states
+from p2pdiloco_daemon.member.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.training.learner.answers import answers_of
 
 
 def write_checkpoint(folder: Path, kind: str, labels: tuple[str, ...]) -> Path:

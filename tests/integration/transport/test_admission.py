@@ -10,14 +10,14 @@ from admission_builders import Owner
 from aiohttp import web
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.orders import Revocation
-from p2pdiloco_bootstrap.libp2p import handshake
+from p2pdiloco.protocol.signed.orders import Revocation
+from p2pdiloco_bootstrap.libp2p.connections.neighbours import PeerID
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.neighbours import PeerID
-from p2pdiloco_bootstrap.libp2p.serving import new_application
-from p2pdiloco_bootstrap.libp2p.streams import HTTP_PROTOCOL, new_session, peer_url
+from p2pdiloco_bootstrap.libp2p.transport import handshake
+from p2pdiloco_bootstrap.libp2p.transport.serving import new_application
+from p2pdiloco_bootstrap.libp2p.transport.streams import HTTP_PROTOCOL, new_session, peer_url
 from p2pdiloco_bootstrap.membership.certificate import Certificate, Refusal
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity

@@ -21,7 +21,8 @@ from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
 from p2pdiloco.protocol.ids import MixId
-from p2pdiloco.protocol.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
+from p2pdiloco.protocol.signed.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
+from p2pdiloco_bootstrap.http import download
 from p2pdiloco_bootstrap.http.peer_api import (
     MESSAGE_BYTES_MAX,
     RECORDS_BYTES_MAX,
@@ -36,24 +37,30 @@ from p2pdiloco_bootstrap.http.peer_api import (
 from p2pdiloco_bootstrap.libp2p import dht as dht_module
 from p2pdiloco_bootstrap.libp2p import discovery as discovery_module
 from p2pdiloco_bootstrap.libp2p import host as host_module
-from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
-from p2pdiloco_bootstrap.libp2p.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.p2pd import DaemonEnded
-from p2pdiloco_bootstrap.libp2p.p2pd_errors import error_of
-from p2pdiloco_bootstrap.libp2p.serving import (
+from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import DaemonEnded
+from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import error_of
+from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
+from p2pdiloco_bootstrap.libp2p.transport.serving import (
     MAX_REQUESTS_PER_PEER,
     Body,
     FilePart,
     Traffic,
     serving_on_tcp,
 )
-from p2pdiloco_bootstrap.libp2p.streams import HTTP_PROTOCOL, PackedStream, peer_url
+from p2pdiloco_bootstrap.libp2p.transport.streams import HTTP_PROTOCOL, PackedStream, peer_url
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.peers import download
-from p2pdiloco_daemon.peers.client import Busy, Exchange, FetchFailed, Refused, Unreachable, asking
+from p2pdiloco_daemon.network.client import (
+    Busy,
+    Exchange,
+    FetchFailed,
+    Refused,
+    Unreachable,
+    asking,
+)
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 

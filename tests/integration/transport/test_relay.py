@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.harness.daemons import RelayProcess
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.orders import Revocation
+from p2pdiloco.protocol.signed.orders import Revocation
 from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -22,7 +22,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.relay.claims import claim
+from p2pdiloco_daemon.network.relay_claims import claim
 from p2pdiloco_daemon.relay.directory import (
     RelaySettings,
     join_run,

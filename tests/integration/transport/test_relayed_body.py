@@ -9,13 +9,13 @@ import pytest
 from aiohttp import web
 
 from p2pdiloco_bootstrap.libp2p import host as host_module
-from p2pdiloco_bootstrap.libp2p.control import P2pdClient
-from p2pdiloco_bootstrap.libp2p.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.p2pd import running_p2pd
-from p2pdiloco_bootstrap.libp2p.serving import Traffic, new_application, send_body
-from p2pdiloco_bootstrap.libp2p.streams import peer_url
+from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
+from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
+from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import running_p2pd
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, new_application, send_body
+from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
 from p2pdiloco_bootstrap.membership.addresses import encode
 from p2pdiloco_bootstrap.membership.identity import Identity
 

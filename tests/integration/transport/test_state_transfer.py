@@ -17,12 +17,12 @@ import donor_process
 import pytest
 from yarl import URL
 
+from p2pdiloco_bootstrap.http import download
+from p2pdiloco_bootstrap.http.download import CHUNK_BYTES, WORKERS_PER_DONOR, Download
 from p2pdiloco_bootstrap.http.peer_api import state_path
-from p2pdiloco_bootstrap.libp2p.serving import Traffic
-from p2pdiloco_daemon.peers import download
-from p2pdiloco_daemon.peers.checked_fetch import Fetched
-from p2pdiloco_daemon.peers.client import Chunk, Exchange, FetchFailed
-from p2pdiloco_daemon.peers.download import CHUNK_BYTES, WORKERS_PER_DONOR, Download
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_daemon.network.checked_fetch import Fetched
+from p2pdiloco_daemon.network.client import Chunk, Exchange, FetchFailed
 
 pytestmark = pytest.mark.loopback
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco.data.classification.reader import open_images
 from p2pdiloco.data.ignored import IGNORED
-from p2pdiloco.data.images.reader import open_images
-from p2pdiloco.data.pictures.reader import list_picture_sources
+from p2pdiloco.data.image_chat.reader import list_picture_sources
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sources import list_sources
 from p2pdiloco.errors import UserError

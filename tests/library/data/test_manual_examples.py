@@ -22,10 +22,10 @@ from PIL import Image
 from pyarrow import feather, parquet
 from token_builders import CALLS, each, small_tokenizer
 
-from p2pdiloco.data.images.reader import open_images
-from p2pdiloco.data.preparation import Preparation
+from p2pdiloco.data.classification.reader import open_images
 from p2pdiloco.data.prompts import read_prompts
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.spec.traits import TRAITS

@@ -28,8 +28,8 @@ from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX
 from p2pdiloco.data.paths import find_files, locate
 from p2pdiloco.data.reader import PIECE_CHARACTERS_MAX, read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document
-from p2pdiloco.data.rows import Shapes
-from p2pdiloco.data.survey import DataSurvey
+from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.layout import Layout, Pass, TreeRules, usual_prefix
 from p2pdiloco.learn.prefix_tree import Tree, merge
-from p2pdiloco.models.fit import TokenBudget
+from p2pdiloco.models.memory.fit import TokenBudget
 
 CPU = TreeRules(8192, num_sequences=1, pass_tokens=32, pair_cost=0.0)
 CARD = TreeRules(8192, num_sequences=1, pass_tokens=512, pair_cost=1 / 1152)

@@ -32,7 +32,7 @@ from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
 from p2pdiloco.models.adapters import add_adapter, without_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.fit import Fit, TokenBudget
+from p2pdiloco.models.memory.fit import Fit, TokenBudget
 from p2pdiloco.spec import AdapterSpec
 
 EXHAUSTIVE = pytest.mark.exhaustive

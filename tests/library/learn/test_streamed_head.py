@@ -13,7 +13,7 @@ from p2pdiloco.learn import streamed_head
 from p2pdiloco.learn.cross_entropy import Head, head_of
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.streamed_head import BLOCK_TOKENS, score_targets
-from p2pdiloco.models.fit import Fit
+from p2pdiloco.models.memory.fit import Fit
 
 EXAMPLES = chats(20, [12, 30, 5, 20])
 VOCABULARY = 2 * BLOCK_TOKENS + 1

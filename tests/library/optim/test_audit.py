@@ -15,7 +15,7 @@ from p2pdiloco.optim.audit import flaw_of_merge
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.registry import CODECS, MERGE_RULES
 
 SIZE, DENSITY = 20_000, 1 / 16

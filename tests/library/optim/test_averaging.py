@@ -4,7 +4,7 @@ import pytest
 from protocol_builders import make_records
 
 from p2pdiloco.optim.averaging import VERSIONS_APART_MAX, Average, Position, is_averaged
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.spec import RunSpec
 
 

@@ -10,7 +10,7 @@ from p2pdiloco.compress.codec import EncodedVector, encode
 from p2pdiloco.optim.bounds import Bound, Size, bounds_of, size_of
 from p2pdiloco.optim.screening import Responses, direction_findings, size_findings
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Contributor
+from p2pdiloco.protocol.signed.lineage import Contributor
 
 
 def parts_of(*steps: int) -> list[Contributor]:

@@ -8,7 +8,7 @@ from p2pdiloco.optim.bounds import LENGTH_SLACK, STEPS_SLACK, Size, bounds_of
 from p2pdiloco.optim.weighting import SIZE_FACTOR_MAX, STEPS_FACTOR_MAX, outer_gain, weights_of
 from p2pdiloco.planning import scaling
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import EXAMPLES_MAX, Contributor
+from p2pdiloco.protocol.signed.lineage import EXAMPLES_MAX, Contributor
 
 
 def part(member: int, steps: int, examples: int = 0) -> Contributor:

@@ -10,7 +10,7 @@ from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale
 from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.planning.link_budget import DENSITY_MAX, PERIOD_LONG_S
 from p2pdiloco.planning.merge_work import MergeWork
-from p2pdiloco.protocol.merge_limits import STEPS_RATIO_MAX
+from p2pdiloco.protocol.trust.merge_limits import STEPS_RATIO_MAX
 
 LEAST = SyncTimes(inner_steps=4, num_fragments=4, overlap_steps=2, quorum=1, grace_factor=0.8)
 ADAPTER = Payloads(num_values=20_000_000, density=1 / 32, largest_share=0.25, rules="0.7")

@@ -5,7 +5,7 @@ from dataclasses import replace
 from protocol_builders import B, C, issue, make_log, protocol_4, sent
 
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.orders import Amendment, Finish, Revocation
+from p2pdiloco.protocol.signed.orders import Amendment, Finish, Revocation
 from p2pdiloco.protocol.wire import Ordered
 
 

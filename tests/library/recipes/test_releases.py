@@ -11,7 +11,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import draft_warnings, release_warning, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import differences, parse_spec
-from p2pdiloco_daemon.train.drafting.defaults import resolve_draft
+from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from tests.fixtures.resolve_drafts import KINDS, draft_text, settings
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"

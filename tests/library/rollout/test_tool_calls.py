@@ -7,7 +7,7 @@ import pytest
 from pydantic import JsonValue
 
 from p2pdiloco.data.records import Message
-from p2pdiloco.data.tokenizer import byte_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
 from p2pdiloco.rollout.call_syntax import CALLS_MAX
 from p2pdiloco.rollout.prompting import Prompter
 

@@ -7,8 +7,9 @@ import pytest
 
 from p2pdiloco.data.own_size import own_data_size
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import attendance, events, roster, wire
-from p2pdiloco.protocol.orders import (
+from p2pdiloco.protocol import events, wire
+from p2pdiloco.protocol.presence import attendance, roster
+from p2pdiloco.protocol.signed.orders import (
     DATA_SIZE_MAX,
     Amendment,
     DataSize,

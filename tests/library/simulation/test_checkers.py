@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 
 from p2pdiloco.node import Node
+from p2pdiloco.protocol.accounting.ledger import Ledger
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import Ledger
-from p2pdiloco.protocol.lineage import Chain, Record, Weight
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.lineage import Chain, Record, Weight
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Head, RoundOpened
 from p2pdiloco.simulation import disk

@@ -6,7 +6,7 @@ import pytest
 from simulated_swarms import SWARMS
 
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.orders import Finish, Start
+from p2pdiloco.protocol.signed.orders import Finish, Start
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.world import World
 

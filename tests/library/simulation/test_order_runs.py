@@ -5,9 +5,9 @@ from functools import partial
 import pytest
 from seeds import seeds
 
+from p2pdiloco.protocol.accounting.ledger import OVERLAP, Ledger
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import OVERLAP, Ledger
-from p2pdiloco.protocol.orders import Amendment, Finish
+from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.simulation.faults import Crash, Partition
 from p2pdiloco.simulation.machine import Machine

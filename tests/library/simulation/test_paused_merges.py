@@ -11,8 +11,8 @@ from simulated_swarms import SCALED, SWARMS
 
 from p2pdiloco.pacing.pauses import PauseLog
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.orders import Finish
+from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.network import Link
 from p2pdiloco.simulation.runtime import Swarm

@@ -7,10 +7,10 @@ import sys
 import pytest
 from seeds import seeds
 
+from p2pdiloco.protocol.accounting.ledger import BRANCH
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.ledger import BRANCH
-from p2pdiloco.protocol.lineage import Record
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX, Left
 from p2pdiloco.recipes import with_defaults

@@ -4,8 +4,8 @@ import pytest
 from seeds import seeds
 
 from benchmarks.harness.rollback_runs import keep_state, rollback_world, simulate_rollback
-from p2pdiloco.protocol.lineage import RECORDS_KEPT
-from p2pdiloco.protocol.orders import Amendment, amendment_of
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
+from p2pdiloco.protocol.signed.orders import Amendment, amendment_of
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.trial import run_until

@@ -7,7 +7,7 @@ import pytest
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol import actions
 from p2pdiloco.protocol.ids import RoundId
-from p2pdiloco.protocol.orders import Finish
+from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.protocol.wire import RoundOpened
 from p2pdiloco.simulation.network import Link
 from p2pdiloco.simulation.order_runs import has_ended

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from simulated_swarms import SWARMS
 
-from p2pdiloco.protocol.orders import Amendment
+from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.world import World
 

@@ -3,7 +3,7 @@
 import pytest
 from simulated_swarms import SWARMS
 
-from p2pdiloco.protocol.orders import Finish
+from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.world import World
 

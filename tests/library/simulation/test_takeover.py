@@ -12,10 +12,10 @@ from benchmarks.harness.takeover_runs import (
     simulate_churn,
     simulate_takeover,
 )
-from p2pdiloco.protocol.credentials import NEVER
 from p2pdiloco.protocol.events import ModelEvaluated
-from p2pdiloco.protocol.lineage import Record
-from p2pdiloco.protocol.orders import Revocation
+from p2pdiloco.protocol.signed.credentials import NEVER
+from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.signed.orders import Revocation
 from p2pdiloco.protocol.wire import Heartbeat, Message, RoundOpened, head_of
 from p2pdiloco.simulation import model_checks
 from p2pdiloco.simulation.faults import FullDisk, Partition

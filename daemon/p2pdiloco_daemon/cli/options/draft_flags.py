@@ -8,7 +8,7 @@ from p2pdiloco.registry import TASK_DEFINITIONS
 from p2pdiloco.spec import Preset
 from p2pdiloco.spec.task import checked_data_task, data_task_names
 from p2pdiloco_daemon.cli.options.setting_flags import add_column_options, add_setting_options
-from p2pdiloco_daemon.options.numbers import positive_number_of, token_count
+from p2pdiloco_daemon.system.number_arguments import positive_number_of, token_count
 
 
 def add_draft_options(parser: argparse.ArgumentParser, adapter: str = "the whole model") -> None:

@@ -2,7 +2,7 @@
 
 import argparse
 
-from p2pdiloco_daemon.options.peer import PeerOptions
+from p2pdiloco_daemon.storage.peer_options import PeerOptions
 
 
 def add_forget_option(parser: argparse._ActionsContainer, options: type[PeerOptions]) -> None:

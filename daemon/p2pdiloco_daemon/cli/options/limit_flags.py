@@ -6,7 +6,7 @@ from typing import Any
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.settings import BOOTSTRAP_PEER_NAMES, NAMES, Limits, Machine
-from p2pdiloco_daemon.options.peer import flag_of
+from p2pdiloco_daemon.storage.peer_options import flag_of
 
 _FLAGS = {
     "upload": ("RATE", "all that is sent, such as 5mbit or 600kB/s"),

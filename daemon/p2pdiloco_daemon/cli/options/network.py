@@ -4,8 +4,8 @@ import argparse
 from typing import get_args
 
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE, TunnelUse
-from p2pdiloco_daemon.bootstrap_peer.options import meet_at_value
-from p2pdiloco_daemon.options.ports import announcement
+from p2pdiloco_daemon.network.ports import announcement
+from p2pdiloco_daemon.owner.bootstrap_peer.options import meet_at_value
 
 
 def add_announce_option(parser: argparse._ActionsContainer) -> None:

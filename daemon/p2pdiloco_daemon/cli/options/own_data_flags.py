@@ -3,9 +3,9 @@
 import argparse
 from collections.abc import Callable
 
-from p2pdiloco_daemon.options.numbers import token_count
-from p2pdiloco_daemon.options.peer import flag_of
-from p2pdiloco_daemon.reading.own_settings import checked_setting
+from p2pdiloco_daemon.member.own_settings import checked_setting
+from p2pdiloco_daemon.storage.peer_options import flag_of
+from p2pdiloco_daemon.system.number_arguments import token_count
 
 _COLUMNS = {
     "prompt_column": "a table's input, in one or more columns",

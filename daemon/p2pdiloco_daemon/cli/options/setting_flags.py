@@ -5,7 +5,7 @@ import tomllib
 from contextlib import suppress
 from typing import Any
 
-from p2pdiloco_daemon.train.drafting.settings import COLUMN_KEYS, SETTING_FLAGS
+from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, SETTING_FLAGS
 
 
 def add_column_options(parser: argparse._ActionsContainer) -> None:

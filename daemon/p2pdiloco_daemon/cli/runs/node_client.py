@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
-from p2pdiloco_daemon.options.ports import port_number
+from p2pdiloco_daemon.network.ports import port_number
 from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path

@@ -10,13 +10,17 @@ from functools import cached_property
 from pathlib import Path
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
-from p2pdiloco.protocol.orders import Order, OrderLog
+from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.bootstrap_peer.members_file import WRITE_PERIOD_S, MembersFile, read_members
-from p2pdiloco_daemon.bootstrap_peer.owner_files import OwnerFiles
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
-from p2pdiloco_daemon.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
+    WRITE_PERIOD_S,
+    MembersFile,
+    read_members,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import lock_directory
@@ -152,7 +156,7 @@ class OwnedRun:
         if addresses:
             print("the bootstrap peer is not running; calling members ...", flush=True)
             # imported late: hivemind takes seconds
-            from p2pdiloco_daemon.bootstrap_peer.order_delivery import deliver_once
+            from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_delivery import deliver_once
 
             logging.getLogger("p2pdiloco_bootstrap").setLevel(logging.ERROR)
             reached = asyncio.run(deliver_once(self.files, self.owner, log, addresses))

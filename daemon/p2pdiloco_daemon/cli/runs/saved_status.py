@@ -7,15 +7,15 @@ from contextlib import suppress
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.decision import Pause, Situation, traffic_pause
-from p2pdiloco_daemon.bootstrap_peer.members_file import MembersFile, read_members
-from p2pdiloco_daemon.export.freshness import newest_peer, saved_progress
 from p2pdiloco_daemon.limits.files import load_kept
-from p2pdiloco_daemon.node.saved_progress import SavedProgress
+from p2pdiloco_daemon.member.saved_progress import SavedProgress
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
 from p2pdiloco_daemon.storage.directories import limits_directory
 from p2pdiloco_daemon.storage.local_runs import LocalRun, Need
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
+from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress
 
 
 def show_saved(run: LocalRun, as_json: bool) -> int:

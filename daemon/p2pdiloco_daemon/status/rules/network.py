@@ -1,7 +1,7 @@
 """The rules for problems in reaching the other nodes, or in being admitted by them."""
 
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco_bootstrap.libp2p.reach import RELAYED_ADVICE
+from p2pdiloco_bootstrap.libp2p.nat.reach import RELAYED_ADVICE
 from p2pdiloco_bootstrap.membership.key_use import advice_on_twin
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding

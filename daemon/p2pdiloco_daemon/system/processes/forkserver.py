@@ -37,17 +37,20 @@ from p2pdiloco_daemon.system.processes.pidfd import has_pidfds, pidfd_open
 FORK_S = 120.0
 """The time limit of a fork. It allows for the imports before it, on a busy machine."""
 
-PRELOADED = ("p2pdiloco_daemon.learner.process", "transformers.models.llama.modeling_llama")
+PRELOADED = (
+    "p2pdiloco_daemon.training.learner.child.process",
+    "transformers.models.llama.modeling_llama",
+)
 """The modules that are preloaded by default. Every node has a learner, and most train a model of
 the Llama family, which transformers would import only when the model is built."""
 
 COMMANDS = (
     *PRELOADED,
     "peft",
-    "p2pdiloco_daemon.node.app",
-    "p2pdiloco_daemon.rl.worker.process",
+    "p2pdiloco_daemon.member.app",
+    "p2pdiloco_daemon.training.rl.worker.process",
     "p2pdiloco_daemon.cli.forked",
-    "p2pdiloco_daemon.bootstrap_peer.app",
+    "p2pdiloco_daemon.owner.bootstrap_peer.app",
 )
 """The modules to preload for forking whole nodes and bootstrap peers."""
 

@@ -6,18 +6,6 @@ import msgpack
 import numpy as np
 import pytest
 
-from p2pdiloco_daemon.learner import messages
-from p2pdiloco_daemon.learner.messages import (
-    Command,
-    Evaluate,
-    Install,
-    LearnerSettings,
-    Message,
-    Start,
-    StepsDone,
-    episodes_in,
-    pieces_of_share,
-)
 from p2pdiloco_daemon.system.processes.channel import (
     MESSAGE_BYTES_MAX,
     ChannelError,
@@ -28,6 +16,18 @@ from p2pdiloco_daemon.system.processes.shared_memory import (
     SharedTensors,
     memory_bytes,
     open_memory_file,
+)
+from p2pdiloco_daemon.training.learner import messages
+from p2pdiloco_daemon.training.learner.messages import (
+    Command,
+    Evaluate,
+    Install,
+    LearnerSettings,
+    Message,
+    Start,
+    StepsDone,
+    episodes_in,
+    pieces_of_share,
 )
 
 START = Start("{}", "/tmp", "node", "cpu", 1)

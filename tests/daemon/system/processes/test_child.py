@@ -8,9 +8,9 @@ from typing import cast
 
 import pytest
 
-from p2pdiloco_daemon.learner.messages import Stop
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.training.learner.messages import Stop
 
 
 @pytest.mark.parametrize(

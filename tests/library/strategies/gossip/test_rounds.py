@@ -23,8 +23,8 @@ from protocol_builders import (
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.actions import CutRound, FetchMix, FinishRound, OpenMix, Send
 from p2pdiloco.protocol.ids import MixId, PeerId
-from p2pdiloco.protocol.lineage import Chain
 from p2pdiloco.protocol.mixing_plan import ALONE, GossipPlan, Row
+from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.wire import Head, Link, LinkStage, Mixing, pack, unpack
 from p2pdiloco.strategies.gossip.rounds import (
     BLOCKED_MIN_S,

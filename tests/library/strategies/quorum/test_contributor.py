@@ -14,6 +14,7 @@ from protocol_builders import (
 )
 
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.accounting.ledger import NOT_ASKED, OVERLAP
 from p2pdiloco.protocol.actions import (
     Action,
     CatchUp,
@@ -23,9 +24,8 @@ from p2pdiloco.protocol.actions import (
     Send,
 )
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.learner import LEARNER_DIED
-from p2pdiloco.protocol.ledger import NOT_ASKED, OVERLAP
-from p2pdiloco.protocol.lineage import Record, Refused
+from p2pdiloco.protocol.learning.learner import LEARNER_DIED
+from p2pdiloco.protocol.signed.lineage import Record, Refused
 from p2pdiloco.protocol.wire import Head, RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.contributor import ATTEMPT_LEAP_MAX, NOT_IN_TIME

@@ -34,8 +34,8 @@ from p2pdiloco.protocol.actions import (
 )
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.lineage import RECORDS_KEPT, Record
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Record
 from p2pdiloco.protocol.state import RETRY_MAX_S, UNBELIEVED_AFTER
 from p2pdiloco.protocol.state_fetcher import ANSWER_S
 from p2pdiloco.protocol.wire import Committed, RoundDeclined

@@ -5,10 +5,15 @@ from dataclasses import replace
 import pytest
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.credentials import NEVER, Credential, Grant
-from p2pdiloco.protocol.group_record import GROUP_MAX, GroupRecord, bytes_to_sign, pack_members
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import (
+from p2pdiloco.protocol.signed.credentials import NEVER, Credential, Grant
+from p2pdiloco.protocol.signed.group_record import (
+    GROUP_MAX,
+    GroupRecord,
+    bytes_to_sign,
+    pack_members,
+)
+from p2pdiloco.protocol.signed.lineage import (
     CONTRIBUTORS_MAX,
     EXAMPLES_MAX,
     Attestation,
@@ -20,7 +25,7 @@ from p2pdiloco.protocol.lineage import (
     refusal,
     unpack_record,
 )
-from p2pdiloco.protocol.orders import Amendment, Order
+from p2pdiloco.protocol.signed.orders import Amendment, Order
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.strategies.quorum.election import draw_groups
 from p2pdiloco.strategies.quorum.records import GROUP_REFUSALS_MAX

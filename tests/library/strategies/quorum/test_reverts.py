@@ -4,7 +4,7 @@ import pytest
 from protocol_builders import A, B, C, D, Script, attested_record, make_chain, protocol_4
 
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.lineage import Record
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.wire import Disputed
 from p2pdiloco.strategies.quorum.reverts import REVERT_S
 

@@ -31,7 +31,7 @@ from p2pdiloco.protocol.actions import (
     Send,
 )
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.lineage import (
+from p2pdiloco.protocol.signed.lineage import (
     CONTRIBUTORS_MAX,
     Contributor,
     Record,

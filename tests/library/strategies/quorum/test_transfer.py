@@ -3,7 +3,7 @@ from protocol_builders import GENESIS, make_chain, make_record, make_records
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.lineage import Chain, Record
+from p2pdiloco.protocol.signed.lineage import Chain, Record
 from p2pdiloco.strategies.quorum.transfer import Plan, adopted_chain, plan_catch_up, replay_pays
 
 RECORDS = make_records(6)

@@ -4,7 +4,7 @@ import pytest
 from protocol_builders import B, attested_record, issue, make_chain, protocol_4
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.orders import Amendment, Finish
+from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco.strategies.quorum.validation import check_new
 
 FIRST, SECOND, LATER, FINISH = issue(

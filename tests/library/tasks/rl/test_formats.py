@@ -11,7 +11,7 @@ from rl_builders import TASKS
 from tiny_checkpoint import END_OF_TURN, TEMPLATE, tiny_model, write_checkpoint
 from transformers import GenerationConfig, LlamaTokenizer, PreTrainedTokenizerBase
 
-from p2pdiloco.data.tokenizer import load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.rollout.prompting import Prompter, end_tokens_of

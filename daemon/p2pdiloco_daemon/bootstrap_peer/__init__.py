@@ -1,9 +1,0 @@
-"""The bootstrap peer: the owner's peer, which admits members and keeps the best model.
-
-It serves the initial weights and the data, and follows the merges without training. Stored files
-and JSON keys call it the "first peer".
-
-Start with `app.py`, which builds and runs the parts. `observer.py` runs the core without a learner,
-and drives the evaluation (`evaluator.py`) and the states kept for a rollback (`retention.py`). The
-owner's commands communicate with the peer through the files that `directory.py` lists.
-"""

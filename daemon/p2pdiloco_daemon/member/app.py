@@ -1,0 +1,406 @@
+"""The composition root of a member's node, which builds its parts in dependency order.
+
+    page -> network (p2pd, DHT, HTTP) -> spec -> files -> replica -> core and shell -> learner
+
+`context.py` builds the page and the network, and `assembly.py` the replica, the core and the shell.
+Once the node has the spec, it chooses a `Workload`, which takes part in the later steps. The parts
+are torn down in reverse order. None of them imports this module.
+
+`run_node` gets the run's spec, checks that this machine can take part, and calls `_train`, which
+builds the rest.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Coroutine
+from concurrent.futures import Executor
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.http.peer_api import add_files
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.member.context import NodeContext, bootstrap_peers, find_spec, node_context
+from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
+from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.own_result import OwnResult
+from p2pdiloco_daemon.member.provision.donors import Donors
+from p2pdiloco_daemon.member.provision.joining import find_members, prepare_while_serving
+from p2pdiloco_daemon.member.provision.provisioner import Provisioner
+from p2pdiloco_daemon.member.provision.states import show_fetches
+from p2pdiloco_daemon.member.stage_reports import reporting_stages
+from p2pdiloco_daemon.member.workloads.interface import MemberParts, Resources, Workload
+from p2pdiloco_daemon.member.workloads.rl import RlWorkload
+from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
+from p2pdiloco_daemon.status.progress_line import losses_of, send_losses, show_progress
+from p2pdiloco_daemon.status.results import result_lines
+from p2pdiloco_daemon.storage.admission import NEEDS_INVITE
+from p2pdiloco_daemon.storage.content_source import NodeContent
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.system.awake import keeping_awake
+from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
+from p2pdiloco_daemon.system.signals import stop_signals
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.yielding_thread import YieldingThread
+from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
+from p2pdiloco_daemon.training.learner import messages
+from p2pdiloco_daemon.training.learner.messages import UNLIMITED
+from p2pdiloco_daemon.training.learner.supervision import learner as learners
+from p2pdiloco_daemon.training.learner.supervision.attached import (
+    attached_learner,
+    require_attachable,
+)
+from p2pdiloco_daemon.training.learner.supervision.learner import (
+    Learner,
+    LearnerOptions,
+    running_learner,
+)
+from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
+from p2pdiloco_daemon.training.memory.estimates import WriteCache
+from p2pdiloco_daemon.training.memory.resources import (
+    memory_to_admit,
+    memory_to_join,
+    require_resources_to_join,
+    write_cache_to_join,
+)
+from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.training.preview import what_is_trained
+from p2pdiloco_daemon.training.shell.finish import leave_when_finished
+from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity, report_uplink_usage
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.shell.periodic import discover, drain_when_asked
+from p2pdiloco_daemon.training.shell.pressure import measure_machine
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class RunContext:
+    """The parts of a node that depend on its run."""
+
+    signed: SignedSpec
+    node: OpenNode
+    storage: NodeStorage
+    shell: NodeShell
+    report: LearnerReport
+    workload: Workload
+    provisioner: Provisioner
+    cache: WriteCache
+
+
+async def run_node(options: NodeOptions, inherited: InheritedFds, control: Controller) -> bool:
+    """Runs a node until its run is finished, a stop signal arrives, or `control` stops it.
+
+    Returns whether the node has stopped only to pause or to restart. Raises UserError for a problem
+    that the user can fix.
+    """
+    with stop_signals(options.supervisor_fd) as signalled:
+        async with (
+            control.watching(),
+            node_context(options, inherited, control, signalled) as context,
+            reporting_stages(context),
+        ):
+            signed = await _until_stopped(find_spec(context), context.stop)
+            if signed:
+                # The gate checks peers' certificates. A node without a certificate has no gate.
+                if signed.spec.security.members_only and context.gate is None:
+                    raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
+                options.require_suitable(signed.spec)
+                require_attachable(signed.spec, options)
+                trained = what_is_trained(signed.spec)
+                logger.info("the run %s trains %s", signed.spec.name, trained, extra=ESSENTIAL)
+                await _admit_and_train(context, signed)
+    return control.comes_back and not signalled.is_set()
+
+
+async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
+    """Returns the result, or None if `stop` is set first."""
+    finding = asyncio.ensure_future(wanted)
+    stopping = asyncio.create_task(stop.wait(), name="stop")
+    try:
+        await asyncio.wait((finding, stopping), return_when=asyncio.FIRST_COMPLETED)
+        return finding.result() if finding.done() else None
+    finally:
+        for task in (finding, stopping):
+            task.cancel()
+            with suppress(asyncio.CancelledError, P2PDilocoError):
+                await task
+
+
+def _choose_workload(context: NodeContext, signed: SignedSpec) -> Workload:
+    """Returns the workload for an RL run, for a node that serves text, or for plain training."""
+    parts = MemberParts(
+        signed=signed,
+        options=context.options,
+        directory=context.node_dir.directory,
+        session=context.network.session,
+        exchange=context.exchange,
+        traffic=context.traffic,
+        provision=context.status.provision,
+    )
+    if signed.spec.traits.rolls_out:
+        return RlWorkload(parts, context.completions)
+    if context.options.rollouts:
+        return ServingWorkload(parts, context.completions)
+    return Workload()
+
+
+async def _provision(
+    context: NodeContext, spec: RunSpec, storage: NodeStorage, workload: Workload
+) -> Provisioner:
+    """Gets the files that the first step needs, if the run has any, and returns their
+    provisioner."""
+    status = context.status
+    network = context.network
+    run_id = context.node_dir.run_id
+    members = partial(find_members, network, run_id, storage)
+    donors = Donors(
+        context.exchange, bootstrap_peers(context.node_dir), members, network.may_send_bulk
+    )
+    provisioner = Provisioner(
+        spec,
+        context.options,
+        context.identity.peer_id,
+        context.exchange,
+        donors,
+        status.provision,
+        workload.prepare,
+    )
+    # The manifest lists the run's files. A run of protocol 1 has none.
+    if spec.manifest:
+        status.sentence = "Getting the files that the first step needs."
+        await prepare_while_serving(provisioner, network, run_id, context.traffic, storage)
+    return provisioner
+
+
+async def _admit_and_train(context: NodeContext, signed: SignedSpec) -> None:
+    """Trains if the run fits. If only the user's limit is too low, the node pauses instead."""
+    needs = memory_to_admit(signed.spec, context.options)
+    if not await context.control.allows_memory(needs.host_bytes_min):
+        return
+    offloaded_bytes = await require_resources_to_join(signed.spec, context.options)
+    host_bytes = needs.host_bytes + offloaded_bytes
+    if offloaded_bytes and not await context.control.allows_memory(host_bytes):
+        return
+    await _train(context, signed, offloaded_bytes)
+
+
+async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int) -> None:
+    """Builds the storage, the core and the learner, and trains until the node is stopped."""
+    workload = _choose_workload(context, signed)
+    context.control.num_workers = 1 + len(context.options.more_devices) + workload.num_processes
+    control = context.control
+    options = context.options
+    context.status.idle_gpus = options.idle_gpus
+    # A node that has broken its memory limit before gets no memory for a write cache.
+    limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
+    cache = await asyncio.to_thread(
+        write_cache_to_join, signed.spec, options, limit, control.threads, offloaded_bytes
+    )
+    async with AsyncExitStack() as stack:
+        awake = keeping_awake("Training a model", context.status.has_work, told=control.state)
+        await stack.enter_async_context(awake)
+        unmap_whole_vectors()
+        worker = stack.enter_context(YieldingThread())
+        directory = context.node_dir.directory
+        writes = control.write_bytes_per_day
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
+        provisioning = _provision(context, signed.spec, storage, workload)
+        provisioner = await _until_stopped(provisioning, context.stop)
+        if provisioner is None:
+            return
+        opening = open_node(context, signed, storage, context.options.wants_credit)
+        node = await stack.enter_async_context(opening)
+        shell = node.shell
+        report = LearnerReport()
+        await stack.enter_async_context(workload.opened(shell, report))
+        run = RunContext(signed, node, storage, shell, report, workload, provisioner, cache)
+        on_the_network = partial(_on_the_network, context, run)
+        await stack.enter_async_context(context.network.working(on_the_network))
+        node.reporter.learner = report
+        node.reporter.workload = workload
+        core_task = node.start()
+        learner = await stack.enter_async_context(_learning(context, run, worker))
+        shell.learner = learner
+        if context.lender:
+            context.lender.learner = learner
+        budget_bytes = _budget(context, run)
+        resources = Resources(threads=control.threads, budget_bytes=budget_bytes, executor=worker)
+        await stack.enter_async_context(workload.running(shell, learner, resources))
+        background = [
+            node.tasks.create_task(work, name=name)
+            for name, work in _background_tasks(context, run, learner).items()
+        ]
+        await context.stop.wait()
+        node.reporter.stopping = True
+        for task in background:
+            task.cancel()
+        if not control.must_stop:  # Otherwise the controller has said why, as for a pause.
+            logger.info("leaving", extra=ESSENTIAL)
+        await _leave(shell, learner, workload, core_task)
+        shell.save()
+
+
+async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> None:
+    """Serves the peer API and looks for members, for as long as this host lives."""
+    server = run.node.application(NodeContent(run.signed.pack(), run.shell.node, run.storage))
+    add_files(server, run.provisioner.store.served, context.traffic)
+    run.workload.add_routes(server)
+    async with host.serving(server):
+        await discover(host, context.node_dir.run_id, run.shell, run.storage, run.node.rediscover)
+
+
+def _background_tasks(
+    context: NodeContext, run: RunContext, learner: Learner
+) -> dict[str, Coroutine[None, None, None]]:
+    """Returns, by name, the work that runs beside the core until the node leaves."""
+    result = _own_result(context, run, learner)
+    background = run.node.background_tasks() | {
+        "uplink": (
+            report_uplink_capacity(run.shell, context.exchange, context.traffic, context.network)
+            if run.signed.spec.sync.adaptive
+            else report_uplink_usage(run.shell, context.traffic, context.network)
+        ),
+        "settling": drain_when_asked(context.settle, learner, run.shell, run.report),
+        "strategy": run.shell.strategy.run(),
+        "the end": _until_finished(context, run, result),
+        "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
+    }
+    # A supervised node, such as that of `train`, sends its losses to its supervisor instead.
+    tell_progress = show_progress if context.options.supervisor_fd is None else send_losses
+    background["progress"] = tell_progress(context.status.build)
+    if context.scripts is None:  # An attached script cannot be paused.
+        background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
+    if run.provisioner.shards:
+        background["fetching shards"] = run.provisioner.shards.run()
+    if result:
+        background["own result"] = result.run()
+    background |= run.workload.background_tasks()
+    # With slack, a merge may be put off while this machine is busy, so its load is measured.
+    if run.signed.spec.sync.slack_steps:
+        background["measuring"] = measure_machine(
+            context.served,
+            run.storage,
+            run.shell,
+            context.traffic,
+            run.report,
+            run.workload.serving_load(),
+            context.options.pacing_target_s,
+        )
+    return background
+
+
+def _own_result(context: NodeContext, run: RunContext, learner: Learner) -> OwnResult | None:
+    """Returns the evaluation of the member's own data, if it has any, and adds it to the status."""
+    status = context.status
+    scored_on = status.provision.scored_on
+    if not (scored_on and run.signed.spec.traits.has_held_out):
+        return None
+    result = OwnResult(
+        run.signed.spec,
+        run.node,
+        learner,
+        is_held_out=scored_on == "held-out",
+        is_hidden=context.options.hides_result,
+    )
+    status.results = result.rows
+    status.final_report = result.report
+    return result
+
+
+async def _until_finished(context: NodeContext, run: RunContext, result: OwnResult | None) -> None:
+    """Waits for the end of the run, and then stops the node unless it is meant to stay."""
+
+    async def stop_when_free() -> None:
+        """Stops the node, once the bootstrap peer on this machine no longer needs its learner."""
+        if context.lender and context.lender.callers:
+            run.shell.tell("this node stays to evaluate the final model for the bootstrap peer")
+            await context.lender.until_released()
+        context.stop.set()
+
+    # An attached script still has to receive the final model.
+    stays = context.options.stays or context.options.attaches
+    leave = None if stays else lambda: run.shell.start(stop_when_free(), "last evaluations")
+    say = partial(_say_with_loss, context)
+    until_evaluated = result.until_evaluated if result else None
+    await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit, until_evaluated)
+    context.control.note_finished()
+
+
+def _say_with_loss(context: NodeContext, words: str) -> None:
+    """Prints `words` after the node's last losses, and before any result on its own data."""
+    losses = [f"this node ends with {each}" for each in losses_of(context.status.build())]
+    context.options.say("\n".join([*losses, words, *result_lines(context.status.results())]))
+
+
+async def _leave(
+    shell: NodeShell, learner: Learner, workload: Workload, core_task: asyncio.Task[None]
+) -> None:
+    """Stops the learner and the workload, says goodbye to the peers, and waits for the core to
+    end."""
+    async with asyncio.TaskGroup() as stops:
+        stops.create_task(learner.stop())
+        stops.create_task(workload.stop())
+    await shell.leave(GOODBYE_S)
+    await core_task
+
+
+def _learning(
+    context: NodeContext, run: RunContext, worker: Executor
+) -> AbstractAsyncContextManager[Learner]:
+    """Returns the context that runs the learner: a child process, or the user's attached script."""
+    options = _learner_options(context, run)
+    on_event = partial(_on_learner, run)
+    anchors = run.storage.replica.anchors
+    if context.scripts is None:
+        return running_learner(options, on_event, worker)
+    finished = run.shell.finished
+    node = run.shell.node
+    return attached_learner(options, on_event, worker, context.scripts, anchors, finished, node)
+
+
+def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
+    return LearnerOptions(
+        spec=run.signed.spec,
+        fragments=run.storage.replica.fragments,
+        directory=context.node_dir.directory,
+        node_key=context.identity.peer_id,
+        preferences=context.options.preferences,
+        device=context.options.device,
+        more_devices=context.options.more_devices,
+        is_sharded=context.options.is_sharded,
+        threads=context.control.threads,
+        budget_bytes=_budget(context, run),
+        write_limit=run.storage.disk.write_limit,
+        worker=context.options.worker(run.signed.spec),
+        forkserver=context.options.forkserver,
+    )
+
+
+def _budget(context: NodeContext, run: RunContext) -> int:
+    """Returns the bytes of host memory that the node's limit leaves for learner and workload.
+
+    A budget of 0 makes the learner take the settings that use the least memory.
+    """
+    limit = context.control.limits.memory_bytes
+    if limit is None:
+        return UNLIMITED
+    taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.cache.num_bytes
+    left = max(0, limit - taken)
+    return 0 if context.control.state.use_min_memory else left
+
+
+def _on_learner(run: RunContext, event: learners.LearnerEvent) -> None:
+    """Passes a learner's event to each part that needs it."""
+    run.report.take(event, asyncio.get_running_loop().time())
+    run.shell.strategy.on_learner(event)
+    if isinstance(event, messages.ShardOpened) and run.provisioner.shards:
+        run.provisioner.shards.on_opened(event.index)
+    run.workload.on_learner(event)

@@ -1,0 +1,290 @@
+"""Claims a directory for a `join` that the user, or a supervisor, has started.
+
+The claim chooses the directory, checks the options, takes the lock and opens the status page's
+socket. Mistakes are refused before anything is written. A process that was started by a handover
+needs no claim, because it inherits the lock and the socket; see `process.py`.
+
+The user may run `join` while another process serves the final model from the same directory. The
+new `join` then takes over: it revokes that process's lease (`delivery_lease.py`), which stops it.
+"""
+
+import logging
+import os
+import socket
+import time
+from collections.abc import Callable, Container, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pdiloco.errors import DirectoryInUseError, UserError
+from p2pdiloco.limits.decision import Situation
+from p2pdiloco.limits.settings import Machine
+from p2pdiloco.protocol.names import checked_name
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import read_invite
+from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
+from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, note_page, why_ended
+from p2pdiloco_daemon.limits.requests import after_request
+from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
+from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.new_key import discard_key, require_new_key_admitted
+from p2pdiloco_daemon.member.option_checks import (
+    base_folder,
+    data_path,
+    require_compatible_devices,
+    require_precision,
+    require_valid_pacing_target,
+)
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.place import place_for_member
+from p2pdiloco_daemon.network.ports import announced_addresses, require_free
+from p2pdiloco_daemon.status.app import listen_for_page
+from p2pdiloco_daemon.storage.admission import open_gate
+from p2pdiloco_daemon.storage.directories import is_owners, remember_last_node
+from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
+from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
+from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered, page_port
+from p2pdiloco_daemon.storage.node_directory import (
+    IDENTITY_FILE,
+    JOIN_FILE,
+    NodeDirectory,
+    joined_run,
+    open_directory,
+)
+from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.storage.ownership import refuse_relay
+from p2pdiloco_daemon.system.log import configure_logging
+from p2pdiloco_daemon.system.log_file import log_file_path, open_log_file
+from p2pdiloco_daemon.system.processes.command import send_event
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.training.rollout_backends import require_backend
+
+_ENDED = {"left": "this node has left its run", "finished": "this node's run is finished"}
+
+logger = logging.getLogger(__name__)
+
+
+class Claim(NamedTuple):
+    """A locked directory, with the resolved options and the node's saved limits and state."""
+
+    options: JoinOptions
+    options_before: Sequence[str] | None
+    """The options that the directory remembered before this start, or None if damaged."""
+    inherited: InheritedFds
+    """The lock and the page's socket. This process has opened them, and a successor inherits."""
+    state: ControlState
+
+
+def claim_node(
+    command_line: JoinOptions,
+    machine: Machine,
+    on_takeover: Callable[[Path], None] = lambda _directory: None,
+) -> Claim | None:
+    """Chooses and locks the node's directory. Returns None if the node is not to start.
+
+    `on_takeover` is called if the claim stops a process that serves the final model.
+    """
+    require_valid_variable()  # This checks the environment variable P2PDILOCO_RELAYS.
+    is_default_dir = _is_default_directory(command_line)
+    options = replace(command_line, dir=_directory(command_line))
+    # A supervisor that names the directory (the service, a script or the demo) gives all options
+    # each time, so none are recalled.
+    if options.supervisor_fd is None or is_default_dir:
+        options = options.recalled()
+    options = _checked(options)
+    ended = why_ended(options.directory) if options.unless_ended else None
+    if ended:
+        print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
+        return None
+    options_before: Sequence[str] | None = None
+    with suppress(UserError):  # Damaged options are replaced.
+        options_before = remembered_options(options.directory) or ()
+    try:
+        inherited, state = _claim_directory(options, machine, on_takeover, is_default_dir)
+        return Claim(options, options_before, inherited, state)
+    except DirectoryInUseError:
+        # Another `join` may have chosen the same directory at the same moment. If so, the invite
+        # now leads to another directory, and that one is tried.
+        if command_line.invite is None or _directory(command_line) == options.directory:
+            raise
+    return claim_node(command_line, machine, on_takeover)
+
+
+def _is_default_directory(options: JoinOptions) -> bool:
+    """Returns whether the directory is our choice, as that of `train`'s node is too."""
+    return options.dir is None or (bool(options.invite) and is_owners(options.dir))
+
+
+def _checked(options: JoinOptions) -> JoinOptions:
+    """Returns the options with a tidy name and absolute data paths. Raises UserError."""
+    require_backend(options.rollout_backend)
+    require_compatible_devices(options)
+    require_precision(options)
+    name = checked_name(options.name) if options.name else options.name
+    data = tuple(map(data_path, options.data))
+    if options.base is not None:
+        base_folder(options.base)  # This is called only for its error.
+    if options.invite is None and not options.directory.is_dir():
+        raise UserError(
+            f"there is no node in {options.directory}; give its invite: "
+            "p2pdiloco join INVITE --dir ..."
+        )
+    if options.new_key and not (options.directory / IDENTITY_FILE).exists():
+        raise UserError(
+            f"there is no node in {options.directory} whose key --new-key could replace; name the "
+            "copied directory with --dir, or leave out --new-key"
+        )
+    refuse_relay(options.directory)  # A node cannot use the directory of `p2pdiloco relay`.
+    if options.pacing_target is not None and is_undelivered(options.directory):
+        require_valid_pacing_target(options)
+    return replace(options, name=name, data=data)
+
+
+def _directory(options: JoinOptions) -> Path:
+    """Returns the node's directory: that of `--dir`, or else one chosen by the invite or `--run`.
+
+    Raises UserError if the invite has expired and the directory has not joined the run yet.
+    """
+    if options.invite is None:
+        return options.dir or take_directory(options.wanted_run, Need.NODE, Purpose.START)
+    if options.wanted_run is not None:
+        raise UserError("INVITE and --run both name a run; leave out one of them")
+    parsed = read_invite(options.invite)
+    directory = options.dir or place_for_member(parsed)
+    if not os.path.exists(directory / JOIN_FILE):
+        parsed.require_unexpired(time.time())
+    return directory
+
+
+def _claim_directory(
+    options: JoinOptions,
+    machine: Machine,
+    on_takeover: Callable[[Path], None],
+    is_default_dir: bool,
+) -> tuple[InheritedFds, ControlState]:
+    """Locks the directory, stores the invite's run and the options in it, and opens the page.
+
+    A background process that serves the final model from this directory is stopped first.
+    """
+    directory = options.directory
+    if has_lease(directory):
+        if is_in_use(directory):
+            _check_before_takeover(options, machine)
+            print("taking over from the process that serves the final model", flush=True)
+            on_takeover(directory)
+        revoke_lease(directory)  # The serving process notices this, and exits.
+    if options.new_key:
+        # This only tests the lock, so that a running node is not reported as a taken port.
+        lock_directory(directory).close()
+    _require_ports(options)
+    if is_default_dir:
+        remember_last_node(directory)
+    configure_logging()
+    with ExitStack() as stack:
+        lock = stack.enter_context(lock_directory(directory))
+        node_dir = open_directory(directory, options.invite)
+        orders = load_orders(directory, node_dir.run_id, node_dir.owner)
+        if options.new_key:
+            discard_key(directory, options.invite, orders)
+        identity = Identity.load_or_create(node_dir.identity_path)
+        # This saves the certificate that the invite grants, and refuses a node that is no member.
+        open_gate(node_dir, identity, options.invite, orders)
+        state = load_kept(directory)  # It has the node's saved settings and its traffic count.
+        record = _record_at_join(state.record, options, machine)
+        state.is_record_saved = record == state.record
+        state.record = record
+        remember_options(directory, options.to_saved())
+        inherited = InheritedFds(lock, _page_socket(options))
+        stack.pop_all()
+    note_page(directory, inherited.port)
+    keep_log(options)
+    logger.info("the status page is at %s", inherited.page_url, extra=ESSENTIAL)
+    send_event("note", f"the status page is at {inherited.page_url}")
+    if log_file_path():
+        logger.info("the full log is in %s", log_file_path(), extra=ESSENTIAL)
+    return inherited, state
+
+
+def _check_before_takeover(options: JoinOptions, machine: Machine) -> None:
+    """Raises UserError now for anything that would refuse this `join` after the takeover.
+
+    A mistake thus does not stop the process that serves the final model. Nothing is written, since
+    that process still owns the directory.
+    """
+    directory = options.directory
+    invited_run_id = read_invite(options.invite).run_id if options.invite else None
+    node_dir = joined_run(directory, invited_run_id)
+    if node_dir is None:
+        return
+    _require_ports(options, _ports_of_running_node(node_dir))
+    if options.new_key:
+        orders = load_orders(directory, node_dir.run_id, node_dir.owner)
+        require_new_key_admitted(directory, options.invite, orders)
+    _record_at_join(load_kept(directory).record, options, machine)  # It refuses invalid limits.
+
+
+def _ports_of_running_node(node_dir: NodeDirectory) -> set[int | None]:
+    """Returns the ports of the node's status page and of its listener, which stopping it frees."""
+    listen_port = node_dir.last_port()
+    with suppress(UserError):  # Damaged options name no port.
+        saved, _ = JoinOptions.from_saved(remembered_options(node_dir.directory) or ())
+        listen_port = saved.listen[1] or listen_port
+    return {page_port(node_dir.directory), listen_port}
+
+
+def _require_ports(options: JoinOptions, soon_free: Container[int | None] = ()) -> None:
+    """Raises UserError unless the node can have the addresses that its options name.
+
+    The ports in `soon_free` count as free, because the process that holds them is about to stop.
+    """
+    if _insists_on_port(options) and options.port not in soon_free:
+        require_free("127.0.0.1", options.port, "--port")
+    host, port = options.listen
+    require_free(host, 0 if port in soon_free else port, "--listen")
+    if announced_addresses(options.announce) and not port:
+        raise UserError(
+            "--announce names a port that leads to this node, so the node needs a fixed one; "
+            "add --listen 0.0.0.0:PORT"
+        )
+
+
+def keep_log(options: JoinOptions) -> None:
+    """Opens the node's log file, unless a supervisor already keeps the node's output."""
+    if options.supervisor_fd is None:
+        open_log_file(options.directory)
+
+
+def _insists_on_port(options: JoinOptions) -> bool:
+    """Returns whether the user has asked for `--port`, so that no other port may be taken.
+
+    The service passes the default port explicitly, which does not count as the user's wish.
+    """
+    is_default_of_service = options.is_service and options.port == JoinOptions.port
+    return "port" in options.given and not is_default_of_service
+
+
+def _page_socket(options: JoinOptions) -> socket.socket:
+    """Opens the status page's socket, on a free port if the default one is taken."""
+    if _insists_on_port(options):
+        return listen_for_page(options.port)
+    with suppress(UserError):
+        return listen_for_page(options.port)
+    logger.warning("port %d is taken, so the status page gets a free one", options.port)
+    return listen_for_page(0)
+
+
+def _record_at_join(record: Record, options: JoinOptions, machine: Machine) -> Record:
+    """Returns the node's saved settings with the limits and the name that the options give.
+
+    The record forgets that the node had left or finished, and how much memory it was found to need.
+    """
+    situation = Situation(now=time.time())
+    record = after_request(record, "limits", options.limits, situation, machine)
+    name = record.name if options.name is None else options.name
+    if name is None and options.invite:
+        name = read_invite(options.invite).invitee
+    pause_state = replace(record.standing, needed_bytes=0)
+    return replace(record, standing=pause_state, name=name, ended=None)

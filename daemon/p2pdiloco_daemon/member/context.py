@@ -1,0 +1,228 @@
+"""Builds the parts of a member that need no run spec, and then finds the spec.
+
+These parts are the node's key, its status page and its network.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+
+from p2pdiloco.errors import PeerError
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_bootstrap.membership.addresses import split_peer
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.new_key import new_key_advice
+from p2pdiloco_daemon.member.unsaved_merges import act_and_warn
+from p2pdiloco_daemon.network.client import Exchange, ExchangeError
+from p2pdiloco_daemon.network.network import running_network
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
+from p2pdiloco_daemon.storage.admission import keeping_membership, open_gate
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
+from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.system.waiting import first_of
+from p2pdiloco_daemon.training.assembly import PeerContext
+from p2pdiloco_daemon.training.learner.supervision.lending import Lender, lending
+from p2pdiloco_daemon.training.learner.supervision.listener import (
+    ScriptListener,
+    listening_for_scripts,
+)
+from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.training.reporting.status import StatusBuilder
+from p2pdiloco_daemon.training.rl.openai.routes import Completions
+from p2pdiloco_daemon.training.shell.interface import Expected
+from p2pdiloco_daemon.training.shell.periodic import SettleRequest
+from p2pdiloco_daemon.training.shell.pressure import ServedLog
+from p2pdiloco_daemon.training.sibling import SiblingLink
+
+SPEC_RETRY_S = 2.0
+
+logger = logging.getLogger(__name__)
+
+_NO_SPEC = (
+    "the run's settings cannot be fetched from any peer (%s); trying again. %s If the run is up, "
+    "`p2pdiloco doctor` looks for the cause"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeContext(PeerContext):
+    """The parts of a node that exist before it knows its run."""
+
+    options: NodeOptions
+    control: Controller
+    settle: SettleRequest
+    served: ServedLog
+    completions: Completions
+    scripts: ScriptListener | None
+    """Accepts a user's script. It is None if this node starts a learner of its own."""
+    lender: Lender | None
+    """Lets the bootstrap peer on this machine evaluate in this node's learner. It is None if a
+    script attaches."""
+    stop: asyncio.Event
+    """Set when the node is to save and say goodbye, for whatever reason."""
+
+
+@asynccontextmanager
+async def node_context(
+    options: NodeOptions, inherited: InheritedFds, control: Controller, signalled: asyncio.Event
+) -> AsyncIterator[NodeContext]:
+    """Starts the status page and the network, and keeps them running during the block."""
+    async with AsyncExitStack() as stack:
+        stop = await stack.enter_async_context(_stopping(control, signalled))
+        node_dir = open_directory(options.directory, None)
+        # This comes early, so that an evaluation by the bootstrap peer frees its memory before this
+        # node measures how much is free.
+        opening = nullcontext() if options.attaches else lending(node_dir.directory)
+        lender = await stack.enter_async_context(opening)
+        node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
+        identity = Identity.load_or_create(node_dir.identity_path)
+        orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
+        gate = open_gate(node_dir, identity, None, orders)
+        if gate:
+            await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
+        name = control.state.record.name
+        status = await asyncio.to_thread(StatusBuilder.of_member, node_dir, identity.peer_id, name)
+        traffic = status.traffic
+        sibling = SiblingLink(
+            node_dir.directory, identity.peer_id, traffic.throttle, control.is_shared
+        )
+        await stack.enter_async_context(sibling.listening())
+        settle = SettleRequest()
+        served = ServedLog()
+        completions = Completions(expects_worker=options.rollouts)
+        page = build_app(
+            lambda: control.shown(status.build()),
+            settle=settle,
+            take_served=served.take,
+            complete=completions.handle,
+            act=partial(act_and_warn, control, status.build),
+            goes_on=lambda: control.comes_back and not signalled.is_set(),
+        )
+        status.page_url = await stack.enter_async_context(serving_page(page, inherited.page))
+        scripts = ScriptListener(status.summary, status.page_url) if options.attaches else None
+        if scripts:
+            await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
+        network = await stack.enter_async_context(
+            running_network(
+                partial(_host_options, options, node_dir, gate, traffic),
+                on_end=stop.set,
+                traffic=traffic,
+                upload_cap=control.upload_bytes_per_s,
+                is_traffic_limited=control.limits.traffic is not None,
+            )
+        )
+        status.network = network
+        control.follow(network)
+        network.new_key_advice = await asyncio.to_thread(new_key_advice, node_dir.directory)
+        yield NodeContext(
+            options=options,
+            control=control,
+            node_dir=node_dir,
+            identity=identity,
+            orders=orders,
+            gate=gate,
+            network=network,
+            exchange=Exchange(network.session, traffic),
+            traffic=traffic,
+            status=status,
+            settle=settle,
+            served=served,
+            completions=completions,
+            scripts=scripts,
+            lender=lender,
+            stop=stop,
+        )
+
+
+async def find_spec(context: NodeContext) -> SignedSpec:
+    """Reads the spec from the directory, or else asks peers until one has it."""
+    node_dir = context.node_dir
+    exchange = context.exchange
+    status = context.status
+    saved = node_dir.spec()
+    if saved:
+        return saved
+    has_warned = False
+    while True:
+        peers = dict.fromkeys(bootstrap_peers(node_dir))
+        host = context.network.host
+        if host:
+            with suppress(*Expected):
+                members = await Discovery(host, node_dir.run_id).members()
+                peers |= dict.fromkeys(member.peer for member in members)
+        connected = await context.network.routes()
+        for peer in sorted(peers, key=lambda peer: peer not in connected):
+            try:
+                signed = node_dir.checked(await exchange.spec(peer))
+            except (ExchangeError, PeerError) as error:
+                status.no_spec = str(error)
+            else:
+                node_dir.keep_spec(signed)
+                status.no_spec = None
+                status.spec = signed.spec
+                return signed
+        if not has_warned:
+            logger.warning(_NO_SPEC, status.no_spec, HOW_TO_GET_IN)
+            has_warned = True
+        await asyncio.sleep(SPEC_RETRY_S)
+
+
+def bootstrap_peers(node_dir: NodeDirectory) -> list[str]:
+    """Returns the ids of the run's bootstrap peers, without duplicates."""
+    return list(dict.fromkeys(split_peer(address)[1] for address in node_dir.bootstraps))
+
+
+@asynccontextmanager
+async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncIterator[asyncio.Event]:
+    """Yields an event that is set on a signal, or when the controller stops the node.
+
+    The event is separate from `signalled`. Otherwise a first Ctrl-C, pressed while the node says
+    goodbye for a pause, would count as the second and stop the node at once.
+    """
+    stop = asyncio.Event()
+
+    async def relay() -> None:
+        await first_of(signalled.wait(), control.until(lambda: control.must_stop))
+        stop.set()
+
+    async with asyncio.TaskGroup() as tasks:
+        relaying = tasks.create_task(relay(), name="reasons to stop")
+        try:
+            yield stop
+        finally:
+            relaying.cancel()
+            control.is_signalled = signalled.is_set()
+
+
+def _host_options(
+    options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None, traffic: Traffic
+) -> HostOptions:
+    """Returns the options of the libp2p host.
+
+    If the user chose no port, the last one is reused, because peers look for this node there.
+    """
+    host, port = options.listen
+    if port == 0:
+        port = node_dir.listen_port(host)
+    return HostOptions(
+        identity_path=node_dir.identity_path,
+        listen=(host, port),
+        bootstraps=node_dir.bootstraps,
+        contacts=node_dir.contacts,
+        announced=options.announced,
+        upnp=options.upnp,
+        tunnel_relays=node_dir.relays,
+        tunnel=options.tunnel,
+        gate=gate,
+        round_trips=traffic.round_trips,
+    )

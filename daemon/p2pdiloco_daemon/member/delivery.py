@@ -1,0 +1,97 @@
+"""Runs a finished node without a learner, to serve its model until the bootstrap peer has it."""
+
+import asyncio
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from functools import partial
+
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.member.context import NodeContext, find_spec, node_context
+from p2pdiloco_daemon.member.delivery_lease import deadline_words, lease_ended
+from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.own_result import stored_result
+from p2pdiloco_daemon.member.stage_reports import reporting_result
+from p2pdiloco_daemon.storage.content_source import NodeContent
+from p2pdiloco_daemon.system.signals import run_until, stop_signals
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.waiting import first_of
+from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
+from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
+from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.training.shell.finish import deliver
+from p2pdiloco_daemon.training.shell.periodic import discover
+
+SERVING = (
+    "this node has finished, but the run's owner was not seen with its model; it stays, without "
+    "training, until it and the owner's bootstrap peer agree on the final model or {}"
+)
+
+logger = logging.getLogger(__name__)
+
+
+async def run_delivery(
+    options: NodeOptions, inherited: InheritedFds, control: Controller, until: float | None = None
+) -> bool:
+    """Serves the model until it is delivered, the lease ends, or the node is stopped.
+
+    `until` is the lease's deadline in Unix seconds; see `delivery_lease.py`. Returns whether the
+    node should restart, because it is pausing or because the run has resumed.
+    """
+    with stop_signals(options.supervisor_fd) as signalled:
+        async with (
+            control.watching(),
+            node_context(options, inherited, control, signalled) as context,
+        ):
+            run_resumed = asyncio.Event()
+            await run_until(context.stop, _serve(context, run_resumed, until))
+            if not (run_resumed.is_set() or control.comes_back):
+                control.note_finished()
+    return (run_resumed.is_set() or control.comes_back) and not signalled.is_set()
+
+
+async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float | None) -> None:
+    """Runs the core until the delivery is over, and then stops the node."""
+    signed = await find_spec(context)
+    cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, False)
+    async with AsyncExitStack() as stack:
+        worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
+        directory = context.node_dir.directory
+        writes = context.control.write_bytes_per_day
+        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
+        opening = open_node(context, signed, storage, context.options.wants_credit)
+        node = await stack.enter_async_context(opening)
+        work = partial(_on_the_network, context, signed, node)
+        await stack.enter_async_context(context.network.working(work))
+        result = await stored_result(directory)
+        if result and not context.options.hides_result:
+            await stack.enter_async_context(reporting_result(context, result))
+        node.start()
+        for name, background in node.background_tasks().items():
+            node.shell.start(background, name)
+        try:
+            node.shell.tell(
+                SERVING.format(f"until {deadline_words(until)}" if until else "you press Ctrl-C"),
+                is_essential=True,
+            )
+            await first_of(deliver(node.shell), lease_ended(directory, until))
+            if not node.shell.node.read.progress().is_ending:
+                logger.info("the run resumes, so this node starts anew to train", extra=ESSENTIAL)
+                run_resumed.set()
+        finally:
+            await node.shell.leave(GOODBYE_S)
+            node.shell.save()
+    context.stop.set()
+
+
+async def _on_the_network(
+    context: NodeContext, signed: SignedSpec, node: OpenNode, host: Host
+) -> None:
+    """Serves the peer API and looks for members, for as long as this host lives."""
+    shell = node.shell
+    async with host.serving(
+        node.application(NodeContent(signed.pack(), shell.node, shell.storage))
+    ):
+        await discover(host, signed.run_id, shell, shell.storage, node.rediscover)

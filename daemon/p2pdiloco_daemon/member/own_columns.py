@@ -1,0 +1,118 @@
+"""Decides how a member's own files are read.
+
+The run's columns apply if the files have them, and the member has named no others. Otherwise the
+columns are chosen as for a `train` that has no terminal to ask at.
+"""
+
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.records import Conversation, DataReport
+from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX
+from p2pdiloco.data.tables.columns import ColumnChoice, Keys
+from p2pdiloco.data.tables.fallback_columns import with_keys
+from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.task import TaskDefinition, TaskTraits
+from p2pdiloco_daemon.member.own_settings import COLUMN_KEYS
+from p2pdiloco_daemon.training.columns.column_questions import listing
+from p2pdiloco_daemon.training.columns.columns import settled_columns, with_other_tables
+
+_TABLE_KEYS = {*COLUMN_KEYS, "header", "labelled", "other_tables"}
+"""The keys of a run that describe its owner's table."""
+_HERE = Path()
+"""The base of a member's paths, which are absolute."""
+
+
+def own_data_spec(
+    of_run: DataSpec, task: TaskDefinition, settings: Sequence[str]
+) -> tuple[DataSpec, list[str]]:
+    """Returns the table [data] for the member's files, and notes on it. Raises UserError.
+
+    `of_run` is the run's table with the member's paths, and `settings` are the member's own.
+    """
+    named, others = _parsed(settings)
+    unused = sorted({*named, *others} & {*task.traits.foreign_data_keys})
+    if unused:
+        raise UserError(f"this run's task has no use for data.{unused[0]}; leave it out")
+    data = _validated(dict(of_run) | others)
+    if task.traits.classifies_images:
+        return with_keys(data, named), []
+    if not named and _is_readable(data, task):
+        return data, []
+    shared = of_run.model_dump(exclude=_TABLE_KEYS)
+    data = _validated(shared | {"class_names": True} | others)
+    if task.traits.takes_pictures:
+        return _with_picture_columns(data, named), []
+    wants_pairs = task.rows == "pairs"
+    cache = SampleCache()
+    table_notes: list[str] = []
+    if task.traits.imitates_answers:
+        data, table_notes = with_other_tables(data, _HERE, named, cache)
+    keys, notes = settled_columns(
+        data, _HERE, named, wants_pairs=wants_pairs, must_settle=True, cache=cache
+    )
+    return _validated(dict(with_keys(data, keys))), notes + table_notes
+
+
+def _parsed(settings: Sequence[str]) -> tuple[Keys, dict[str, str]]:
+    """Returns the columns that the settings name, and their other keys."""
+    pairs = [setting.removeprefix("data.").split("=", 1) for setting in settings]
+    named: Keys = {key: value for key, value in pairs if key in COLUMN_KEYS}
+    prompts = [value for key, value in pairs if key == "prompt_column"]
+    if len(prompts) > 1:
+        named["prompt_column"] = prompts
+    return named, {key: value for key, value in pairs if key not in COLUMN_KEYS}
+
+
+def _validated(values: Mapping[str, object]) -> DataSpec:
+    try:
+        return DataSpec.model_validate(values, strict=False)
+    except ValidationError as error:
+        first = error.errors()[0]
+        key = ".".join(map(str, ("data", *first["loc"])))
+        raise UserError(f"{key}: {first['msg'].removeprefix('Value error, ')}") from error
+
+
+def _is_readable(data: DataSpec, task: TaskDefinition) -> bool:
+    """Returns whether the start of the data has rows that the task can learn."""
+    if task.traits.takes_pictures:
+        # imported late: a run of text does not need Pillow
+        from p2pdiloco.data.image_chat.detection import PictureChoice
+        from p2pdiloco.data.image_chat.fallback import why_unreadable
+
+        return why_unreadable(data, _HERE, PictureChoice()) is None
+    if task.traits.reader != TaskTraits().reader:
+        return True  # An extension reads formats of its own.
+    try:
+        records = islice(read_records(data, _HERE, DataReport()), BAD_ROWS_MAX)
+        if task.rows == "pairs":
+            return any(record.rejected for record in records)
+        if task.traits.marks_answers:
+            return any(isinstance(record, Conversation) for record in records)
+        return any(records)
+    except UserError:
+        return False
+
+
+def _with_picture_columns(data: DataSpec, named: Keys) -> DataSpec:
+    from p2pdiloco.data.image_chat.detection import find_picture_folder, find_pictures
+
+    survey = DataSurvey(data, _HERE)
+    choice = find_pictures(survey, named) or find_picture_folder(survey)
+    if choice is None:  # The reader says what is wrong with the data.
+        return with_keys(data, named)
+    if not choice.is_clear:
+        columns = listing(ColumnChoice(examples=choice.examples))
+        raise UserError(
+            f"it is not clear what to learn about the pictures in these columns:\n{columns}\n"
+            "name the answer with --completion-column, a question with --prompt-column, and the "
+            "pictures with --set data.image_column=NAME"
+        )
+    data = data.model_copy(update={"question": data.question or choice.question})
+    return with_keys(data, choice.keys)

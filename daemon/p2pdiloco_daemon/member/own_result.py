@@ -1,0 +1,218 @@
+"""Evaluates the base and the final model on a member's own data, which nobody else can do.
+
+A new adapter follows from the seed, so its base is evaluated at the end, even by a late member. No
+member keeps any other first weights. It then evaluates the first model that it gets. Scores are
+stored beside the shards, with which they are removed if the data changes.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.learn.member_result import MemberResult, Scores, model_tag
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import own_result_share
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.status.results import result_rows
+from p2pdiloco_daemon.status.stages import MemberStage, StageReport
+from p2pdiloco_daemon.status.whole_run import ResultRow
+from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
+from p2pdiloco_daemon.storage.seeded_genesis import seeded_state
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.training.assembly import OpenNode
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
+
+RESULT_FILE = "result.json"
+BASELINE_FILE = "baseline.json"
+_EVALUATING = "evaluating the final model on this machine's data"
+
+_M = TypeVar("_M", bound=BaseModel)
+
+logger = logging.getLogger(__name__)
+
+
+class _Baseline(BaseModel, frozen=True):
+    """The scores with which the final model is compared, and their sample."""
+
+    scores: Scores
+    sample_share: float
+    is_base: bool
+
+
+class OwnResult:
+    """Keeps this member's result for the model with which the run has ended."""
+
+    def __init__(
+        self, spec: RunSpec, node: OpenNode, learner: Learner, *, is_held_out: bool, is_hidden: bool
+    ) -> None:
+        self._spec = spec
+        self._shell = node.shell
+        self._storage = node.shell.storage
+        self._average = node.average
+        self._learner = learner
+        self._is_held_out = is_held_out
+        self._is_hidden = is_hidden
+        self._folder = RunFiles.in_directory(self._storage.store.directory).data
+        self._evaluated_model: int | None = None
+        self._outcome: MemberResult | str = _EVALUATING
+        """The result of that model, or why there is none."""
+
+    async def run(self) -> None:
+        """Evaluates each model with which the run ends, until cancelled."""
+        if not self._is_hidden:
+            logger.info(
+                "the owner will see the final scores on your data, unless you add --hide-result",
+                extra=ESSENTIAL,
+            )
+        stored = await _stored(self._folder / RESULT_FILE, MemberResult)
+        if stored:
+            self._outcome = stored
+            self._evaluated_model = stored.model
+        is_seeded = await self._storage.compute(self._seeded_base) is not None
+        first = None if is_seeded else await self._first_baseline()
+        while True:
+            await self._shell.changes.until(lambda: self._is_due)
+            logger.info("%s ...", _EVALUATING, extra=ESSENTIAL)
+            model = model_tag(self._shell.node.read.heads())
+            try:
+                self._outcome = await self._result(model, first)
+                await self._store(RESULT_FILE, self._outcome)
+            except P2PDilocoError as error:
+                self._outcome = f"no result: {error}"
+            self._evaluated_model = model
+            self._shell.changes.notify()
+            self._learner.evaluate()  # After a short run, the page still has the base's scores.
+
+    async def until_evaluated(self) -> None:
+        """Waits for the outcome, or for the run to go on. The learner's watchdog bounds that."""
+        await self._shell.changes.until(lambda: not self._is_due)
+
+    def rows(self) -> list[ResultRow]:
+        if not self._shell.finished.is_set():
+            return []
+        outcome = _EVALUATING if self._is_due else self._outcome
+        return result_rows({"this node": outcome}, self._spec.traits.accuracy_name)
+
+    def report(self) -> StageReport:
+        """Returns what the owner is told once the run is finished."""
+        if self._is_hidden:
+            return StageReport(stage=MemberStage.FINISHED)
+        if not self._is_current:
+            return StageReport(stage=MemberStage.EVALUATING)
+        result = self._outcome if isinstance(self._outcome, MemberResult) else None
+        return StageReport(stage=MemberStage.FINISHED, result=result)
+
+    @property
+    def _is_current(self) -> bool:
+        return self._evaluated_model == model_tag(self._shell.node.read.heads())
+
+    @property
+    def _is_due(self) -> bool:
+        return self._shell.finished.is_set() and not self._is_current
+
+    @property
+    def _can_evaluate(self) -> bool:
+        is_ready = self._learner.is_up and self._learner.evaluations.is_counted
+        return is_ready and bool(self._storage.replica.anchors())
+
+    async def _result(self, model: int, baseline: _Baseline | None) -> MemberResult:
+        await self._until_ready()
+        base = await self._storage.compute(self._seeded_base)
+        if base:
+            baseline = await self._baseline_of(base, is_base=True)
+        sample_share = baseline.sample_share if baseline else self._sample_share()
+        after, num_examples = await self._evaluate(await self._final_model(), sample_share)
+        return MemberResult(
+            model=model,
+            before=baseline.scores if baseline else None,
+            after=after,
+            num_examples=num_examples,
+            is_held_out=self._is_held_out,
+            is_from_base=bool(baseline and baseline.is_base),
+        )
+
+    def _seeded_base(self) -> list[Vector] | None:
+        """Returns the first weights, if they follow from the seed. This blocks."""
+        anchors = []
+        for fragment in self._storage.replica.fragments:
+            state = seeded_state(self._spec, fragment)
+            if state is None:
+                return None
+            anchors.append(state.anchor)
+        return anchors
+
+    async def _first_baseline(self) -> _Baseline | None:
+        """Returns the stored baseline, or else evaluates the first model, and stores its scores."""
+        stored = await _stored(self._folder / BASELINE_FILE, _Baseline)
+        if stored:
+            return stored
+        try:
+            anchors = await self._until_ready()
+            read = self._shell.node.read
+            if read.progress().is_ending:
+                return None
+            is_base = all(head.version <= 0 for head in read.heads())
+            baseline = await self._baseline_of(anchors, is_base=is_base)
+        except P2PDilocoError as error:
+            logger.warning("the result will lack the scores before training: %s", error)
+            return None
+        await self._store(BASELINE_FILE, baseline)
+        return baseline
+
+    async def _store(self, name: str, scores: BaseModel) -> None:
+        body = scores.model_dump_json().encode()
+        with logging_store_errors():
+            await asyncio.to_thread(write_whole, self._folder / name, body, ())
+
+    async def _until_ready(self) -> list[Vector]:
+        """Waits for the learner and a whole model, and returns that model."""
+        await self._shell.changes.until(lambda: self._learner.is_failing or self._can_evaluate)
+        anchors = self._storage.replica.anchors()
+        if self._learner.is_failing or not anchors:
+            raise P2PDilocoError("the learner keeps failing")
+        return anchors
+
+    async def _final_model(self) -> list[Vector]:
+        """Returns what `export` writes, which is an average if the run had no planned end."""
+        anchors = await self._until_ready()
+        states = [self._storage.replica.state(p) for p in range(len(anchors))]
+        averaged = await self._average.up_to(list(filter(None, states))) if self._average else None
+        return [each.values for each in averaged] if averaged else anchors
+
+    def _sample_share(self) -> float:
+        evaluations = self._learner.evaluations
+        costs = evaluations.account.costs(asyncio.get_running_loop().time())
+        return own_result_share(costs, evaluations.held_out)
+
+    async def _baseline_of(self, anchors: Sequence[Vector], *, is_base: bool) -> _Baseline:
+        sample_share = self._sample_share()
+        scores, _ = await self._evaluate(anchors, sample_share)
+        return _Baseline(scores=scores, sample_share=sample_share, is_base=is_base)
+
+    async def _evaluate(self, anchors: Sequence[Vector], sample_share: float) -> tuple[Scores, int]:
+        """Returns the scores and their number of examples. Raises P2PDilocoError."""
+        reply = await self._learner.evaluate_anchors(
+            anchors, wants_answers=False, sample_share=sample_share
+        )
+        try:
+            return Scores(loss=reply.loss, accuracy=reply.score.accuracy), reply.num_examples
+        except ValidationError as error:
+            raise P2PDilocoError(f"the loss is {reply.loss}") from error
+
+
+async def stored_result(directory: Path) -> MemberResult | None:
+    """Returns the last result of the node in this directory, if it has one."""
+    return await _stored(RunFiles.in_directory(directory).data / RESULT_FILE, MemberResult)
+
+
+async def _stored(path: Path, kind: type[_M]) -> _M | None:
+    with suppress(OSError, ValidationError):
+        return kind.model_validate_json(await asyncio.to_thread(path.read_bytes))
+    return None

@@ -1,0 +1,178 @@
+"""Fetches a file from several peers at once, one segment after the other.
+
+Only the whole file has a digest. If a file from several sources turns out to be corrupt, it is
+fetched again from one donor at a time, which reveals who sends wrong bytes.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Container, Sequence
+
+from p2pdiloco.data.records import Progress
+from p2pdiloco.display import short_id
+from p2pdiloco.spec import RunFile
+from p2pdiloco_bootstrap.http.download import KEPT, Download, NotGathered, gather_chunks
+from p2pdiloco_bootstrap.http.peer_api import file_path
+from p2pdiloco_daemon.member.provision.donors import ANSWER_S, Donors
+from p2pdiloco_daemon.member.provision.store import FileStore
+from p2pdiloco_daemon.network.client import Chunk, Exchange
+from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
+
+SEGMENT_BYTES = 32 << 20
+"""The part of a file that is held in memory. Donors are chosen anew for each segment."""
+
+WRITE_EVERY_S = 0.5
+
+ATTEMPTS_MAX = 3
+"""The attempts in one `fetch`. The first uses all donors, and each later one a single donor. The
+next `fetch` continues with the donors that are left."""
+
+RELAYED_BASE_BYTES_MAX = 32_000_000
+"""The largest base model, over all its files of weights, that is fetched through a free relay.
+
+It equals about a minute of the traffic that a relayed member may plan while it trains.
+"""
+
+logger = logging.getLogger(__name__)
+
+
+class Unavailable(Exception):
+    """A file cannot be fetched from peers at the moment."""
+
+    def __init__(self, file: RunFile, reason: str) -> None:
+        super().__init__(f"Cannot get {file.name}: {reason}.")
+
+
+class TooLargeForRelay(Unavailable):
+    """A large base model is held only by peers that are reached through a free relay."""
+
+    def __init__(self, file: RunFile) -> None:
+        super().__init__(
+            file,
+            "the peers that have it are reached only through a free relay, which is not used for "
+            f"a base model of more than {RELAYED_BASE_BYTES_MAX // 10**6} MB. Copy the model to "
+            "this machine and join with --base FOLDER, or ask the owner to add a relay with "
+            "`p2pdiloco relay INVITE`",
+        )
+
+
+class PeerFetcher:
+    """Fetches the run's files from peers into the store, one file at a time.
+
+    The `bulk_files` are never fetched through a free relay.
+    """
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        donors: Donors,
+        store: FileStore,
+        report: ProvisionReport,
+        bulk_files: Container[RunFile],
+    ) -> None:
+        self.donors = donors
+        self._exchange = exchange
+        self._store = store
+        self._report = report
+        self._bulk_files = bulk_files
+        self._arrived_corrupt: set[RunFile] = set()
+
+    async def fetch(self, file: RunFile) -> None:
+        """Fetches a file, unless the store has it or another file with the same digest.
+
+        Raises Unavailable or StoreError. A later call resumes where this one stopped.
+        """
+        if self._store.has(file):
+            return
+        twin = self._store.served.get(file.sha256)
+        if twin and await self._store.adopt(file, [twin]):
+            return
+        for _ in range(ATTEMPTS_MAX):
+            sources = await self._download(file)
+            if await self._store.finish(file):
+                return
+            names = ", ".join(
+                sorted(short_id(source) or "an earlier attempt" for source in sources)
+            )
+            logger.warning("%s from %s has a wrong digest; it is fetched again", file.name, names)
+            self._arrived_corrupt.add(file)
+            if len(sources) == 1 and KEPT not in sources:
+                self.donors.ban(sources.pop(), file)
+        raise Unavailable(file, "peers sent wrong bytes")
+
+    async def _download(self, file: RunFile) -> set[str]:
+        """Completes the partial file, and returns where its bytes came from."""
+        offset = await self._store.resume_offset(file)
+        sources = {KEPT} if offset else set()
+        with self._report.working(f"Fetching {file.name}", is_transfer=True) as progress:
+            progress(offset, file.num_bytes)
+            for start in range(offset, file.num_bytes, SEGMENT_BYTES):
+                donors = await self._choose_donors(file, sources)
+                try:
+                    sources |= await self._fetch_segment(file, start, donors, progress)
+                except NotGathered as error:
+                    raise Unavailable(file, "the peers that have it stopped sending") from error
+        return sources
+
+    async def _choose_donors(self, file: RunFile, sources: set[str]) -> list[str]:
+        """Returns the donors of the next segment, or raises Unavailable.
+
+        A file that has arrived corrupt before gets a single donor: preferably one that is among its
+        `sources` already, and otherwise a bootstrap peer.
+        """
+        is_suspect = file in self._arrived_corrupt
+        donors = await self.donors.of(file, patient=is_suspect)
+        if not donors:
+            raise Unavailable(file, self.donors.why_none(file))
+        donors = [donor for donor in donors if self._may_send(donor, file)]
+        if not donors:
+            raise TooLargeForRelay(file)
+        if is_suspect:
+            return [max(donors, key=lambda d: (d in sources, d in self.donors.bootstrap_peers))]
+        return donors
+
+    def _may_send(self, donor: str, file: RunFile) -> bool:
+        return file not in self._bulk_files or self.donors.may_send_bulk(donor)
+
+    async def _fetch_segment(
+        self, file: RunFile, start: int, donors: Sequence[str], progress: Progress
+    ) -> set[str]:
+        """Fetches the segment that begins at `start`, and returns the donors that sent its chunks.
+
+        Each chunk is appended to the partial file soon after all chunks before it have arrived.
+        """
+        body = Download(min(SEGMENT_BYTES, file.num_bytes - start))
+        path = file_path(file.sha256)
+
+        async def fetch(
+            donor: str, at: int, place: memoryview, alive: Callable[[int], None]
+        ) -> None:
+            if not self._may_send(donor, file):
+                raise ConnectionError("its path now leads through a free relay")
+            chunk = Chunk(path, start + at, file.num_bytes, place, ANSWER_S, alive)
+            await self._exchange.fetch_chunk(donor, chunk)
+
+        gathering = asyncio.create_task(gather_chunks(donors, body, fetch), name=file.name)
+        num_written = 0
+        has_ended = False
+        try:
+            while not has_ended:
+                await asyncio.wait((gathering,), timeout=WRITE_EVERY_S)
+                has_ended = gathering.done()
+                while num_written in body.donors:
+                    await self._store.append(file, memoryview(body.data)[body.span(num_written)])
+                    self._report.set_problem(None)
+                    num_written += 1
+                progress(start + body.num_bytes_received, file.num_bytes)
+            gathering.result()
+        finally:
+            gathering.cancel()
+            await asyncio.wait((gathering,))
+            if not gathering.cancelled():
+                # Retrieve any exception, or asyncio would log it if the disk failed at the same
+                # time.
+                gathering.exception()
+            # Free the buffer now, because cancelled tasks hold `body` until the next garbage
+            # collection.
+            body.data = bytearray()
+        return set(body.donors.values())

@@ -1,0 +1,163 @@
+"""Fetches everything that the learner's first step needs, after checking what is on disk."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from p2pdiloco.data.sharding.held_out import ALL_TRAINED, is_all_trained
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
+from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE
+from p2pdiloco_daemon.member.provision.base_model import BaseFetcher, bulk_files
+from p2pdiloco_daemon.member.provision.donors import Donors
+from p2pdiloco_daemon.member.provision.first_states import FirstStates
+from p2pdiloco_daemon.member.provision.own_data import own_paths, tokenize
+from p2pdiloco_daemon.member.provision.peers import PeerFetcher, Unavailable
+from p2pdiloco_daemon.member.provision.shards import ShardKeeper
+from p2pdiloco_daemon.member.provision.store import FileStore
+from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
+
+RETRY_S = (2.0, 30.0)
+"""The first and the longest pause after a failure. The pause doubles each time."""
+
+FETCHING_FILES = "Fetching the files that the first step needs."
+
+Fetch = Callable[[str], Awaitable[None]]
+"""Fetches the run's files whose names have this prefix, and keeps trying until it has them."""
+
+
+class Provisioner:
+    """Prepares a node's files in the right order.
+
+    `store` holds the files that this node serves. `shards` is None unless the learner reads data
+    that the run carries.
+    """
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        options: NodeOptions,
+        node_key: str,
+        exchange: Exchange,
+        donors: Donors,
+        report: ProvisionReport,
+        prepare_workload: Callable[[Fetch], Awaitable[None]] | None = None,
+    ) -> None:
+        self._spec = spec
+        self._options = options
+        self._report = report
+        self._prepare_workload = prepare_workload
+        self._files = RunFiles.in_directory(options.directory)
+        self._reads_data = not options.attaches
+        self._is_own = self._reads_data and spec.data.source == "own"
+        self.store = FileStore(self._files.root, report)
+        self._peers = PeerFetcher(exchange, donors, self.store, report, bulk_files(spec))
+        self._exchange = exchange
+        self.shards: ShardKeeper | None = None
+        reads_shards = self._reads_data and not self._is_own
+        shards = training_shards(spec) if reads_shards else None
+        if shards:
+            first = first_shard(spec.seed, node_key, len(shards))
+            self.shards = ShardKeeper(shards, first, self.store, self._peers, report)
+
+    async def prepare(self) -> None:
+        """Fetches the tokenizer, the base model and the first data.
+
+        It retries for ever, and reports what is in the way. It raises UserError for a problem that
+        waiting cannot solve.
+        """
+        spec = self._spec
+        options = self._options
+        stage = self._report.in_stage
+        self._require_tokenizer()
+        paths = await self._choose_data()
+        wanted = list(listed(spec))
+        if paths:  # `data/` then holds the member's own shards
+            wanted = [file for file in wanted if not file.name.startswith("data/")]
+        with stage(Cause.STARTING, "Checking the run's files that are on disk."):
+            await self.store.scan(wanted)
+        if self._prepare_workload:
+            await self._prepare_workload(self._fetch)
+        base = BaseFetcher(spec, self.store, self._peers, self._report, self._exchange.throttle)
+        if options.base:
+            with stage(Cause.STARTING, f"Checking the base model in {options.base}."):
+                await self._retry(partial(base.take_from, options.base))
+        await self._fetch("tokenizer/", "model/")
+        if paths:
+            with stage(Cause.PREPARING_DATA, "Preparing this machine's data."):
+                await tokenize(
+                    spec,
+                    self._files,
+                    paths,
+                    options.data_settings,
+                    self._report,
+                    options.forkserver,
+                )
+        with stage(Cause.FETCHING_BASE, "Fetching the base model."):
+            await self._retry(base.fetch)
+        if self.shards:
+            await self._fetch(f"data/{HELD_OUT_SHARD}")
+            with stage(Cause.FETCHING_FILES, FETCHING_FILES):
+                await self._retry(self.shards.fetch_first)
+
+    async def build_first_states(self, storage: NodeStorage) -> None:
+        """Builds the first weights of a run without an adapter from the hub, where that pays.
+
+        Call it after `prepare`.
+        """
+        if self._spec.adapter is None and listed(self._spec, HUB_WEIGHTS_FILE):
+            first_states = FirstStates(
+                self._spec, storage, self.store, self._exchange, self._peers.donors, self._report
+            )
+            with self._report.in_stage(Cause.FETCHING_BASE, "Fetching the first weights."):
+                await first_states.build(self._options.forkserver)
+
+    def _require_tokenizer(self) -> None:
+        """Refuses a run that names a tokenizer but does not carry it.
+
+        That name may be a path on the owner's machine, which must not be opened here.
+        """
+        if self._spec.data.tokenizer != "bytes" and not listed(self._spec, "tokenizer/"):
+            raise UserError(
+                "this run does not carry its tokenizer; ask its owner to start a new run"
+            )
+
+    async def _choose_data(self) -> list[str]:
+        """Reports where the data comes from, and returns the member's own paths, if any."""
+        if self._is_own:
+            paths = await asyncio.to_thread(own_paths, self._files, self._options.data)
+            self._report.set_data_source(f"{', '.join(paths)}, which never leaves this machine")
+            return paths
+        if not self._reads_data:
+            self._report.set_data_source("read by the attached script")
+        if self.shards:
+            self._report.set_data_source("carried by the run, fetched from peers as needed")
+            if is_all_trained(self._spec):
+                self._report.add_data_note(ALL_TRAINED)
+        return []
+
+    async def _fetch(self, *prefixes: str) -> None:
+        with self._report.in_stage(Cause.FETCHING_FILES, FETCHING_FILES):
+            for prefix in prefixes:
+                for file in listed(self._spec, prefix):
+                    await self._retry(partial(self._peers.fetch, file))
+
+    async def _retry(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Repeats `step` until it succeeds, and reports each failure as the current problem."""
+        pause_s, longest_s = RETRY_S
+        while True:
+            try:
+                await step()
+            except (Unavailable, StoreError) as error:
+                self._report.set_problem(f"{error} This node keeps trying.", error)
+            else:
+                self._report.set_problem(None)
+                return
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, longest_s)
+            self._peers.donors.look_again()

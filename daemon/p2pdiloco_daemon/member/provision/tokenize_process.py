@@ -1,0 +1,172 @@
+"""The child process that turns a member's own files into shards, unless those are up to date."""
+
+import hashlib
+import json
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+
+from p2pdiloco.data.checks.dropped_data import with_length_advice
+from p2pdiloco.data.checks.judgement import Judge
+from p2pdiloco.data.paths import find_files
+from p2pdiloco.data.records import DataReport, Progress
+from p2pdiloco.data.sharding.held_out import ALL_TRAINED
+from p2pdiloco.data.sharding.shards import shard_writer_for
+from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
+from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.traits import TRAITS, definition_of_format
+from p2pdiloco_daemon.member.own_columns import own_data_spec
+from p2pdiloco_daemon.member.provision.child_calls import (
+    TOKENIZE,
+    ByteCount,
+    TokenizeRequest,
+    batched_progress,
+)
+from p2pdiloco_daemon.storage.files import disk_access, write_whole
+from p2pdiloco_daemon.system.processes.call import displayable, serve
+from p2pdiloco_daemon.system.processes.priority import work_in_background
+from p2pdiloco_daemon.training.preview import Preview
+
+RECEIPT_FILE = "own-shards.json"
+"""Records which files the shards were made from. It is written after the shards."""
+
+
+def update_shards(
+    data: DataSpec,
+    kind: DataFormat,
+    files: RunFiles,
+    progress: Progress,
+    settings: Sequence[str] = (),
+) -> list[str]:
+    """Rebuilds the shards if the data has changed, and returns the report's lines for the member.
+
+    `data.paths` must be absolute. `settings` are the member's own, as `data.KEY=VALUE`.
+    """
+    receipt_path = files.root / RECEIPT_FILE
+    inputs = _fingerprint(data, files.root, settings)
+    kept = _kept(data, files.root)
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        receipt = json.loads(receipt_path.read_bytes())
+        # Shards from before ignore rules were honoured stay valid, so that a run keeps its data.
+        is_same = receipt["inputs"] == inputs and receipt.get("kept", kept) == kept
+        if is_same and receipt["shards"] == _digests(files.data):
+            done = "read" if TRAITS[kind].classifies_images else "tokenized"
+            return [*receipt["lines"], f"the files have not changed and were not {done} again"]
+    data, notes = own_data_spec(data, definition_of_format(kind), settings)
+    report = DataReport()
+    with disk_access(files.data):
+        if TRAITS[kind].classifies_images:
+            summary = [_write_images(data, files, report, progress)]
+        else:
+            summary = _write_tokens(data, kind, files, report, progress)
+        lines = [*report.lines(), *notes, *summary]
+        receipt = {"inputs": inputs, "kept": kept, "shards": _digests(files.data), "lines": lines}
+    write_whole(receipt_path, json.dumps(receipt).encode(), ())
+    return lines
+
+
+def _write_tokens(
+    data: DataSpec, kind: DataFormat, files: RunFiles, report: DataReport, progress: Progress
+) -> list[str]:
+    """Tokenizes the data into new shards, and returns warnings, a preview and the counts."""
+    tokenizer = load_tokenizer(data.tokenizer)
+    segments = files.root / "tokenized"
+    preparation = Preparation(data, kind, tokenizer, files.root, report, segments)
+    _, examples = preparation.examples(progress)
+    examples = with_length_advice(examples, report)
+    first = next(examples)
+    judge = Judge(kind, tokenizer)
+    examples = judge.observed(chain([first], examples))
+    _make_empty(files.data)
+    write_shards = shard_writer_for(definition_of_format(kind), data)
+    length = data.sequence_length
+    made = write_shards(examples, kind, tokenizer, length, files.data, data.max_tokens)
+    shutil.rmtree(segments, ignore_errors=True)
+    counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
+    held_out = f", {made.num_held_out:,} held out" if made.num_held_out else f"; {ALL_TRAINED}"
+    doubts = chain(judge.warnings(report, data, positions=None), made.warnings())
+    warnings = [f"warning: {each}" for each in doubts]
+    preview = Preview.of(first, tokenizer.decode, TRAITS[kind])
+    return [*warnings, *_preview_lines(preview, report), counts + held_out]
+
+
+def _preview_lines(preview: Preview, report: DataReport) -> list[str]:
+    rows = {
+        "reads": preview.what_is_read(report),
+        "learns": preview.what_is_learnt(report),
+        "left out": ", ".join(report.columns_with("left out")),
+    }
+    return [f"{label}: {text}" for label, text in rows.items() if text]
+
+
+def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress: Progress) -> str:
+    """Writes image shards with the run's classes and processor, and returns a line of counts."""
+    # imported late: a run of text needs neither torch nor Pillow here
+    from p2pdiloco.data.classification.reader import open_images, prepare_images
+    from p2pdiloco.data.classification.shards import Classes, write_image_shards
+    from p2pdiloco.models.images.image_processing import ImageProcessing
+    from p2pdiloco.models.images.vision import checkpoint_config, classes_of
+
+    processing = ImageProcessing.load(str(files.model))
+    config = checkpoint_config(str(files.model))
+    classes = Classes(classes_of(config), are_fixed=True)
+    source = open_images(data, files.root, report, classes.names)
+    images = prepare_images(source, processing.resize, report, progress)
+    _make_empty(files.data)
+    made = write_image_shards(images, classes, processing.size, files.data, report)
+    return f"{made.num_images:,} images to train on, {made.num_held_out:,} held out"
+
+
+def _make_empty(folder: Path) -> None:
+    with suppress(FileNotFoundError):
+        shutil.rmtree(folder)
+    folder.mkdir(parents=True)
+
+
+def _fingerprint(data: DataSpec, directory: Path, settings: Sequence[str]) -> str:
+    """Returns a digest that changes whenever a file or a setting is added, removed or modified."""
+    digest = hashlib.sha256("".join(map(ascii, settings)).encode())
+    for path in find_files(data.paths, directory, DataReport()):
+        with disk_access(path):
+            stat = path.stat()
+        identity = (str(path), stat.st_size, stat.st_mtime_ns, stat.st_ino)
+        digest.update(ascii(identity).encode())
+    return digest.hexdigest()
+
+
+def _kept(data: DataSpec, directory: Path) -> str:
+    """Returns a digest that changes if an edit of a `.gitignore` leaves out other files."""
+    paths: list[Path] = []
+    with suppress(UserError):  # The reader says so if nothing is left.
+        paths = find_files(data.paths, directory, DataReport(), sifts=True)
+    return hashlib.sha256(ascii(paths).encode()).hexdigest()
+
+
+def _digests(folder: Path) -> dict[str, str]:
+    digests = {}
+    for path in folder.glob("*.shard"):
+        with path.open("rb") as file:
+            digests[path.name] = hashlib.file_digest(file, "sha256").hexdigest()
+    return digests
+
+
+def _work(request: TokenizeRequest, report: Callable[[ByteCount], None]) -> list[str]:
+    # Any paths in the spec refer to the owner's machine.
+    local = {"paths": request.paths, "chat_template": None}
+    data = request.data.model_copy(update=local)
+    with batched_progress(report) as progress:
+        lines = update_shards(
+            data, request.data_format, RunFiles(request.root), progress, request.settings
+        )
+    return [displayable(line) for line in lines]
+
+
+if __name__ == "__main__":
+    work_in_background()
+    serve(TOKENIZE, _work)

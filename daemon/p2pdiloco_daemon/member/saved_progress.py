@@ -1,0 +1,121 @@
+"""Reads how far the model in a peer's directory is trained, and whether it is final."""
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from math import floor
+from pathlib import Path
+from typing import Any
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.finish.finality import is_saved_model_final
+from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.storage.local_runs import DAMAGE, LocalPeer
+from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
+from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.storage.replay import SavedHead, saved_heads
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SavedProgress:
+    """The progress of the model that a peer has saved on disk."""
+
+    peer: LocalPeer
+    has_model: bool = False
+    """Whether the peer has saved every fragment."""
+    num_merges: int = 0
+    epoch: int = 0
+    """The number of the owner's last rollback that the model follows."""
+    tokens: int = 0
+    unit: str = "token"
+    end_tokens: int | None = None
+    is_at_end: bool = False
+    """Whether the run's end is reached, or was ordered."""
+    has_finished: bool = False
+    """Whether the peer has ended its part, with or without a confirmation."""
+    is_final: bool = False
+    """Whether the peer has finished, and another node has confirmed its model."""
+
+    @property
+    def percent(self) -> float | None:
+        """The progress towards the end, rounded down to a tenth, or None if the run has no end."""
+        end = self.end_tokens
+        return min(100.0, floor(1000 * self.tokens / end) / 10) if end else None
+
+    @property
+    def words(self) -> str:
+        """The progress as a phrase for the user."""
+        if self.end_tokens:
+            return f"{self.percent:g} %, {self.tokens:,} of {self.end_tokens:,} {self.unit}s merged"
+        merged = f"{self.tokens:,} {self.unit}s merged"
+        if self.num_merges and not self.tokens:  # Gossip in release 0.1.0 counted no tokens.
+            merged = plural(self.num_merges, "merge")
+        return merged if self.is_at_end else f"{merged}, no end set"
+
+
+def node_progress(directory: Path) -> SavedProgress:
+    """Reads a node's progress by the orders that it holds itself. Raises UserError for damage."""
+    peer = LocalPeer.read(directory)
+    signed = open_directory(directory, None).spec()
+    if signed is None:
+        return SavedProgress(peer=peer)
+    log = load_orders(directory, signed.run_id, signed.owner)
+    return read_progress(peer, signed.spec, log, has_node_finished(directory))
+
+
+def read_progress(peer: LocalPeer, spec: RunSpec, log: OrderLog, has_ended: bool) -> SavedProgress:
+    """Reads a peer's progress towards the end that `spec` and `log` set.
+
+    `has_ended` says that the peer has once finished its part. The run may have been extended since.
+    """
+    directory = peer.directory
+    heads = list(saved_heads(directory))
+    tokens = min((head.weight.tokens_total for head in heads), default=0)
+    if spec.sync.gossips:
+        tokens = _tallied(directory) // spec.sync.num_fragments
+    end = log.end_instead_of(spec.end_tokens)
+    is_at_end = log.has_finish or (end is not None and tokens >= end)
+    has_finished = is_at_end and has_ended
+    return SavedProgress(
+        peer=peer,
+        has_model=len(heads) == spec.sync.num_fragments,
+        num_merges=sum(head.version for head in heads),
+        epoch=min((head.weight.epoch for head in heads), default=0),
+        tokens=tokens,
+        unit=spec.traits.unit,
+        end_tokens=end,
+        is_at_end=is_at_end,
+        has_finished=has_finished,
+        is_final=has_finished and (not peer.is_node or _is_final(directory, heads)),
+    )
+
+
+def has_node_finished(directory: Path) -> bool:
+    with suppress(UserError):  # A damaged file of limits must not prevent an export.
+        if load_record(directory).ended == "finished":
+            return True
+    return is_undelivered(directory)
+
+
+def _is_final(directory: Path, heads: Sequence[SavedHead]) -> bool:
+    """Returns whether the node has recorded exactly this model as final, or False for damage."""
+    with suppress(*DAMAGE):
+        return is_saved_model_final(dict(_saved_core(directory)), [head.digest for head in heads])
+    return False
+
+
+def _saved_core(directory: Path) -> Any:
+    """Reads the last result of `Node.save`. Raises one of the exceptions in `DAMAGE`."""
+    return json.loads((directory / NODE_FILE).read_bytes())["core"]
+
+
+def _tallied(directory: Path) -> int:
+    """Returns the tokens in a gossiping peer's tally, summed over the fragments."""
+    with suppress(*DAMAGE):
+        return sum(int(count) for _, count in _saved_core(directory)["tally"])
+    return 0

@@ -1,0 +1,164 @@
+"""The standby, through which every start of a node passes.
+
+It serves the status page without torch, and waits for as long as the node is paused. It then
+imports torch, while the page keeps answering.
+"""
+
+import logging
+import os
+import sys
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from aiohttp import web
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.obstacles import OBSTACLES
+from p2pdiloco_daemon.member.delivery_lease import lease_ended
+from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.api_routes import api_error
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.log_file import close_log_file
+from p2pdiloco_daemon.system.main_thread_import import MainThreadImport
+from p2pdiloco_daemon.system.output import finish_output
+from p2pdiloco_daemon.system.signals import stop_signals
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.waiting import first_of
+from p2pdiloco_daemon.training.learner.supervision.listener import (
+    ScriptListener,
+    listening_for_scripts,
+)
+from p2pdiloco_daemon.training.reporting.status import StatusBuilder
+
+APP = "p2pdiloco_daemon.member.app"
+"""The module whose import loads torch and hivemind."""
+
+logger = logging.getLogger(__name__)
+
+
+class Next(Enum):
+    """What follows the standby: running the node, a new process image, or the exit."""
+
+    RUN = auto()
+    EXEC = auto()
+    EXIT = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standby:
+    """A node that has its directory and its page, but has not started to work."""
+
+    inherited: InheritedFds
+    control: Controller
+    node_dir: NodeDirectory
+    peer_id: str
+    attaches: bool
+    supervisor_fd: int | None
+    serve_until: float | None = None
+    """The deadline in Unix seconds, if the node only serves a final model under a lease."""
+    is_unconfirmed: bool = False
+    """Whether the node has finished with a model that may not be the final one."""
+
+    def wait(self) -> Next:
+        """Waits until the node may run, must be replaced or should exit, and returns which.
+
+        Before it returns RUN, this thread has imported `APP`. No other thread has then run torch,
+        so the process can fork safely.
+        """
+        if APP in sys.modules:  # This process was forked from one that had imported torch.
+            if self.control.status.pause:
+                return Next.EXEC
+            self._begin()
+            return Next.RUN
+        importing = MainThreadImport(APP)
+        return importing.run(self._serve(importing)) or Next.EXIT
+
+    async def _serve(self, importing: MainThreadImport) -> Next | None:
+        """Serves the page until the next step is known. Returns None after a second signal."""
+        control = self.control
+        name = self.control.state.record.name
+        builder = StatusBuilder.of_member(self.node_dir, self.peer_id, name)
+        builder.page_url = self.inherited.page_url
+        builder.sentence = "Starting: loading torch."
+
+        def read() -> view.Status:
+            status = builder.build()
+            if control.status.pause or self.serve_until:
+                status = replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
+            return control.shown(status, self.is_unconfirmed)
+
+        async def refuse(_request: web.Request) -> web.Response:
+            """Answers a request for a completion with status 503, and says what the node is
+            doing."""
+            return web.json_response(api_error(503, read().sentence), status=503)
+
+        async def expire() -> None:
+            """Stops the node when its lease ends, as a signal would."""
+            await lease_ended(self.node_dir.directory, self.serve_until)
+            signalled.set()
+
+        def is_ending() -> bool:
+            return signalled.is_set() or control.has_left
+
+        def exit_if_importing() -> None:
+            """Exits at once if the node ends during the import, which cannot be interrupted and may
+            take minutes."""
+            if is_ending() and importing.is_under_way:
+                close_log_file()
+                finish_output()
+                os._exit(0)
+
+        with stop_signals(self.supervisor_fd) as signalled:
+            page = build_app(
+                read,
+                take_served=lambda _report: None,  # A standby has no merges to pace.
+                complete=refuse,
+                act=control.act,
+                goes_on=lambda: not is_ending(),
+            )
+            async with AsyncExitStack() as stack:
+                stack.callback(exit_if_importing)
+                await stack.enter_async_context(control.watching())
+                await stack.enter_async_context(serving_page(page, self.inherited.page))
+                if self.attaches:
+                    scripts = ScriptListener(lambda: read().sentence, self.inherited.page_url)
+                    await self._listen_for_scripts(stack, scripts)
+                await first_of(
+                    signalled.wait(),
+                    expire(),
+                    control.until(lambda: control.has_left),
+                    self._import_after_pause(importing),
+                )
+            if is_ending():
+                return Next.EXIT
+            return Next.EXEC if control.must_stop else Next.RUN
+        return None
+
+    async def _listen_for_scripts(self, stack: AsyncExitStack, scripts: ScriptListener) -> None:
+        """Opens the socket for scripts. If a full disk refuses it, the standby does without."""
+        try:
+            await stack.enter_async_context(listening_for_scripts(self.node_dir.directory, scripts))
+        except (UserError, OSError) as error:
+            logger.warning("no script can attach until the node has started: %s", error)
+
+    async def _import_after_pause(self, importing: MainThreadImport) -> None:
+        """Waits until no pause holds, and then imports torch. Each reason for a pause is logged."""
+        control = self.control
+        while pause := control.status.pause:
+            level = logging.WARNING if pause.cause in OBSTACLES else logging.INFO
+            logger.log(level, "%s", pause.sentence, extra=ESSENTIAL)
+            await control.until(lambda: control.status.pause != pause)
+            if control.has_left:
+                return
+        self._begin()
+        await importing.perform()
+
+    def _begin(self) -> None:
+        """Tells the controller that the node starts, and sets the number of threads."""
+        self.control.begin()
+        # torch reads these once, on import, and children are forked after that.
+        os.environ.update(OMP_NUM_THREADS=str(self.control.threads), GOMP_SPINCOUNT="0")

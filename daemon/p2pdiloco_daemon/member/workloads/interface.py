@@ -1,0 +1,85 @@
+"""A member's workload: what its node does besides training and merging."""
+
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from aiohttp import ClientSession, web
+
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_daemon.member.provision.provisioner import Fetch
+from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.system.yielding_thread import YieldingThread
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner, LearnerEvent
+from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
+from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
+from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.shell.pressure import Serves
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberParts:
+    """The parts of a node that exist when it chooses its workload."""
+
+    signed: SignedSpec
+    options: NodeOptions
+    directory: Path
+    session: ClientSession
+    exchange: Exchange
+    traffic: Traffic
+    provision: ProvisionReport
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resources:
+    """What a node grants the processes of its workload."""
+
+    threads: int
+    """The threads of each process."""
+    budget_bytes: int
+    """The host memory that they share with the learner."""
+    executor: YieldingThread
+    """The daemon's worker thread, which merges, and copies tensors to them."""
+
+
+class Workload(WorkloadReport):
+    """The hooks through which a workload takes part in a node's life, in their order."""
+
+    num_processes = 0
+    """The number of processes that compute beside the learner, and share the cores with it."""
+
+    async def prepare(self, fetch: Fetch) -> None:
+        """Fetches the workload's own files, before any others. May raise UserError."""
+
+    @asynccontextmanager
+    async def opened(self, shell: NodeShell, report: LearnerReport) -> AsyncIterator[None]:
+        """Holds the resources that the routes need. The core is restored, but not running yet."""
+        yield
+
+    def add_routes(self, server: web.Application) -> None:
+        """Adds routes to the peer API. The node calls this again for each new host."""
+
+    def on_learner(self, event: LearnerEvent) -> None:
+        """Handles an event of the learner. The first events may arrive before `running`."""
+
+    @asynccontextmanager
+    async def running(
+        self, shell: NodeShell, learner: Learner, resources: Resources
+    ) -> AsyncIterator[None]:
+        """Runs the workload's processes beside the learner."""
+        yield
+
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        """Returns, by name, the work that runs until the node leaves."""
+        return {}
+
+    def serving_load(self) -> Serves | None:
+        """Returns the load of the workload's requests, which pacing must not delay."""
+        return None
+
+    async def stop(self) -> None:
+        """Asks the workload's processes to end, before the node says goodbye."""

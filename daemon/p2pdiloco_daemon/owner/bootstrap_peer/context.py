@@ -1,0 +1,89 @@
+"""The options of a bootstrap peer, and the parts that all of its components share."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2pdiloco.protocol.signed.orders import OrderBody
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, OwnerFiles
+from p2pdiloco_daemon.owner.bootstrap_peer.limiter import Limiter
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
+from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import RelayChoice
+from p2pdiloco_daemon.training.assembly import PeerContext
+from p2pdiloco_daemon.training.shell.finish import export_command
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BootstrapPeerOptions:
+    """How the owner has started the bootstrap peer."""
+
+    directory: Path
+    """The peer's directory, which the caller has locked."""
+    signed: SignedSpec
+    owner: Identity
+    say: Callable[[str], None]
+    """Shows lines to the owner."""
+    listen: tuple[str, int]
+    files: Mapping[str, Path] = field(default_factory=dict)
+    """The run's files by SHA-256."""
+    announced: tuple[str, ...] = ()
+    """See `HostOptions.announced`."""
+    upnp: bool = True
+    relays: tuple[RelayTicket, ...] = ()
+    meeting: RelayChoice = field(default_factory=RelayChoice)
+    """The relays at which the run's tunnels meet."""
+    status_ports: tuple[int, ...] = (0,)
+    """The ports to try for the status page, which takes the first free one."""
+    follows: bool = True
+    """Whether the peer follows the merges; `--no-follow` turns that off."""
+    evaluates: bool = True
+    """Whether the peer evaluates the model; `--no-evaluate` turns that off."""
+    device: str = "auto"
+    """The device for evaluations that the owner's learner does not carry out."""
+    patience: int | None = None
+    """The peer ends the run after this many evaluations without a new best model."""
+    supervisor_fd: int | None = None
+    """See `stop_signals`."""
+    outlasts: bool = False
+    """Whether the peer keeps running after its supervisor has ended, while the run has members."""
+    exports: bool = False
+    """Whether the command exports the final model and then exits, as `train` does."""
+    omits_node: bool = False
+    """Whether that command leaves the training to the other members."""
+    node_directory: Path | None = None
+    """The directory of the owner's own node. While that node runs, its learner evaluates."""
+    invitees: tuple[str, ...] = (DEFAULT_INVITE,)
+    """The names of the invites that the peer prints."""
+
+    @property
+    def starts_node(self) -> bool:
+        """Whether the command also runs the owner's own node."""
+        return self.exports and not self.omits_node
+
+    @property
+    def owner_files(self) -> OwnerFiles:
+        return OwnerFiles(self.directory, self.signed)
+
+    @property
+    def export_command(self) -> str:
+        return export_command(self.directory)
+
+    def issue(self, order: OrderBody) -> None:
+        """Signs an order as the owner's commands do. This blocks, and raises StoreError."""
+        files = self.owner_files
+        with files.locked():
+            files.issue(files.orders(), self.owner, order)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BootstrapPeer(PeerContext):
+    """The parts that a bootstrap peer has whether or not it follows the merges."""
+
+    options: BootstrapPeerOptions
+    registry: MemberRegistry
+    limiter: Limiter
+    stages: MemberStages

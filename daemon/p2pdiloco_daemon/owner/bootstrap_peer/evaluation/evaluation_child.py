@@ -1,0 +1,354 @@
+"""Evaluates a model on held-out data, and generates its answers to prompts, in a child process.
+
+The bootstrap peer loads no model itself. `evaluate` starts the child, which runs `_evaluate_here`.
+This is the way to evaluate whenever the owner's learner is not available; see `own_learner.py`.
+
+A model is passed as the anchors of its fragments. The module also tells whether a run can be
+evaluated at all, and whether this machine has the memory for it.
+"""
+
+import asyncio
+import math
+import mmap
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, TYPE_CHECKING, NamedTuple
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.memory.fit import USABLE_SHARE
+from p2pdiloco.optim.fragment_state import unpack_state
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.paging import pieces
+from p2pdiloco.planning.answers import ANSWERS_S_MAX
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.status.whole_run import Answer, Sample
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.genesis_states import genesis_path
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.memory import free_host_bytes
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    ChildHung,
+    Timeouts,
+    call_in_child,
+    serve,
+)
+from p2pdiloco_daemon.system.processes.priority import work_in_background
+from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
+from p2pdiloco_daemon.system.processes.watchdog import (
+    DEADLINE_S,
+    LONG_DEADLINE_S,
+    Activity,
+    Watchdog,
+)
+from p2pdiloco_daemon.training.learner.messages import Answers, HeldOutScore
+from p2pdiloco_daemon.training.learner.supervision.lending import mapped_anchors
+from p2pdiloco_daemon.training.memory.estimates import evaluation_bytes
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+    from p2pdiloco.tasks.base import Task
+    from p2pdiloco_daemon.owner.preflight.room import ModelPlacement
+
+DRY_TIMEOUTS = Timeouts(total_s=300.0)
+"""The time limit of a child that only checks whether the model fits in memory."""
+HELD_OUT_TASKS = 64
+"""The number of tasks in an RL evaluation, which are played with fixed sampling noise.
+
+For rewards of 0 or 1, the mean then has a standard error of at most about 0.06.
+"""
+
+
+class GaveWay(ConnectionError):
+    """The evaluation was cancelled, because this machine's node is starting, pausing or leaving."""
+
+
+class NotEnoughMemory(UserError):
+    """This machine does not have enough free memory for an evaluation now."""
+
+
+class EvaluationHangs(UserError):
+    """The child process hung before it had any result."""
+
+
+class EvaluationOptions(NamedTuple):
+    """How to evaluate, and what to do besides evaluating the given anchors."""
+
+    base: bool = False
+    """Whether to evaluate the model before training too."""
+    samples: bool = False
+    """Whether to generate the answers to held-out prompts, before and after training."""
+    is_urgent: bool = False
+    """Whether the child runs at normal priority, instead of in the background."""
+    is_final: bool = False
+    """Whether the run has ended, so that no later evaluation makes up for a failure."""
+    sample_share: float = STANDARD_SAMPLE
+    """The size of the sample, relative to the standard one."""
+    answers_s: float = ANSWERS_S_MAX
+    """The time in which each model may write its answers."""
+
+
+class Findings(NamedTuple):
+    """The results of one evaluation. Whatever was not asked for, or not reached, stays empty."""
+
+    merged: HeldOutScore | None = None
+    """The result of the given anchors."""
+    base: HeldOutScore | None = None
+    samples: tuple[Sample, ...] = ()
+    problem: str | None = None
+    """Why the evaluation ended before it had everything that was wanted."""
+    sample_share: float = STANDARD_SAMPLE
+    """The sample on which the results were computed."""
+    held_out: HeldOutSize = UNKNOWN_SIZE
+    standard_sample_s: float = 0.0
+    """The time of a loss on the standard sample. Only a child reports this and `held_out`."""
+
+
+class EvaluationRequest(NamedTuple):
+    """What the child process is asked to do."""
+
+    directory: Path
+    wanted: EvaluationOptions
+    has_anchors: bool = False
+    """Whether the child's stdin is a file with the weights to evaluate."""
+    is_dry: bool = False
+    """Whether the child only checks that the model fits in memory."""
+    threads: int = 1
+    device: str = "auto"
+
+
+EVALUATE = ChildFunction(
+    "p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child",
+    EvaluationRequest,
+    Findings,
+    Findings,
+)
+"""The child's entry point. It sends `Findings` both as progress and as its result."""
+
+
+def why_not_evaluated(spec: RunSpec) -> str | None:
+    """Returns why no bootstrap peer can evaluate this run's model, if that is so."""
+    if not (spec.traits.has_held_out or spec.traits.rolls_out):
+        return spec.traits.why_not_evaluated
+    if spec.data.source == "own":
+        return "the members keep their data to themselves, and evaluate the final model on it"
+    return None
+
+
+async def why_no_room(spec: RunSpec, directory: Path, device: str) -> str | None:
+    """Returns why this machine lacks the memory to evaluate, or None if it has enough.
+
+    If the host's memory is too small, a child looks for a GPU, which the daemon itself must not
+    touch.
+    """
+    if evaluation_bytes(spec) <= USABLE_SHARE * await asyncio.to_thread(free_host_bytes):
+        return None
+    try:
+        request = EvaluationRequest(
+            directory, EvaluationOptions(is_urgent=True), is_dry=True, device=device
+        )
+        return (await call_in_child(EVALUATE, request, DRY_TIMEOUTS)).problem
+    except (UserError, ChildFailed) as error:
+        return str(error)
+
+
+async def evaluate(
+    spec: RunSpec,
+    directory: Path,
+    anchors: Sequence[Vector],
+    wanted: EvaluationOptions,
+    threads: int = 1,
+    patience: int = 1,
+    device: str = "auto",
+) -> Findings:
+    """Evaluates the anchors, if any, in a child process, along with whatever `wanted` asks for.
+
+    A returned loss may be NaN. If the child fails after its first result, the findings so far are
+    returned with a `problem`. An earlier failure raises UserError or OSError. `patience` multiplies
+    the watchdog's deadlines.
+    """
+    found = Findings()
+    rolls_out = spec.traits.rolls_out
+    watchdog = Watchdog(patience * (LONG_DEADLINE_S if rolls_out else DEADLINE_S))
+
+    async def keep(findings: Findings) -> None:
+        nonlocal found
+        found = findings
+        watchdog.progress(Activity.PLAYING if rolls_out else Activity.SCORING)
+
+    request = EvaluationRequest(
+        directory, wanted, has_anchors=bool(anchors), threads=threads, device=device
+    )
+    opening = weights_file(directory, anchors, evaluation_bytes(spec)) if anchors else nullcontext()
+    try:
+        async with opening as weights:
+            findings = await call_in_child(
+                EVALUATE, request, stdin=weights, on_progress=keep, watchdog=watchdog
+            )
+    except (UserError, ChildFailed) as error:
+        if not (found.merged or found.base):
+            error_type = EvaluationHangs if isinstance(error, ChildHung) else UserError
+            raise error_type(str(error)) from error
+        return found._replace(problem=str(error))
+    # A child that returns normally reports only one problem: that the model does not fit.
+    if findings.problem:
+        raise NotEnoughMemory(findings.problem)
+    return findings
+
+
+@asynccontextmanager
+async def weights_file(
+    directory: Path, anchors: Sequence[Vector], spare_bytes: int = 0
+) -> AsyncIterator[IO[bytes]]:
+    """Yields an unnamed file with the anchors, for another process to read.
+
+    The file is in memory, or on disk if less than `spare_bytes` of memory would stay free.
+    """
+    file = await asyncio.to_thread(_unnamed_file, directory, anchors, spare_bytes)
+    try:
+        yield file
+    finally:
+        await asyncio.to_thread(file.close)
+
+
+def samples_of(before: Answers, after: Answers) -> tuple[Sample, ...]:
+    """Pairs each prompt's answer before training with its answer after training."""
+    pairs = zip(before, after, strict=True)
+    # Each entry is a prompt, followed by the fields of an `Answer`.
+    return tuple(Sample(old[0], Answer(*old[1:]), Answer(*new[1:])) for old, new in pairs)
+
+
+def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) -> IO[bytes]:
+    num_bytes = sum(anchor.nbytes for anchor in anchors)
+    if free_host_bytes() >= max(spare_bytes, num_bytes) + num_bytes:
+        fd = open_memory_file(num_bytes)
+        with mmap.mmap(fd, num_bytes) as memory:
+            for anchor in anchors:
+                for piece in pieces(anchor):
+                    memory.write(piece.data)
+        return open(fd, "rb", buffering=0)
+    file = TemporaryFile(dir=directory)  # noqa: SIM115  # the caller closes it
+    try:
+        file.writelines(piece.data for anchor in anchors for piece in pieces(anchor))
+        file.flush()
+    except OSError:
+        file.close()
+        raise
+    return file
+
+
+def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None]) -> Findings:
+    """Evaluates in the child process, and reports each result at once so that none is lost."""
+    if not request.wanted.is_urgent:
+        work_in_background()
+    # These imports take seconds, which should be spent at low priority too.
+    import torch
+
+    from p2pdiloco.models.run_model import set_weights
+    from p2pdiloco.tasks import open_task
+    from p2pdiloco_daemon.owner.preflight.room import NoRoom, load_to_evaluate, place_for_evaluation
+    from p2pdiloco_daemon.training.learner.answers import answers_of
+    from p2pdiloco_daemon.training.learner.child.heartbeat import heartbeats
+
+    quiet_libraries()
+    torch.set_num_threads(request.threads)
+    signed = read_signed_spec(request.directory)
+    assert signed, "the bootstrap peer is running"
+    try:
+        placement = place_for_evaluation(signed.spec, request.device)
+    except NoRoom as error:
+        return Findings(problem=f"the model {error}")
+    if request.is_dry:
+        return Findings()
+    task = open_task(signed.spec, RunFiles.in_directory(request.directory))
+    # An RL run is evaluated by its reward, and `_evaluate_reward` loads its own model.
+    model = None if signed.spec.traits.rolls_out else load_to_evaluate(task, placement)
+
+    def score_of(anchors: Sequence[Vector]) -> HeldOutScore:
+        if model is None:
+            return _evaluate_reward(task, placement, anchors)
+        set_weights(model, task.spec, anchors)
+        return _evaluate_loss(task, model, request.wanted.sample_share)
+
+    found = Findings(sample_share=request.wanted.sample_share)
+    report(found)
+    # The findings so far are sent again as heartbeats, which the parent's watchdog waits for.
+    with heartbeats(lambda: report(found)):
+        found = found._replace(held_out=UNKNOWN_SIZE if model is None else task.held_out_size())
+        began_at = time.monotonic()
+        if request.has_anchors:
+            sizes = [fragment.size for fragment in fragments_of(signed.spec)]
+            anchors = mapped_anchors(sys.stdin.fileno(), sizes)
+            found = found._replace(merged=score_of(anchors))
+            report(found)
+        if request.wanted.base:
+            found = found._replace(base=score_of(base_anchors(request.directory, signed.spec)))
+            report(found)
+        num_losses = request.has_anchors + request.wanted.base
+        if num_losses and model is not None:
+            each_s = (time.monotonic() - began_at) / num_losses
+            found = found._replace(standard_sample_s=each_s / found.sample_share)
+        if request.wanted.samples and request.has_anchors and model is not None:
+            set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
+            before = answers_of(task, model, request.wanted.answers_s)
+            set_weights(model, task.spec, anchors)
+            after = answers_of(task, model, request.wanted.answers_s)
+            found = found._replace(samples=samples_of(before, after))
+    return found
+
+
+def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
+    """Returns the initial weights as mapped files, since another copy may not fit in memory."""
+    assert spec.genesis
+    anchors = []
+    for p, digest in zip(fragments_of(spec), spec.genesis.state_digests, strict=True):
+        path = genesis_path(directory, p.index)
+        with disk_access(path), path.open("rb") as file:
+            data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        anchors.append(unpack_state(data, p.index, p.size, digest).anchor)
+    return anchors
+
+
+def _evaluate_loss(task: "Task", model: "PreTrainedModel", sample_share: float) -> HeldOutScore:
+    score = task.score_part(model, sample_share)
+    if score is None:
+        raise UserError("the run's task has no held-out evaluation")
+    accuracy = None if math.isnan(score.accuracy) else score.accuracy
+    return HeldOutScore(
+        score.nats_per_token,
+        accuracy,
+        num_examples=score.num_examples,
+        examples=score.reported_examples(),
+    )
+
+
+def _evaluate_reward(
+    task: "Task", placement: "ModelPlacement", anchors: Sequence[Vector]
+) -> HeldOutScore:
+    """Plays the held-out tasks, and returns the negated mean reward as the loss.
+
+    Each call loads a new policy, because a generation engine takes over the model that it is given.
+    """
+    from p2pdiloco.models.hardware.accelerators import avoiding_fp16
+    from p2pdiloco.models.run_model import set_weights
+    from p2pdiloco_daemon.training.rl.held_out import play_unseen
+
+    with avoiding_fp16():
+        policy = task.policy(placement.precision, placement.device)
+    set_weights(policy, task.spec, anchors)
+    reward = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS).reward
+    return HeldOutScore(-reward, precision=placement.precision, num_examples=HELD_OUT_TASKS)
+
+
+if __name__ == "__main__":
+    serve(EVALUATE, _evaluate_here)

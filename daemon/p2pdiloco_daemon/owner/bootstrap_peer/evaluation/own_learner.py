@@ -1,0 +1,381 @@
+"""Evaluates for the bootstrap peer in the learner of the owner's node, whenever that node runs.
+
+That learner already holds the model, so the machine needs no memory for a second copy. Its side of
+the exchange is `training/learner/supervision/lending.py`. Without the learner, evaluations run in a
+child process; see `evaluation_child.py`.
+
+`OwnLearner.watch` follows the heartbeats of that node on a Unix socket, and keeps its `Presence`
+current. `OwnLearner.evaluate` chooses the learner or a child by that presence, and waits while the
+node is expected.
+"""
+
+import asyncio
+import json
+import logging
+import math
+import socket
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from enum import Enum
+from pathlib import Path
+from typing import TypeVar
+
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import (
+    STANDARD_SAMPLE,
+    UNKNOWN_SIZE,
+    Costs,
+    HeldOutSize,
+    learner_check_period_s,
+)
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
+    EvaluationHangs,
+    EvaluationOptions,
+    Findings,
+    GaveWay,
+)
+from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
+from p2pdiloco_daemon.system.processes.channel import MessageReader
+from p2pdiloco_daemon.training.learner.handshake import Refused
+from p2pdiloco_daemon.training.learner.messages import (
+    Answers,
+    ExamplesScored,
+    HeldOutScore,
+    IncomingScored,
+)
+from p2pdiloco_daemon.training.learner.supervision.lending import (
+    BEAT_S,
+    BUSY,
+    FAILING,
+    READY,
+    SAMPLE_SHARE,
+    SECONDS,
+    Request,
+    Stopping,
+)
+
+RETURN_S = 30.0
+"""How long evaluations wait for a node that has gone, since a killed node is restarted."""
+POLL_S = 1.0
+SILENT_POLLS_MAX = 30
+"""The node counts as hung after this many polls without a heartbeat.
+
+We count polls, not seconds, so a suspend does not trigger it.
+"""
+COSTS_S = 5.0
+"""The timeout for the learner's costs, which its node sends at once."""
+FINAL_RETRIES = 2
+"""Enough retries for the final evaluation to reach the child, if the learner always hangs."""
+REST_S = 600.0
+"""After two children in a row have hung, evaluations fail at once for this long.
+
+The run can then end without waiting for further children.
+"""
+BASE_SCORES_MAX = 4
+"""The base's results are kept on this many samples: the result's, and a few of the curve's."""
+
+Reply = TypeVar("Reply")
+
+logger = logging.getLogger(__name__)
+
+
+class Presence(Enum):
+    """The state of the owner's node. Each value is the sentence that the status page shows."""
+
+    ABSENT = None
+    EXPECTED = "Evaluation waits for this machine's learner."
+    READY = "This machine's learner evaluates between its steps."
+    FAILING = "This machine's learner does not respond, so the bootstrap peer evaluates instead."
+
+
+_PRESENCE_BY_BEAT = {READY: Presence.READY, BUSY: Presence.READY, FAILING: Presence.FAILING}
+_WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING)
+
+
+class OwnLearner:
+    """Evaluates in the learner of the node in `node_directory`, or else in a child process."""
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        directory: Path,
+        node_directory: Path | None,
+        threads: int,
+        device: str = "auto",
+    ) -> None:
+        self.presence = Presence.ABSENT
+        self.held_out = UNKNOWN_SIZE
+        """The size of the held-out data, as the learner or a child has last reported it."""
+        self.child_sample_s = 0.0
+        """The time that the last child would have taken for the standard sample."""
+        self._spec = spec
+        self._directory = directory
+        self._threads = threads
+        self._node_directory = node_directory
+        self._device = device
+        self._rests_until = 0.0
+        """No child is started before this time; see `REST_S`."""
+        self._is_busy = False
+        """Whether the learner's time budget is too low for the standard sample."""
+        self._check_s = 0.0
+        self._supports_parts = True
+        """Whether the node can evaluate a part of the sample. Nodes of 0.5.0 or earlier cannot."""
+        self._supports_examples = True
+        """Whether the node knows `Request.EVALUATE_EXAMPLES`. Nodes of 0.6.0 or earlier do not."""
+        self._base_scores: dict[float, HeldOutScore] = {}
+        """The last results of the base, by their samples."""
+        self._base_answers: Answers | None = None
+
+    @property
+    def uses_child(self) -> bool:
+        return self.presence in _WITHOUT_LEARNER
+
+    async def learner_costs(self) -> Costs | None:
+        """Asks the node for its learner's costs. Returns None if the learner is not ready."""
+        if self.presence is not Presence.READY:
+            return None
+        try:
+            async with asyncio.timeout(COSTS_S):
+                costs = await self._reply_to(Request.COSTS, [Costs])
+                await self._ask_for_size()
+        except OSError:  # `watch` will find out whether the node hangs or has gone.
+            return None
+        self._supports_parts = costs is not None
+        if costs is None:
+            # A node of 0.5.0 or earlier keeps its own budget, and says BUSY while that is spent.
+            return Costs(0.0 if self._is_busy else math.inf, spent_s=0.0, standard_sample_s=0.0)
+        # A learner that was restarted after the last step keeps no account of its evaluations.
+        return replace(costs, standard_sample_s=costs.standard_sample_s or self._check_s)
+
+    async def _ask_for_size(self) -> None:
+        held_out = await self._reply_to(Request.SIZE, [HeldOutSize])
+        self._supports_examples = held_out is not None
+        self.held_out = held_out or UNKNOWN_SIZE
+
+    def check_interval_s(self) -> float:
+        """Returns the time between trials of unwitnessed work that the learner can afford.
+
+        It is 0 unless the learner is ready to evaluate.
+        """
+        return learner_check_period_s(self._check_s) if self.presence is Presence.READY else 0.0
+
+    async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
+        """Keeps `presence` current, until cancelled.
+
+        The open connection also keeps a finished node running until `concluded` is set.
+        `is_expected` says that the node is about to start, so that evaluations wait for it.
+        """
+        loop = asyncio.get_running_loop()
+        expected_until = loop.time() + (RETURN_S if is_expected else 0)
+        while True:
+            self.presence = Presence.EXPECTED if loop.time() < expected_until else Presence.ABSENT
+            if not concluded.is_set():
+                with suppress(OSError):
+                    async with self._calling(Request.WATCH) as node:
+                        try:
+                            await self._follow_beats(node, concluded)
+                        finally:
+                            expected_until = loop.time() + RETURN_S
+            if self.presence is Presence.READY:
+                self.presence = Presence.EXPECTED
+            await asyncio.sleep(POLL_S)
+
+    async def _follow_beats(self, node: socket.socket, concluded: asyncio.Event) -> None:
+        """Updates `presence` from the node's heartbeats, until it hangs up or the run concludes."""
+        num_silent = 0
+        while not concluded.is_set():
+            try:
+                async with asyncio.timeout(POLL_S):
+                    beats = await asyncio.get_running_loop().sock_recv(node, 4096)
+                num_silent = 0
+            except TimeoutError:
+                beats = FAILING  # This counts only once the silence has lasted.
+                num_silent += 1
+                if num_silent < SILENT_POLLS_MAX:
+                    continue
+            if not beats:
+                return
+            # Each heartbeat is one byte, and the newest counts. Any other byte means STARTING.
+            presence = _PRESENCE_BY_BEAT.get(beats[-1:], Presence.EXPECTED)
+            if presence is Presence.FAILING and presence is not self.presence:
+                logger.warning("%s", presence.value)
+            self.presence = presence
+            self._is_busy = beats[-1:] == BUSY
+
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        """Evaluates as `evaluation_child.evaluate` does, in the learner if possible.
+
+        The final evaluation is retried if the learner comes or goes in the middle of it.
+        """
+        for _ in range(FINAL_RETRIES if wanted.is_final else 0):
+            with suppress(ConnectionError):
+                return await self._evaluate_once(anchors, wanted)
+            await asyncio.sleep(2 * BEAT_S)  # `watch` can update `presence` meanwhile.
+        return await self._evaluate_once(anchors, wanted)
+
+    async def _evaluate_once(
+        self, anchors: Sequence[Vector], wanted: EvaluationOptions
+    ) -> Findings:
+        """Evaluates in the learner or a child, and gives up if the learner comes or goes."""
+        while self.presence is Presence.EXPECTED:  # noqa: ASYNC110 (`watch` polls too)
+            await asyncio.sleep(POLL_S)
+        in_child = self.uses_child
+        evaluate = self._in_child if in_child else self._in_learner
+        work = asyncio.create_task(evaluate(anchors, wanted))
+        try:
+            while in_child == self.uses_child:
+                done, _ = await asyncio.wait((work,), timeout=BEAT_S)
+                if done:
+                    return work.result()
+        finally:
+            if work.cancel():
+                await asyncio.wait((work,))
+        if in_child:
+            raise GaveWay("this machine's node has started, and needs the memory")
+        raise ConnectionError("this machine's node does not respond")
+
+    async def _in_child(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        """Evaluates in a child process. If that hangs, a second child gets twice the time."""
+        now = asyncio.get_running_loop().time
+        if now() >= self._rests_until:
+            for patience in (1, 2):
+                with suppress(EvaluationHangs):  # The log has the hang, with the child's stack.
+                    found = await evaluation_child.evaluate(
+                        self._spec,
+                        self._directory,
+                        anchors,
+                        wanted,
+                        self._threads,
+                        patience,
+                        self._device,
+                    )
+                    self.held_out = found.held_out
+                    self.child_sample_s = found.standard_sample_s
+                    return found
+            self._rests_until = now() + REST_S
+            logger.warning("for %.0f s nothing is evaluated, not even unwitnessed work", REST_S)
+        raise EvaluationHangs("the evaluation process has hung twice")
+
+    async def _in_learner(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        """Evaluates in the learner. A failure with the base or the answers becomes a `problem`."""
+        await self._ask_for_size()
+        found = Findings(sample_share=self._supported_share(wanted.sample_share))
+        if anchors:
+            found = found._replace(merged=await self._score_of(anchors, found.sample_share))
+        try:
+            if wanted.base:
+                found = found._replace(base=await self._evaluate_base(found))
+            if wanted.samples and self._base_answers is None:
+                self._base_answers = await self._answers(await self._base_anchors(), wanted)
+            if wanted.samples and anchors:
+                assert self._base_answers is not None
+                samples = evaluation_child.samples_of(
+                    self._base_answers, await self._answers(anchors, wanted)
+                )
+                found = found._replace(samples=samples)
+        except GaveWay:
+            raise
+        except (OSError, P2PDilocoError) as error:
+            return found._replace(problem=str(error))
+        return found
+
+    def _supported_share(self, sample_share: float) -> float:
+        """Returns the nearest sample that the node's release can evaluate."""
+        if self._supports_examples:
+            return sample_share
+        return min(sample_share, STANDARD_SAMPLE) if self._supports_parts else STANDARD_SAMPLE
+
+    async def _evaluate_base(self, found: Findings) -> HeldOutScore:
+        """Evaluates the base on the sample of `found`, unless a kept result is comparable."""
+        score = self._base_scores.get(found.sample_share)
+        if not (score and found.merged and score.precision == found.merged.precision):
+            score = await self._score_of(await self._base_anchors(), found.sample_share)
+            self._base_scores[found.sample_share] = score
+            if len(self._base_scores) > BASE_SCORES_MAX:
+                del self._base_scores[min(self._base_scores)]  # This is the cheapest to repeat.
+        return score
+
+    async def _base_anchors(self) -> list[Vector]:
+        return await asyncio.to_thread(evaluation_child.base_anchors, self._directory, self._spec)
+
+    async def _answers(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Answers:
+        request: bytes = Request.ANSWERS
+        if self._supports_examples:  # Such a node also takes a time for the answers.
+            request += SECONDS.pack(wanted.answers_s)
+        answers: Answers = json.loads((await self._ask(request, anchors)).answers)
+        return answers
+
+    async def _score_of(self, anchors: Sequence[Vector], sample_share: float) -> HeldOutScore:
+        """Has the learner compute a loss, and notes how long a check takes."""
+        request: bytes = Request.EVALUATE
+        if self._supports_examples:
+            request = Request.EVALUATE_EXAMPLES + SAMPLE_SHARE.pack(sample_share)
+        elif sample_share < STANDARD_SAMPLE:
+            request = Request.EVALUATE_PART + SAMPLE_SHARE.pack(sample_share)
+        reply = await self._ask(request, anchors)
+        if sample_share >= STANDARD_SAMPLE and reply.times_its_sample:
+            self._check_s = reply.seconds / sample_share
+        return reply.score
+
+    async def _ask(self, request: bytes, anchors: Sequence[Vector]) -> IncomingScored:
+        """Sends the learner a request with these weights. Raises ConnectionError if it has no
+        result."""
+        kinds: list[type[IncomingScored | Refused | Stopping]] = [
+            IncomingScored,
+            ExamplesScored,
+            Refused,
+            Stopping,
+        ]
+        async with evaluation_child.weights_file(self._directory, anchors) as weights:
+            reply = await self._reply_to(request, kinds, weights.fileno())
+        if reply is None:
+            raise ConnectionError("this machine's node ended during the evaluation")
+        if isinstance(reply, Stopping):
+            raise GaveWay("this machine's node pauses or leaves")
+        if isinstance(reply, Refused):
+            raise ConnectionError(f"on this machine, {reply.reason}")
+        self._is_busy = True  # The last heartbeat may be older than this evaluation.
+        return reply
+
+    async def _reply_to(
+        self, request: bytes, kinds: Sequence[type[Reply]], *fds: int
+    ) -> Reply | None:
+        """Sends a request, and returns the node's reply, or None if it hangs up without one."""
+        reader = MessageReader(kinds)
+        async with self._calling(request, *fds) as node:
+            while data := await asyncio.get_running_loop().sock_recv(node, 1 << 16):
+                for reply in reader.feed(data):
+                    return reply
+        return None
+
+    @asynccontextmanager
+    async def _calling(self, request: bytes, *fds: int) -> AsyncIterator[socket.socket]:
+        """Connects to the node, sends the request, and yields the socket.
+
+        The socket belongs to this task and not to the thread, so that a cancellation closes it.
+        """
+        for path in await asyncio.to_thread(self._socket_paths):
+            with socket.socket(socket.AF_UNIX) as node:
+                try:
+                    await asyncio.to_thread(_send_request, node, path, request, fds)
+                except OSError:  # A killed node has left its socket file behind.
+                    continue
+                yield node
+                return
+        raise ConnectionError("this machine's node has ended")
+
+    def _socket_paths(self) -> list[Path]:
+        directory = self._node_directory
+        return list(sockets_of(directory / SCORES_SOCKET)) if directory else []
+
+
+def _send_request(node: socket.socket, path: Path, request: bytes, fds: Sequence[int]) -> None:
+    """Connects and sends without waiting for the node."""
+    node.setblocking(False)
+    node.connect(str(path))
+    socket.send_fds(node, [request], fds)

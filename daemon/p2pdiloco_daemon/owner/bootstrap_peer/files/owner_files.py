@@ -1,0 +1,307 @@
+"""Stores the owner's invites and orders in the bootstrap peer's directory.
+
+The owner's commands use these files while the bootstrap peer runs, and the peer picks up new orders
+from them. Writers take turns through a lock file. All calls block.
+
+In a run that is not open to anybody, each invite has a key, and all who join with it count as one
+member. The key of a person's default invite is kept in a file, so that the invite can be printed
+again.
+"""
+
+import fcntl
+import hashlib
+import logging
+import os
+import re
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+from typing import BinaryIO
+
+from pydantic import BaseModel
+
+from p2pdiloco.errors import PeerError, UserError
+from p2pdiloco.protocol.names import DEFAULT_INVITE as DEFAULT_INVITE
+from p2pdiloco.protocol.names import valid_name
+from p2pdiloco.protocol.signed.orders import Order, OrderBody, OrderLog
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
+from p2pdiloco_bootstrap.membership.relay_urls import is_url
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
+    MemberEntry,
+    MembersFile,
+    read_members,
+)
+from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_store_errors
+from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
+from p2pdiloco_daemon.storage.run_names import OWNER_FILE
+
+RELAY_INVITE = "relay"
+"""The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
+OWNER_INVITE = "owner"
+"""The name of the invite with which `train` joins on the owner's machine."""
+PLACEHOLDER_PREFIX = "friend-"
+"""Begins the names of the invites that `train` makes unasked."""
+_RESERVED_NAMES = (DEFAULT_INVITE, RELAY_INVITE, OWNER_INVITE)
+SHARED_INVITE = (
+    "all who share an invite are one member: they have one voice, are left out together for a "
+    "fault, and do not check each other's work. Give each person their own with "
+    "`p2pdiloco invite --name NAME`"
+)
+"""The warning that goes with an invite that is not made for one person."""
+
+INVITE_DAYS = 30
+"""The lifetime of an invite. `bootstrap` prints a new one at each start."""
+ID_CHARS = 8
+"""The length of a short id: the end of a member's peer id, or the start of an invite's key."""
+_LOCK = "owner.lock"
+
+logger = logging.getLogger(__name__)
+
+
+class InviteEntry(BaseModel, frozen=True):
+    """An invite that the owner has made, without its secret key."""
+
+    key: str
+    """The public key, in hex."""
+    name: str = ""
+    expires_at: int
+
+    @property
+    def label(self) -> str:
+        return f"{self.name} ({self.key[:ID_CHARS]})" if self.name else self.key[:ID_CHARS]
+
+
+class OwnerFile(BaseModel, frozen=True):
+    """The content of `owner.json`."""
+
+    key_path: str | None = None
+    """Where `bootstrap` last found the owner's key."""
+    invites: tuple[InviteEntry, ...] = ()
+    began_with_tunnels: bool = False
+    """Whether a release with tunnels signed the run. Only then are public relays a default."""
+    shares_names: bool = False
+    """Whether invites carry their names. Up to 0.6.0, owners were told that nobody sees those."""
+    relays: tuple[str, ...] = ()
+    """The relays that invites name, as chosen at the last start of the bootstrap peer."""
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerFiles:
+    """Reads and writes the owner's files of the run `signed`, in the bootstrap peer's
+    `directory`."""
+
+    directory: Path
+    signed: SignedSpec
+
+    def read(self) -> OwnerFile:
+        return read_model(self.directory / OWNER_FILE, OwnerFile) or OwnerFile()
+
+    def issued(self) -> list[Order]:
+        """Returns the orders that the commands have written, without verifying them."""
+        try:
+            return read_orders(self._path("issued.log"))
+        except PeerError as error:
+            raise self._damaged(error) from error
+
+    def orders(self) -> OrderLog:
+        """Returns the verified log of the orders that were issued here or saved by the peer."""
+        log = load_orders(self.directory, self.signed.run_id, self.signed.owner)
+        try:
+            for order in self.issued():
+                log.add(order)
+        except PeerError as error:
+            raise self._damaged(error) from error
+        return log
+
+    def locked(self) -> AbstractContextManager[None]:
+        """Returns a lock that keeps other commands out during one update or one delivery."""
+        folder = self.directory / FOLDER
+        with disk_access(folder):
+            folder.mkdir(exist_ok=True)
+        return _flocked(folder / _LOCK)
+
+    def issue(self, log: OrderLog, owner: Identity, body: OrderBody) -> Order:
+        """Signs and saves an order. The caller must have held the lock since it read `log`."""
+        try:
+            order = log.issue(body, time.time(), owner.sign)
+        except PeerError as error:
+            raise UserError(f"this order cannot be issued: {error}") from error
+        self.keep(log)
+        return order
+
+    def keep(self, log: OrderLog) -> None:
+        """Replaces the file of issued orders with this log."""
+        write_orders(self._path("issued.log"), log.orders)
+
+    def remember_key(self, key_path: Path) -> None:
+        with self.locked():
+            self._write(key_path=str(key_path.absolute()))
+
+    def note_new_run(self) -> None:
+        """Records that the run was signed by a release with tunnels and named invites."""
+        with self.locked():
+            self._write(began_with_tunnels=True, shares_names=True)
+
+    def remember_relays(self, relays: tuple[str, ...]) -> None:
+        """Makes later invites name these relays. Nothing is written unless they have changed."""
+        with self.locked():
+            if relays != self.read().relays:
+                self._write(relays=relays)
+
+    def invite(
+        self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str
+    ) -> tuple[str, InviteEntry | None]:
+        """Returns a new invite, and its entry unless the run is open to anybody.
+
+        The invite's key is not saved, so this invite cannot be printed again.
+        """
+        key = Identity.generate() if self.signed.spec.security.members_only else None
+        with self.locked():
+            entry = self._record(key, name, expires_at) if key else None
+        return self._signed_invite(owner, addresses, expires_at, key, name), entry
+
+    def default_invite(
+        self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str = DEFAULT_INVITE
+    ) -> str:
+        """Returns the default invite of `name`, and records it in `owner.json`.
+
+        It has the same key each time, so that one revocation closes all copies. After a revocation
+        it gets a new key.
+        """
+        if not self.signed.spec.security.members_only:
+            return self._signed_invite(owner, addresses, expires_at, None, name)
+        path = self._key_path(name)
+        with self.locked():
+            key = Identity.load_or_create(path)
+            if is_closed(self.orders(), key.public_key):
+                with disk_access(path):
+                    path.unlink()
+                key = Identity.load_or_create(path)
+            with logging_store_errors():  # A full disk must not keep the peer from serving.
+                self._record(key, name, expires_at)
+        return self._signed_invite(owner, addresses, expires_at, key, name)
+
+    def invite_like(self, printed: str, name: str) -> str:
+        """Returns the invite of `name`, with the addresses and expiry of the invite `printed`.
+
+        The owner's key is read from where the bootstrap peer found it.
+        """
+        key_path = self.read().key_path
+        like = read_invite(printed)
+        assert key_path, "the bootstrap peer has started"
+        owner = Identity.load_or_create(Path(key_path))
+        return self.default_invite(owner, like.bootstraps, like.expires_at, name)
+
+    def invitees(self) -> tuple[str, ...]:
+        """Returns the names of the people who have a default invite that is not revoked."""
+        orders = self.orders()
+        names = (each.name for each in self.read().invites if not is_closed(orders, each.key))
+        people = (name for name in names if name not in _RESERVED_NAMES)
+        return tuple(dict.fromkeys(name for name in people if self._key_path(name).exists()))
+
+    def contacts(self) -> tuple[Contact, ...]:
+        """Returns the members that a new invite names: the live ones, then the last seen.
+
+        Their addresses are for a newcomer who has no tunnel, or reaches no relay. The node of
+        `train` is left out, since it stops with the bootstrap peer.
+        """
+        known = read_members(self.directory) or MembersFile()
+        orders = self.orders()
+        has_relays = any(map(is_url, self.read().relays))
+        contacts = []
+        for member in sorted(known.members, key=_seen_at, reverse=True):
+            is_revoked = orders.revocation_of(member.peer, member.invite)
+            if is_revoked or member.accusation or member.invite_name == OWNER_INVITE:
+                continue
+            addresses = known.direct_addresses_of(member.peer)
+            if addresses or (has_relays and member.has_tunnel):
+                contacts.append(Contact(member.peer, addresses))
+        return valid_contacts(contacts)
+
+    def _signed_invite(
+        self,
+        owner: Identity,
+        addresses: Sequence[str],
+        expires_at: int,
+        key: Identity | None,
+        name: str,
+    ) -> str:
+        stored = self.read()
+        names_invitee = stored.shares_names and name not in _RESERVED_NAMES
+        invitee = valid_name(name) if names_invitee else None
+        run_id = self.signed.run_id
+        # The bootstrap peer hands over the invites of its node and relays while it is running.
+        contacts = () if name in (OWNER_INVITE, RELAY_INVITE) else self.contacts()
+        return make_invite(
+            owner, run_id, addresses, expires_at, key, stored.relays, invitee, contacts
+        )
+
+    def _key_path(self, name: str) -> Path:
+        """Returns the key file of an invite. A name that is unsafe in a path is hashed."""
+        if name == DEFAULT_INVITE:
+            return self._path("invite.key")
+        is_plain = re.fullmatch("[a-z0-9-]{1,64}", name)
+        stem = name if is_plain else hashlib.sha256(name.encode()).hexdigest()[:16]
+        return self._path(f"{stem}-invite.key")
+
+    def _record(self, key: Identity, name: str, expires_at: int) -> InviteEntry:
+        """Adds an invite to `owner.json`, replacing any entry with the same key."""
+        entry = InviteEntry(key=key.public_key, name=name, expires_at=expires_at)
+        others = [each for each in self.read().invites if each.key != entry.key]
+        self._write(invites=(*others, entry))
+        return entry
+
+    def _write(self, **fields: object) -> None:
+        write_model(self.directory / OWNER_FILE, self.read().model_copy(update=fields))
+
+    def _path(self, name: str) -> Path:
+        return self.directory / FOLDER / name
+
+    def _damaged(self, error: PeerError) -> UserError:
+        return UserError(
+            f"{self._path('issued.log')} is damaged ({error}); remove it, and issue again the "
+            "orders that the status page does not list"
+        )
+
+
+def lock_after_commands(directory: Path) -> BinaryIO:
+    """Locks the directory for a starting bootstrap peer, and returns the open lock file.
+
+    While the peer is down, an owner's command locks the directory to deliver an order in its place.
+    This waits for such a command, which would otherwise make the start fail.
+    """
+    path = directory / FOLDER / _LOCK
+    with _flocked(path) if os.path.exists(path) else nullcontext():
+        return lock_directory(directory)
+
+
+def is_closed(orders: OrderLog, invite: str) -> bool:
+    """Whether the invite with this public key is revoked, and admits no more newcomers."""
+    # The empty peer id stands for a newcomer, whom no revocation bans or spares by name.
+    return orders.revocation_of("", invite) is not None
+
+
+def _seen_at(member: MemberEntry) -> float:
+    """Returns when a member was last seen. Live ones tie, so that their order is steady."""
+    return inf if member.is_alive else member.last_seen or 0.0
+
+
+@contextmanager
+def _flocked(path: Path) -> Iterator[None]:
+    """Holds an exclusive lock on the file during the block, and warns if it has to wait."""
+    with disk_access(path):
+        file = path.open("ab")
+    with file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            logger.warning("waiting for another of the owner's commands to end")
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield

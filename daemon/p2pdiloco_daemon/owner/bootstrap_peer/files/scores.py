@@ -1,0 +1,183 @@
+"""The stored results of the bootstrap peer's evaluations, and their summary for the owner."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE, read_model
+from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
+from p2pdiloco_daemon.status.whole_run import Evaluation, Sample
+from p2pdiloco_daemon.training.learner.messages import HeldOutScore
+
+_Curve = tuple[tuple[int, float], ...]
+"""Pairs of the merged tokens and the value at that point."""
+
+
+class Result(BaseModel, frozen=True):
+    """The final results of a run whose curve used a smaller sample."""
+
+    base: HeldOutScore | None
+    final: ScoredModel
+    best: ScoredModel | None
+    """The better of the final model and the curve's best model."""
+
+
+class Scores(BaseModel, frozen=True):
+    """The content of the scores file: all evaluation results of the run so far."""
+
+    newest: ScoredModel | None = None
+    """The model that was evaluated last."""
+    curve: _Curve = ()
+    accuracy_curve: _Curve = ()
+    base: HeldOutScore | None = None
+    """The result before training. It is apart from the curve, so thinning or a rollback keeps
+    it."""
+    samples: tuple[Sample, ...] | None = None
+    """The answers of the `newest` model, if that was final. A task without prompts has none."""
+    precisions: tuple[str, ...] = ()
+    """The precisions of all evaluations so far, in the order of their first use."""
+    beaten: tuple[int, int] | None = None
+    """The epoch and merge count of the model evaluated last, if the best model is to replace it."""
+    sample_share: float = STANDARD_SAMPLE
+    """The sample on which `newest`, `base` and the curves were evaluated."""
+    result: Result | None = None
+    """The result on a larger sample, if `newest` was final and the run had time for one."""
+    inconclusive: tuple[int, ...] = ()
+    """The tokens of the curve's points that may be better than the best model before them."""
+    trained_s: float = 0.0
+    """How long the peer had seen members train at the last evaluation. It sizes the result."""
+
+    def on_sample(self, sample_share: float) -> "Scores":
+        """Returns these results if they are of this sample, and otherwise empty ones."""
+        if sample_share == self.sample_share:
+            return self
+        return Scores(sample_share=sample_share)
+
+    def fullest_score(self, scored: ScoredModel) -> ScoredModel:
+        """Returns the model with its result on the largest sample that is known."""
+        known = (self.result.final, self.result.best) if self.result else ()
+        return next((each for each in known if each and each.has_weights_of(scored)), scored)
+
+    def followed_by(self, scored: ScoredModel, is_inconclusive: bool = False) -> "Scores":
+        """Returns the results with a new model added, and without what described the previous
+        one."""
+        curve = _extended(self.curve, scored.tokens, scored.loss)
+        inconclusive = [tokens for tokens, _ in curve[:-1] if tokens in self.inconclusive]
+        if is_inconclusive:
+            inconclusive.append(scored.tokens)
+        return Scores(
+            newest=scored,
+            base=self.base,
+            sample_share=self.sample_share,
+            precisions=self.precisions,
+            curve=curve,
+            inconclusive=tuple(inconclusive),
+            accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
+        )
+
+    def with_precision(self, score: HeldOutScore, before: "Scores") -> "Scores":
+        """Adds the precision of a new evaluation to `precisions`.
+
+        A curve without any recorded precision is from an earlier release, which always used
+        float32.
+        """
+        earlier = self.precisions
+        if not earlier and before.curve:
+            earlier = ("float32",)
+        precisions = tuple(dict.fromkeys((*earlier, score.precision)))
+        return self.model_copy(update={"precisions": precisions})
+
+    def scalars(self, score: HeldOutScore, scale: Scale) -> dict[str, float]:
+        """Returns a result by TensorBoard tag. Each precision and partial sample has its own."""
+        is_first = score.precision == self.precisions[0]
+        name = "held_out" if is_first else f"held_out_{score.precision}"
+        if self.sample_share < STANDARD_SAMPLE:
+            name += f"_on_{100 * self.sample_share:.0f}_percent"
+        accuracies = {} if score.accuracy is None else {f"accuracy/{name}": score.accuracy}
+        return {f"{scale.name}/{name}": scale.of(score.loss)} | accuracies
+
+    def status(self, best: ScoredModel | None, scale: Scale, is_final: bool) -> Evaluation:
+        """Summarizes the results for the status page. A final model shows its `result`."""
+        newest = self.newest
+        base = self.base
+        if base and newest and base.precision != newest.precision:
+            base = None
+        last_precision = newest.precision if newest else None
+        start = ((0, base.loss),) if base else ()
+        accuracy_start = ((0, base.accuracy),) if base and base.accuracy is not None else ()
+        curve_num_examples = _num_examples(newest or base)
+        if is_final and self.result:
+            base = self.result.base
+            newest = self.result.final
+            best = self.result.best
+        elif best and best.sample_share != self.sample_share:  # It will soon be evaluated again.
+            best = None
+        evaluation = Evaluation(
+            loss=newest.loss if newest else None,
+            accuracy=newest.accuracy if newest else None,
+            accuracy_curve=(*accuracy_start, *self.accuracy_curve),
+            base_loss=base.loss if base else None,
+            best_loss=best.loss if best else None,
+            best_tokens=best.tokens if best else None,
+            curve=(*start, *self.curve),
+            curve_sample_share=min(STANDARD_SAMPLE, self.sample_share),
+            curve_num_examples=curve_num_examples,
+            num_examples=_num_examples(newest or base),
+            precisions=sorted(self.precisions, key=lambda each: each == last_precision),
+            comparison=_comparison(base, newest, scale) if is_final and newest else None,
+            samples=(self.samples or ()) if is_final else (),
+        )
+        return _as_rewards(evaluation) if scale.is_reward else evaluation
+
+
+def read_scores(directory: Path) -> Scores:
+    return read_model(directory / SCORES_FILE, Scores) or Scores()
+
+
+def _num_examples(score: ScoredModel | HeldOutScore | None) -> int | None:
+    return score.num_examples if score and score.num_examples else None
+
+
+def _as_rewards(losses: Evaluation) -> Evaluation:
+    """Moves an RL run's results from the fields for losses to those for rewards."""
+    of = Scale(is_reward=True).of
+    best = losses.best_loss
+    curve = [(tokens, of(loss)) for tokens, loss in losses.curve]
+    return replace(
+        losses,
+        loss=None,
+        base_loss=None,
+        best_loss=None,
+        curve=(),
+        reward=curve[-1][1] if curve else None,
+        best_reward=None if best is None else of(best),
+        reward_curve=curve,
+    )
+
+
+def _comparison(base: HeldOutScore | None, final: ScoredModel, scale: Scale) -> str:
+    what = scale.title if final.precision == "float32" else f"{scale.title} in {final.precision}"
+    if base is None:
+        return f"{what}: {scale.of(final.loss):.4f} after training{final.sample_words}"
+    words = f"{what}: {scale.of(base.loss):.4f} before training, {scale.of(final.loss):.4f} after"
+    if base.accuracy is not None and final.accuracy is not None:
+        words += f"; {scale.accuracy_name}: {base.accuracy:.1%} before, {final.accuracy:.1%} after"
+    words += final.sample_words
+    if final.loss > base.loss:
+        words += f"; training has made the {scale.name} worse"
+    return words
+
+
+def _extended(points: _Curve, tokens: int, value: float | None) -> _Curve:
+    """Appends a point, drops those that a rollback has undone, and thins a full curve."""
+    if value is None:
+        return points
+    curve = [*(point for point in points if point[0] < tokens), (tokens, value)]
+    if len(curve) >= CURVE_POINTS_MAX:  # One place is reserved for the base.
+        inner = range(1, len(curve) - 1)
+        most_crowded = min(inner, key=lambda i: curve[i + 1][0] - curve[i - 1][0])
+        del curve[most_crowded]
+    return tuple(curve)

@@ -1,0 +1,131 @@
+"""Receives the members' reports of their stages, and tells the owner who is held up.
+
+A report is the member's own claim. It is shown to the owner. All that it decides in the run is how
+long a newcomer with its own data is waited for, within a bound.
+"""
+
+import asyncio
+import logging
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Container
+
+from aiohttp import web
+from pydantic import ValidationError
+
+from p2pdiloco.protocol.membership import MEMBERS_MAX
+from p2pdiloco_bootstrap.http.peer_api import MESSAGE_TIMEOUT_S
+from p2pdiloco_bootstrap.libp2p.transport.serving import sender
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_INVITE
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
+from p2pdiloco_daemon.status.stages import (
+    REPEAT_S,
+    REPORT_BYTES_MAX,
+    STAGE_PATH,
+    MemberStage,
+    StageReport,
+)
+
+SILENT = "silent"
+"""The stage that is shown for a member whose reports have ended without a last one."""
+STALE_S = 2.5 * REPEAT_S
+"""A report is out of date after this long, which allows for one that is lost."""
+QUIET_S = 600.0
+"""A warning is logged again only after it has not applied for this long."""
+WARNINGS_MAX = 64
+"""The most new warnings within `QUIET_S`, so that members cannot flood the owner's terminal."""
+
+_LAST_STAGES = [stage.words for stage in MemberStage if stage.is_last]
+
+logger = logging.getLogger(__name__)
+
+
+class MemberStages:
+    """Keeps each member's newest report, and copies it into the registry."""
+
+    def __init__(self, registry: MemberRegistry, now: Callable[[], float] = time.time) -> None:
+        self._registry = registry
+        self._now = now
+        self._reports: OrderedDict[str, tuple[float, StageReport]] = OrderedDict()
+        self._warnings: dict[str, float] = {}
+        """When each recent warning last applied."""
+
+    def add_route(self, app: web.Application) -> None:
+        app.router.add_post(STAGE_PATH, self._receive)
+
+    def take(self, peer: str, report: StageReport) -> None:
+        self._reports[peer] = self._now(), report
+        self._reports.move_to_end(peer)
+        if len(self._reports) > MEMBERS_MAX:
+            self._reports.popitem(last=False)
+
+    def refresh(self, connected: Container[str]) -> None:
+        """Updates the members' entries, and warns of new obstacles and refused newcomers."""
+        registry = self._registry
+        now = self._now()
+        self._warnings = {text: at for text, at in self._warnings.items() if now < at + QUIET_S}
+        for peer in sorted({*registry.entries, *self._reports}):
+            entry = registry.entries.get(peer) or MemberEntry(peer=peer)
+            if peer in self._reports:
+                self._show_report(entry, peer in connected)
+            else:
+                self._show_without_report(entry, peer in connected)
+        for refusal in registry.run.refused_newcomers:
+            self._warn(refusal)
+
+    def _show_report(self, entry: MemberEntry, is_connected: bool) -> None:
+        received_at, report = self._reports[entry.peer]
+        is_current = (is_connected or entry.is_alive) and self._now() < received_at + STALE_S
+        if entry.is_alive and not is_current:  # Its heartbeats show that it is not silent.
+            self._show_without_report(entry, is_connected)
+            return
+        stage = report.stage.words if is_current or report.stage.is_last else SILENT
+        obstacle = report.obstacle
+        self._registry.update(
+            entry.peer,
+            last_seen=max(received_at, entry.last_seen or 0.0),
+            is_joining=is_current and report.stage.precedes_training and not entry.is_alive,
+            stage=stage,
+            download=report.download.words if report.download and is_current else None,
+            obstacle=obstacle.words if obstacle else None,
+            advice=obstacle.advice if obstacle else None,
+            result=report.result or entry.result,
+        )
+        # The owner's own node prints its problems itself.
+        if obstacle and stage != SILENT and entry.invite_name != OWNER_INVITE:
+            label = label_of(entry.peer, entry.invite_name, entry.name)
+            self._warn(f"member {label} is {stage}: {obstacle.words}. {obstacle.advice}")
+
+    def _show_without_report(self, entry: MemberEntry, is_connected: bool) -> None:
+        """Handles a member of an earlier release, or one whose reports do not reach this peer."""
+        registry = self._registry
+        is_relay = entry.peer in registry.run.relays
+        if entry.is_alive or is_relay:
+            registry.update(
+                entry.peer, is_joining=False, stage=None, download=None, obstacle=None, advice=None
+            )
+        elif is_connected and entry.invite and entry.last_seen is None:
+            registry.update(entry.peer, is_joining=True, stage="connected")
+        elif entry.stage and entry.stage not in _LAST_STAGES:
+            registry.update(entry.peer, is_joining=False, stage=SILENT, download=None)
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings:
+            if len(self._warnings) >= WARNINGS_MAX:
+                return
+            logger.warning("%s", text)
+        self._warnings[text] = self._now()
+
+    async def _receive(self, request: web.Request) -> web.Response:
+        try:
+            async with asyncio.timeout(MESSAGE_TIMEOUT_S):
+                body = await request.clone(client_max_size=REPORT_BYTES_MAX).read()
+            report = StageReport.model_validate_json(body)
+        except (TimeoutError, ConnectionError):
+            raise web.HTTPRequestTimeout from None
+        except ValidationError:
+            raise web.HTTPBadRequest(text="expected the report of a stage") from None
+        self.take(sender(), report)
+        return web.Response(status=204)

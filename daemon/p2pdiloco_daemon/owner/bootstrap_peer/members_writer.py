@@ -1,0 +1,134 @@
+"""Keeps the members file current, for the owner's commands."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+from p2pdiloco.protocol.events import InvitesListed
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind
+from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import Outage
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
+    WRITE_PERIOD_S,
+    MembersFile,
+    write_members,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    DEFAULT_INVITE,
+    OWNER_INVITE,
+    PLACEHOLDER_PREFIX,
+    RELAY_INVITE,
+    InviteEntry,
+    is_closed,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
+from p2pdiloco_daemon.owner.bootstrap_peer.orders.roster_signer import RosterSigner
+from p2pdiloco_daemon.status.stages import MemberStage
+
+
+class MembersWriter:
+    """Refreshes the member registry, and writes it to the members file."""
+
+    def __init__(self, peer: BootstrapPeer, observer: Observer | None) -> None:
+        self._peer = peer
+        self._observer = observer
+        self._outage = Outage("cannot write the members file")
+        self._saving = threading.Lock()
+        self._roster = None
+        if observer and peer.options.signed.spec.keeps_roster:
+            self._roster = RosterSigner(peer.options, observer.shell.node)
+
+    async def run(self, take_orders: Callable[[], Awaitable[None]]) -> None:
+        """Writes the file periodically, and a last time when cancelled.
+
+        `take_orders` is called before each periodic write, because the file counts the orders.
+        """
+        try:
+            while True:
+                await asyncio.sleep(WRITE_PERIOD_S)
+                await take_orders()
+                await self.write()
+        finally:
+            await self.write(is_running=False)
+
+    async def write(self, is_running: bool = True) -> None:
+        """Writes the file. The core gets the invites whenever it may wait for members."""
+        peer = self._peer
+        invited: list[str] = []
+        if peer.gate:
+            owner_file = await asyncio.to_thread(peer.options.owner_files.read)
+            peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
+            shell = self._observer.shell if self._observer else None
+            if shell and (self._roster or shell.node.read.progress().pauses_learner):
+                shell.post(self._listed(owner_file.invites))
+            invited = self._expected(owner_file.invites)
+        if self._roster and is_running:
+            await self._roster.update(invited, self._downloading())
+        if self._observer:
+            await self._observer.update_registry()
+            peer.registry.update_run(
+                is_confirmed=self._observer.shell.node.read.progress().is_final
+            )
+        if peer.network.host:
+            peer.registry.take_tunnels(peer.network.host.has_tunnel)
+        paths = peer.network.paths()
+        peer.stages.refresh({each for each in paths if paths[each].kind is not PathKind.NONE})
+        peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
+        with self._outage:
+            await asyncio.to_thread(self._save, peer.registry.file(is_running))
+
+    def _listed(self, invites: Sequence[InviteEntry]) -> InvitesListed:
+        """Returns the event that says who has joined with each personal invite, and which are
+        unused."""
+        members = self._peer.registry.entries.values()
+        orders = self._peer.orders
+        named = [each for each in invites if each.name not in ("", DEFAULT_INVITE, RELAY_INVITE)]
+        names = {each.key: each.name for each in named}
+        used = {each.invite for each in members}
+        usable = filter(self._is_usable, named)
+        joined = {PeerId(each.peer): names[each.invite] for each in members if each.invite in names}
+        unused = [each for each in usable if each.key not in used and each.name != OWNER_INVITE]
+        stages = {
+            PeerId(each.peer): "stuck" if each.is_joining and each.obstacle else each.stage
+            for each in members
+            if each.stage and not (orders and orders.revocation_of(each.peer, each.invite))
+        }
+        return InvitesListed(joined, tuple(each.name for each in unused), stages, names)
+
+    def _expected(self, invites: Sequence[InviteEntry]) -> list[str]:
+        """Returns one invite of each named person: the one that is in use, or else the newest."""
+        options = self._peer.options
+        if not options.signed.spec.security.by_invite:  # The core cannot tell who has used which.
+            return []
+        impersonal = {"", DEFAULT_INVITE, RELAY_INVITE}
+        if not options.starts_node:
+            impersonal.add(OWNER_INVITE)
+        registry = self._peer.registry
+        used = {each.invite for each in registry.entries.values()}
+        of_relays = {
+            each.invite for each in registry.entries.values() if each.peer in registry.run.relays
+        }
+        usable = sorted(filter(self._is_usable, invites), key=lambda each: each.key in used)
+        named = [
+            each
+            for each in usable
+            if each.key in used or not each.name.startswith(PLACEHOLDER_PREFIX)
+        ]
+        keys = {each.name: each.key for each in named if each.name not in impersonal}
+        return [key for key in keys.values() if key not in of_relays]
+
+    def _downloading(self) -> set[str]:
+        """Returns the invites of the members that are fetching the base model without a problem."""
+        members = self._peer.registry.entries.values()
+        fetching = [each for each in members if each.stage == MemberStage.FETCHING_BASE.words]
+        return {each.invite for each in fetching if each.invite and not each.obstacle}
+
+    def _is_usable(self, invite: InviteEntry) -> bool:
+        orders = self._peer.orders
+        return invite.expires_at > time.time() and not (orders and is_closed(orders, invite.key))
+
+    def _save(self, members: MembersFile) -> None:
+        with self._saving:  # A write whose caller was cancelled may still be running.
+            write_members(self._peer.options.directory, members)

@@ -1,0 +1,174 @@
+"""The messages that the bootstrap peer prints for its owner, at its start and on changes."""
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+
+from p2pdiloco_bootstrap.membership.addresses import relays_in
+from p2pdiloco_daemon.network.audience import Audience
+from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
+from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import curves_path
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    DEFAULT_INVITE,
+    INVITE_DAYS,
+    SHARED_INVITE,
+)
+from p2pdiloco_daemon.owner.preflight.report import sharing_of
+from p2pdiloco_daemon.system.log_file import log_file_path
+from p2pdiloco_daemon.system.terminal import Detail
+
+OWNERS_COMMANDS = "to manage the run: p2pdiloco invite, members, revoke, amend, finish"
+
+WAYS_OUT = """\
+for people elsewhere, do one of these (docs/how-to/connecting.md):
+  - share a VPN with them, such as Tailscale; its address is used without a flag
+  - forward this peer's TCP port on your router, and add --announce OUTER_ADDRESS:PORT
+  - run `p2pdiloco relay` on any machine that can be dialed, and add --relay TICKET"""
+
+_TO_STOP = (
+    "Ctrl-C stops this peer; members continue without it if they have a relay or dial each other"
+)
+_NO_INVITES = "the run has ended, so no invites are printed"
+_TO_RESUME = "Ctrl-C stops this machine's part; type the same command again to resume"
+
+
+def welcome(
+    options: BootstrapPeerOptions,
+    invites: Mapping[str, str],
+    audience: Audience,
+    duties: Sequence[str],
+) -> str:
+    """Returns the full start message. `duties` are the lines that say what this peer does."""
+    spec = options.signed.spec
+    commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.by_invite else OWNERS_COMMANDS
+    inviting = [
+        *_listed(invites, f", good for {INVITE_DAYS} days; whoever has it can join:"),
+        *_who_can_use(options, audience),
+        *([SHARED_INVITE] if spec.security.by_invite and DEFAULT_INVITE in invites else []),
+        f"next: {_how_to_join(options)}",
+    ]
+    lines = [
+        f"run {spec.name}, id {options.signed.run_id}",
+        f"reached at {', '.join(audience.addresses)}",
+        f"data: {sharing_of(spec)}",
+        *duties,
+        *(inviting if invites else [_NO_INVITES]),
+        *([commands] if spec.security.members_only else []),
+        _TO_RESUME if options.exports else _TO_STOP,
+    ]
+    return "\n".join(lines)
+
+
+def brief_welcome(
+    options: BootstrapPeerOptions,
+    invites: Mapping[str, str],
+    audience: Audience,
+    duties: Sequence[str],
+) -> str:
+    """Returns the short start message of `train`, which begins with the invites."""
+    spec = options.signed.spec
+    may = "join and read the data" if spec.manifest and spec.data.source != "own" else "join"
+    inviting = [
+        *_listed(invites, f", good for {INVITE_DAYS} days; whoever has it can {may}:"),
+        *_who_can_use(options, audience),
+        f"next: {_how_to_join(options)}",
+    ]
+    lines = [
+        *(inviting if invites else [_NO_INVITES]),
+        *(line for line in duties if not isinstance(line, Detail)),
+        *([f"the full log is in {log_file_path()}"] if log_file_path() else []),
+        _TO_RESUME,
+    ]
+    return "\n".join(lines)
+
+
+def new_invite(
+    options: BootstrapPeerOptions, invites: Mapping[str, str], audience: Audience
+) -> str:
+    """Returns the message with the new invites, after this peer's addresses have changed."""
+    listed = _listed(
+        invites, ":", before="this peer's addresses have changed; newcomers need this "
+    )
+    return "\n".join([*listed, *_who_can_use(options, audience)])
+
+
+def renewed_invites(invites: Mapping[str, str]) -> str:
+    """Returns the message with new copies of unused invites, which now name members."""
+    after = ", who has not joined yet; unlike the first, it also works while this machine is off:"
+    return "\n".join(_listed(invites, after, before="new "))
+
+
+def _listed(invites: Mapping[str, str], after: str, before: str = "") -> Iterator[str]:
+    """Yields a heading for each invite, and the invite on a line of its own for easy copying."""
+    for name, invite in invites.items():
+        whose = "" if name == DEFAULT_INVITE else f" for {name}"
+        yield from (f"{before}invite{whose}{after}", f"\n{invite}\n")
+
+
+def leaving_dependents(count: int) -> str:
+    """Returns the warning that `count` members lose their relay when this peer stops."""
+    who = "1 member depends" if count == 1 else f"{count} members depend"
+    return (
+        f"warning: {who} on this peer to reach the others, and cannot merge with them until it is "
+        "back. Start it again, or run `p2pdiloco relay INVITE` on a machine that can be dialed "
+        "before you stop it next time"
+    )
+
+
+def _who_can_use(options: BootstrapPeerOptions, audience: Audience) -> list[str]:
+    """Returns the lines that say who can reach this peer, with advice if not everybody can."""
+    lines = [f"who can use it: {audience.words}"]
+    notice = options.meeting.notice()
+    if notice:
+        lines.append(notice)
+    answering = relays_in(audience.addresses)
+    silent = [ticket for ticket in options.relays if ticket.peer not in answering]
+    if silent:
+        return lines + [
+            f"warning: the relay at {', '.join(ticket.transports)} does not answer; see that it "
+            "runs and that its port is open. A new invite is printed when it does"
+            for ticket in silent
+        ]
+    return lines if audience.is_open or audience.is_local else [*lines, WAYS_OUT]
+
+
+def following(
+    options: BootstrapPeerOptions, page_url: str, why_not_evaluated: str | None, no_room: str | None
+) -> list[str]:
+    """Returns the welcome's lines for a peer that follows the merges."""
+    scale = Scale.of_run(options.signed.spec)
+    best = f"and the best one by {scale.title}"
+    if why_not_evaluated:
+        best = f"but no best one: {why_not_evaluated}"
+    elif no_room and scale.is_reward:
+        best = f"but a best one only once it has the memory to evaluate: {no_room}"
+    elif no_room:
+        node = "a `p2pdiloco join` on this machine"
+        if options.starts_node:
+            node = "this machine's node"
+        best = f"but a best one only while {node} evaluates for it: to do so itself, {no_room}"
+    return [
+        f"the status page is at {page_url}",
+        Detail(f"curves: tensorboard --logdir {shlex.quote(str(curves_path(options.directory)))}"),
+        Detail(f"this peer keeps the newest model, {best}"),
+    ]
+
+
+def not_following(reason: str) -> list[str]:
+    """Returns the welcome's lines for a peer that does not follow the merges."""
+    return [
+        f"this peer does not follow the merges: {reason}",
+        "for the status page and the model, use a member",
+    ]
+
+
+def _how_to_join(options: BootstrapPeerOptions) -> str:
+    spec = options.signed.spec
+    if spec.model.module:
+        return "call p2pdiloco.attach(model, optimizer, invite=INVITE) in each member's script"
+    command = "p2pdiloco join INVITE"
+    if spec.data.source == "own":
+        command += " --data FILE_OR_FOLDER"
+    if options.exports:
+        return f"send each friend one invite, for `{command}`"
+    return f"{command}, here in another terminal and on other machines"

@@ -1,0 +1,117 @@
+"""Sends the owner's orders straight to members, when there is no observer to gossip them.
+
+There are two such cases: the bootstrap peer does not follow the merges (`carry_orders`), or an
+owner's command runs while the bootstrap peer is down (`deliver_once`).
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from p2pdiloco.protocol import wire
+from p2pdiloco.protocol.membership import FANOUT
+from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco_bootstrap.http.app import PEER_KEY
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import open_host
+from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_bootstrap.membership.certificate import bootstrap_peer_certificate
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.training.shell.interface import Expected, reason_of
+from p2pdiloco_daemon.training.shell.periodic import LEARNER_ROLE
+
+ROUND_S = 5.0
+"""The time between two searches for members that lack orders."""
+RECIPIENTS_MAX = 16
+"""A command sends its orders to at most this many members, and gossip reaches the rest."""
+DELIVERY_TIMEOUT_S = 20.0
+"""The time limit for sending all orders to one member."""
+
+logger = logging.getLogger(__name__)
+
+
+def bootstrap_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gate | None:
+    """Returns the bootstrap peer's admission gate, or None in an open run. Blocks."""
+    if not files.signed.spec.security.members_only:
+        return None
+    identity = Identity.load_or_create(files.directory / PEER_KEY)
+    certificate = bootstrap_peer_certificate(owner, files.signed.run_id, identity.peer_id)
+    return Gate(identity, files.signed.owner, certificate, orders)
+
+
+async def carry_orders(peer: BootstrapPeer, discovery: Discovery, log: OrderLog) -> None:
+    """Keeps sending the orders to a few members at a time, choosing those that lack them."""
+    checksums: dict[str, int] = {}
+    while True:
+        await asyncio.sleep(ROUND_S)
+        try:
+            found = await _learners(discovery)
+        except Expected as error:
+            logger.warning("cannot look for members: %s", reason_of(error))
+            continue
+        peer.registry.take_addresses(found.values())
+        checksums = {member: checksums.get(member, 0) for member in found}
+        lacking = [member for member in found if checksums[member] != log.checksum]
+        checksum = log.checksum
+        num_orders = len(log.orders)
+        chosen = random.sample(lacking, min(FANOUT, len(lacking)))
+        for member in await _deliver(peer.exchange, chosen, log):
+            checksums[member] = checksum
+            peer.registry.update(member, num_orders=num_orders)
+
+
+async def deliver_once(
+    files: OwnerFiles, owner: Identity, log: OrderLog, addresses: Sequence[str]
+) -> list[str]:
+    """Sends the orders under the bootstrap peer's id, and returns the members that took them.
+
+    The caller must have locked the directory.
+    """
+    options = HostOptions(
+        identity_path=files.directory / PEER_KEY,
+        bootstraps=tuple(addresses),
+        reachability="private",
+        upnp=False,  # This host only dials out.
+        tunnel_relays=files.read().relays,
+        tunnel="on",  # This host stands in for the bootstrap peer, which had a tunnel too.
+        gate=bootstrap_peer_gate(files, owner, log),
+    )
+    async with open_host(options) as host:
+        members = [status.peer for status in host.bootstraps() if status.connected]
+        with suppress(*Expected):
+            members += await _learners(Discovery(host, files.signed.run_id))
+        chosen = list(dict.fromkeys(members))[:RECIPIENTS_MAX]
+        return await _deliver(Exchange(host.session(), Traffic()), chosen, log)
+
+
+async def _learners(discovery: Discovery) -> Mapping[str, tuple[str, ...]]:
+    """Returns the addresses of the members that train, by peer id."""
+    return {m.peer: m.addresses for m in await discovery.members() if LEARNER_ROLE in m.roles}
+
+
+async def _deliver(exchange: Exchange, members: Sequence[str], log: OrderLog) -> list[str]:
+    """Sends all orders, newest first, to each member. Returns the members that were reached."""
+    messages = [wire.pack(wire.Ordered((order,))) for order in reversed(log.orders)]
+    reached = []
+
+    async def deliver(member: str) -> None:
+        try:
+            async with asyncio.timeout(DELIVERY_TIMEOUT_S):
+                for message in messages:
+                    await exchange.send(member, message)
+        except Expected as error:
+            logger.debug("the orders did not reach %s: %s", member, error)
+        else:
+            reached.append(member)
+
+    async with asyncio.TaskGroup() as tasks:
+        for member in members:
+            tasks.create_task(deliver(member), name=f"orders to {member}")
+    return reached

@@ -1,0 +1,485 @@
+"""The child process of the preflight check, which tests a draft as a node would run it.
+
+It builds the run, rebuilds the model from the run's files, checks that the logits are unchanged,
+and takes a test step.
+
+There are two cases. If the whole model was loaded on the CPU for the build, `Built` has its
+original logits. An adapter on a language model is built without the values of its frozen base, so
+the base is first loaded here, and its logits without the adapter are the reference. If no device
+can hold that base, the run may still be signed, with a warning.
+"""
+
+import gc
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stdout, suppress
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from platformdirs import user_cache_path
+from safetensors import SafetensorError
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import NotFiniteError, TooLittleMemoryError, UserError, one_line
+from p2pdiloco.learn.cross_entropy import head_of
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.limits.settings import spare_threads
+from p2pdiloco.models.adapters import without_adapter
+from p2pdiloco.models.experts import balancing_coefficient
+from p2pdiloco.models.hardware.accelerators import (
+    activate,
+    avoiding_fp16,
+    free_unused_memory,
+    is_out_of_memory,
+    traits_of,
+)
+from p2pdiloco.models.hardware.devices import HALVES
+from p2pdiloco.models.memory.capacity import with_length
+from p2pdiloco.models.memory.fit import (
+    Fit,
+    Precision,
+)
+from p2pdiloco.models.probes import require_same_logits
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.owner.preflight import report, timing
+from p2pdiloco_daemon.owner.preflight.assessment import (
+    Tried,
+    assess,
+    has_foreseeable_end,
+    step_tokens_of,
+)
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.durations import is_evaluated, time_forecast
+from p2pdiloco_daemon.owner.preflight.evaluation_forecast import keep_forecast
+from p2pdiloco_daemon.owner.preflight.gguf_check import try_gguf
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.launch import (
+    DRAFT_CHECK,
+    OUT_OF_MEMORY,
+    CheckRequest,
+    OwnNode,
+)
+from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
+from p2pdiloco_daemon.owner.preflight.room import ModelPlacement, NoRoom, load_model
+from p2pdiloco_daemon.owner.preflight.run_writing import Built
+from p2pdiloco_daemon.owner.preflight.step_room import (
+    fit_on_cpu,
+    place_in_float32,
+    place_on_cpu,
+    place_on_gpu,
+)
+from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
+from p2pdiloco_daemon.owner.preflight.unsigned_keys import keep_unsigned_keys
+from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
+from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.call import serve
+from p2pdiloco_daemon.system.sensors import usable_cores
+from p2pdiloco_daemon.system.terminal import say
+from p2pdiloco_daemon.training.learner.answers import sample_prompts, time_token
+
+TEST_STEP_IMAGES = 8
+"""The images in a test step on the CPU. A single image would say little about the time of a batch,
+and would skip batch normalization."""
+
+_UNCHECKED = (
+    "The names and shapes of its tensors are right, but it was not checked that its weights are "
+    "finite, that it is causal, that a node rebuilds it faithfully, or "
+    "that it takes a step; run `p2pdiloco check` on a member's machine, or watch the first to join"
+)
+_OVERFLOWS_FP16 = (
+    "the model overflows fp16, so GPUs that lack bf16, such as this one, train it without fp16, "
+    "which is slower"
+)
+_NOT_FINITE_IN_FP16 = (
+    "the model's values are not finite in fp16; use --precision auto, which does without fp16 "
+    "after an overflow"
+)
+
+
+def try_draft(request: CheckRequest) -> report.Checked:
+    """Builds and tests the run in the request's directory. Raises UserError if it cannot train.
+
+    If the owner's node needs a shorter length and may choose one, the run is built again with it.
+    If that build fails or loses most of the answers, the draft keeps its length.
+    """
+    machine = OwnMachine(request.hardware)
+    attempt = request
+    while True:  # The length falls with each try, and is restored at most once.
+        try:
+            return _build_and_try(attempt, machine)
+        except TooLong as shorter:
+            draft = with_length(request.draft, shorter.length)
+            attempt = request.model_copy(update={"draft": draft})
+        except UserError as error:
+            if attempt is request:
+                raise
+            say(
+                f"the length is not lowered to the {attempt.draft.data.sequence_length:,} tokens "
+                f"that fit this machine: {one_line(error)}",
+                file=sys.stderr,
+            )
+            machine.keep_length()
+            attempt = request
+
+
+def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked:
+    segments = _segments_folder(request)
+    files = RunFiles.in_directory(request.directory)
+    inputs = Inputs(request.draft, request.base, segments, machine)
+    shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
+    with _as_user_errors(request.directory):
+        built = build_run(inputs, request.directory, is_kept=request.is_kept)
+        if built.data:
+            machine.require_most_targets(built.data.num_targets)
+        keep_unsigned_keys(request.draft, request.directory)
+        gc.collect()  # frees the original model before the copy is built
+        # The tests use the spec as a member would parse it from the signed bytes.
+        spec = spec_from_bytes(canonical_bytes(built.spec))
+        code = inputs.workload.try_task(spec, files)
+        tried = _try_model(spec, built, inputs, request)
+        task = open_task(spec, files)
+        gguf = try_gguf(task) if spec.traits.has_sequences else None
+    if segments:
+        shutil.rmtree(segments, ignore_errors=True)
+    if spec.data.source == "own":  # the owner's data was only a private sample
+        shutil.rmtree(files.data, ignore_errors=True)
+    forecast = _forecast(task, built, request, tried.timings) if tried and tried.timings else None
+    found = assess(spec, built, inputs, tried=tried, time=forecast, code=code, gguf=gguf)
+    assert spec.genesis
+    return report.Checked(genesis=spec.genesis, report=found)
+
+
+def _forecast(
+    task: Task, built: Built, request: CheckRequest, timings: timing.Timings
+) -> TimeForecast:
+    """Returns the forecast of the run's duration, and stores that of its evaluations."""
+    spec = task.spec
+    step_tokens = step_tokens_of(spec, built)
+    if is_evaluated(spec):
+        token_s = timings.batch.step_s / step_tokens
+        keep_forecast(spec, request.directory, token_s, task.score_tokens(), task.held_out_size())
+    return time_forecast(
+        task,
+        built.data,
+        timings,
+        step_tokens=step_tokens,
+        num_members=request.num_members,
+        elapsed_s=max(0.0, time.time() - request.began_at),
+    )
+
+
+def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: CheckRequest) -> Tried | None:
+    """Rebuilds the model as a node would, and takes a test step.
+
+    Returns None if this machine has no room for the base. Like a node, it tries again without fp16
+    after an overflow.
+    """
+    machine = inputs.machine
+    device = machine.options.device
+    warnings = machine.require_fit(spec)
+    wanted = _usable_precision(spec, built, request.hardware.precision)
+    try:
+        tried = _try_on_best_device(spec, built, inputs, request, wanted)
+    except NotFiniteError as error:
+        if wanted == "fp16":
+            raise UserError(_NOT_FINITE_IN_FP16) from error
+        # Another try helps only if fp16 was the device's choice, and not the owner's.
+        if wanted not in (None, "4bit") or traits_of(device).precision != "fp16":
+            raise
+    else:
+        inputs.warnings += warnings
+        return tried
+    free_unused_memory(device)
+    inputs.warnings.append(_OVERFLOWS_FP16)
+    machine.avoids_fp16 = True
+    with avoiding_fp16():
+        return _try_model(spec, built, inputs, request)
+
+
+def _try_on_best_device(
+    spec: RunSpec, built: Built, inputs: Inputs, request: CheckRequest, wanted: Precision | None
+) -> Tried | None:
+    """Tries the model on the GPU, or with a warning on the CPU, or else returns None."""
+    try_with = partial(_try_with_placement, spec, built, inputs.workload, request)
+    device = inputs.machine.options.device
+    gpu_problem = ""
+    if device != "cpu":
+        try:
+            placement = place_on_gpu(spec, inputs.machine, wanted)
+            assert placement.fit
+            return try_with(placement, placement.fit.precision)
+        except NoRoom as error:
+            gpu_problem = str(error)
+        except (MemoryError, RuntimeError, TooLittleMemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            gpu_problem = f"{device} ran out of memory"
+        free_unused_memory(device)
+    try:
+        if built.original_logits is None:
+            placement = place_on_cpu(spec, wanted)
+        else:
+            placement = place_in_float32(spec)
+    except NoRoom as error:
+        also = f", and {gpu_problem}" if gpu_problem else ""
+        inputs.warnings.append(
+            f"this machine cannot hold the model, which {error}{also}. {_UNCHECKED}"
+        )
+        return None
+    if gpu_problem:
+        say("taking the test step on the CPU, which may take minutes ...", file=sys.stderr)
+        inputs.warnings.append(f"the test step and its time are the CPU's, because {gpu_problem}")
+    return try_with(placement, wanted)
+
+
+def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> Precision | None:
+    """Returns the precision that the owner asked for, or None if a node would not use it."""
+    can_quantize = built.original_logits is None and find_spec("bitsandbytes")
+    if spec.rolls_out_exactly or (wanted == "4bit" and not can_quantize):
+        return None
+    return wanted
+
+
+def _try_with_placement(
+    spec: RunSpec,
+    built: Built,
+    workload: WorkloadChecks,
+    request: CheckRequest,
+    placement: ModelPlacement,
+    precision: Precision | None,
+) -> Tried:
+    """Compares the rebuilt model's logits with the original's, and takes a test step.
+
+    If `precision` is None, it uses the precision that a member would choose.
+    """
+    task = open_task(spec, RunFiles.in_directory(request.directory))
+    began_at = time.perf_counter()
+    if built.original_logits is not None:  # They came from the CPU, so the new logits must too.
+        model = task.model()
+        expected = built.original_logits
+    else:
+        if precision:
+            activate(placement.device, is_exact=True)
+            model = task.fitted_model(placement.fit or Fit(precision, 1), placement.device)
+        else:
+            model, precision = load_model(task, placement, may_round=not spec.rolls_out_exactly)
+        with without_adapter(model):
+            expected = task.probe(model)
+    load_s = time.perf_counter() - began_at
+    balancing_weight = balancing_coefficient(model)
+    # An adapter that resumes an earlier one changes the logits, so the comparison uses those from
+    # before its weights are set.
+    untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
+    set_weights(model, spec, genesis_anchors(request.directory, spec))
+    logits = task.probe(model) if untrained is None else untrained
+    difference = require_same_logits(model, logits, expected)
+    task.require_faithful(model)
+    stepped = _take_test_step(built, workload, task.files, model, placement, precision)
+    step = stepped.facts
+    timings = None
+    if has_foreseeable_end(spec) and built.data:
+        timings = _time_training(built, request, stepped, model, load_s)
+        if timings.num_threads in (None, 1):  # `step` stands for a GPU or one thread.
+            step = step.model_copy(update=timings.batch._asdict())
+    del stepped  # frees the optimizer
+    if workload.generates:
+        # A generation engine gets its own model unless this one is held in float32.
+        held = precision if precision in HALVES else placement.precision
+        if held != "float32":
+            del model  # there is no room for two models
+            gc.collect()
+            model = task.policy(held, placement.device)
+        workload.try_generating(spec, model, placement.device)
+    return Tried(difference, step, balancing_weight, timings)
+
+
+def _segments_folder(request: CheckRequest) -> Path | None:
+    """Returns the folder that caches tokenized data across interrupted attempts, if there is one.
+
+    A run that is only checked has a temporary directory, so it uses the user's cache instead.
+    """
+    if request.is_kept:
+        return request.directory / "genesis" / "tokenized"
+    with suppress(RuntimeError):  # the user has no home
+        cache = user_cache_path("p2pdiloco")
+        if cache.is_absolute():
+            return cache / "tokenized" / request.draft.name
+    return None
+
+
+@contextmanager
+def _as_user_errors(directory: Path) -> Iterator[None]:
+    """Converts write errors, and the many errors of a misconfigured model, into UserError."""
+    try:
+        yield
+    except (OSError, SafetensorError) as error:
+        raise UserError(
+            f"the run cannot be written to {directory}: {one_line(error)}; make room, or choose "
+            "another place (bootstrap: --dir; check: TMPDIR)"
+        ) from error
+    except (
+        ArithmeticError,
+        AssertionError,
+        AttributeError,
+        ImportError,
+        LookupError,
+        MemoryError,
+        RuntimeError,
+        TypeError,
+        ValueError,
+    ) as error:
+        if is_out_of_memory(error):
+            raise UserError(OUT_OF_MEMORY) from error
+        raise UserError(
+            "the model fails in a preflight check, as it would on every node "
+            f"({type(error).__name__}: {one_line(error)}); check its configuration, such as the "
+            "numbers of heads"
+        ) from error
+
+
+class _CountingStream:
+    """Supplies dummy tokens in place of data that the owner lacks: rollouts, or members' data."""
+
+    cursor = 0
+
+    def __init__(self, length: int) -> None:
+        # The row has at most 256 tokens, whose low ids suit even a tiny vocabulary.
+        self._tokens = np.arange(min(length, 256), dtype=np.int64) % 32
+
+    def next_batch(self, batch_size: int) -> np.ndarray:
+        return np.tile(self._tokens, (batch_size, 1))
+
+
+class _TestStep(NamedTuple):
+    """The result of the test step, and the trainer that has taken it."""
+
+    facts: report.StepFacts
+    task: Task
+    trainer: LocalModel
+    warm_up_s: float
+    """The time from the loaded model to the start of that step."""
+
+
+def _take_test_step(
+    built: Built,
+    workload: WorkloadChecks,
+    files: RunFiles,
+    model: PreTrainedModel,
+    placement: ModelPlacement,
+    precision: Precision | None,
+) -> _TestStep:
+    """Takes the test step, and returns its loss and its time, scaled to a whole batch.
+
+    On a CPU it times a small part of a batch. On a GPU it times the second whole batch, because the
+    first is slow. The fit is planned as a member would, in `precision` if that is given.
+    """
+    began_at = time.perf_counter()
+    activate(placement.device, is_exact=built.spec.rolls_out_exactly)
+    inner = built.spec.inner
+    on_cpu = placement.device == "cpu"
+    batch_size = inner.batch_size
+    if on_cpu:
+        batch_size = min(batch_size, TEST_STEP_IMAGES if built.images else 1)
+    test_inner = inner.model_copy(update={"batch_size": batch_size})
+    spec = built.spec.model_copy(update={"inner": test_inner})
+    fit = placement.fit or fit_on_cpu(built.spec, placement, precision)
+    task = open_task(spec, files)
+    trainer: LocalModel
+    # Dummy tokens stand in for an RL run's rollouts, and for data that only members have.
+    if not workload.has_examples or (spec.manifest and not built.data):
+        stream = _CountingStream(spec.data.sequence_length)
+        trainer = InnerLoop(
+            model, stream, spec.inner, fragments_of(spec), placement.device, fit=fit
+        )
+    else:
+        trainer = task.trainer(model, timing.CHECK_NODE, placement.device, fit)
+    if spec.traits.has_sequences:
+        head_of(model)  # its first call runs a pass, which must not be timed as part of the step
+    if isinstance(trainer, InnerLoop):
+        trainer.tune_kernels(time.process_time)
+    clock = time.process_time if on_cpu else time.perf_counter
+    prefix_tokens = task.prefix_tokens() if built.data else 0
+    overhead_s = timing.time_overhead(built.spec, trainer, prefix_tokens, clock)
+    warm_up_s = time.perf_counter() - began_at
+    loss, sample_s = _timed_steps(trainer, clock, num_steps=1 if on_cpu else 2)
+    overhead_s = min(overhead_s, sample_s)
+    facts = report.StepFacts(
+        loss=loss,
+        step_s=overhead_s + (sample_s - overhead_s) * inner.batch_size / batch_size,
+        overhead_s=overhead_s,
+        device=placement.device,
+        precision=fit.precision,
+    )
+    return _TestStep(facts, task, trainer, warm_up_s)
+
+
+def _time_training(
+    built: Built, request: CheckRequest, stepped: _TestStep, model: PreTrainedModel, load_s: float
+) -> timing.Timings:
+    """Times updates and sample answers with the threads that the owner's node will have."""
+    spec = built.spec
+    facts, task, trainer, warm_up_s = stepped
+    node = request.hardware.node or OwnNode()
+    num_threads = None
+    if facts.device == "cpu":
+        num_threads = node.num_threads or spare_threads(usable_cores())
+    rough = timing.BatchTime(facts.step_s, facts.overhead_s)
+    with timing.computing_with(num_threads) as clock:
+        if num_threads not in (None, 1):  # The test step had one thread.
+            overhead_s = timing.time_overhead(spec, trainer, task.prefix_tokens(), clock)
+            rough = timing.BatchTime(max(facts.step_s, overhead_s), overhead_s)
+        batch = timing.time_updates(
+            spec,
+            task,
+            trainer,
+            rough,
+            clock,
+            step_tokens=step_tokens_of(spec, built),
+            num_members=request.num_members,
+        )
+        answers = is_evaluated(spec) and sample_prompts(task)
+        token_s = time_token(model, clock) if answers else 0.0
+    return timing.Timings(batch, load_s, warm_up_s, num_threads, token_s)
+
+
+def _timed_steps(
+    trainer: LocalModel, clock: Callable[[], float], num_steps: int
+) -> tuple[float, float]:
+    """Takes `num_steps` steps, and returns the loss of the first and the duration of the last.
+
+    A step whose gradient is not finite does not count. It is repeated while the loss scale can
+    still be lowered, and raises NotFiniteError after that.
+    """
+    losses: list[float] = []
+    while len(losses) < num_steps:
+        started = clock()
+        may_overflow = trainer.loss_scale > 1
+        result = trainer.step()
+        if result.tokens:  # a skipped step counts no tokens
+            losses.append(result.loss)
+        elif not may_overflow:
+            raise NotFiniteError(
+                f"the first step's gradient is not finite (loss {result.loss:.3g})"
+            )
+    return losses[0], clock() - started
+
+
+if __name__ == "__main__":
+    quiet_libraries()
+    torch.set_num_threads(1)
+    with redirect_stdout(sys.stderr):
+        serve(DRAFT_CHECK, lambda request, _: try_draft(request))

@@ -1,0 +1,88 @@
+"""Gathers what `planning.duration` needs to forecast a run, from the timings of the check."""
+
+from p2pdiloco.planning.answers import ANSWERS_S_MAX, affordable_tokens, answers_budget_s
+from p2pdiloco.planning.duration import Duration, Work, forecast_duration
+from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE
+from p2pdiloco.planning.link_budget import DENSITY_MAX
+from p2pdiloco.planning.merge_work import MergeWork
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.owner.preflight.merge_costs import UPLINKS_MBIT
+from p2pdiloco_daemon.owner.preflight.pace import pace_of
+from p2pdiloco_daemon.owner.preflight.prospects import estimate_for, prospect_of
+from p2pdiloco_daemon.owner.preflight.report import DataFacts
+from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
+from p2pdiloco_daemon.owner.preflight.timing import Timings
+from p2pdiloco_daemon.system.sensors import usable_cores
+from p2pdiloco_daemon.training.learner.answers import TIMED_TOKENS, sample_prompts
+
+
+def time_forecast(
+    task: Task,
+    data: DataFacts | None,
+    timings: Timings,
+    *,
+    step_tokens: float,
+    num_members: int,
+    elapsed_s: float,
+) -> TimeForecast:
+    """Forecasts the run on this machine alone, and with `num_members` like it."""
+    spec = task.spec
+    step_s, overhead_s = timings.batch
+    shares_cores = (timings.num_threads or 0) >= usable_cores()
+    evaluates = is_evaluated(spec)
+    targets_per_token = data.num_targets / data.num_tokens if data else 1.0
+
+    def duration_with(size: int) -> Duration:
+        pace = pace_of(spec, step_s, overhead_s, step_tokens, size)
+        steps_s = [pace.step_s] * size
+        mbit = max(UPLINKS_MBIT)
+        merging = estimate_for(spec, steps_s, mbit, pace.run_s, pace.least_steps, shares_cores)
+        target_s = FORWARD_SHARE * pace.step_s / step_tokens
+        reading_s = target_s * targets_per_token
+        work = Work(
+            elapsed_s=elapsed_s,
+            load_s=timings.load_s,
+            warm_up_s=timings.warm_up_s,
+            steps_s=pace.run_s,
+            period_s=merging.period_s,
+            merge_s=MergeWork(merging.num_values, DENSITY_MAX, size).owner_s,
+            answers_s=_answers_s(task, pace.run_s, reading_s, timings.token_s)
+            if evaluates
+            else 0.0,
+            standard_sample_s=target_s * task.score_tokens() if evaluates else 0.0,
+            held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
+            num_members=size,
+            waits_for_members=size > 1 and spec.sync.wait_for > 1,
+            shares_cores=shares_cores,
+        )
+        return forecast_duration(work)
+
+    group = prospect_of(spec, "members", step_s, step_tokens, num_members, overhead_s)
+    return TimeForecast(
+        alone=duration_with(1),
+        together=duration_with(num_members),
+        num_threads=timings.num_threads,
+        uplink_mbit_min=group.uplink_mbit_min,
+    )
+
+
+def is_evaluated(spec: RunSpec) -> bool:
+    """Returns whether the run carries held-out data, on which the owner's machine evaluates it."""
+    return spec.traits.has_held_out and spec.data.source != "own"
+
+
+def _answers_s(task: Task, run_s: float, reading_s: float, writing_s: float) -> float:
+    """Estimates the time of one model's sample answers, from the times per token.
+
+    The prompts form one padded batch, which is done when the longest answer is.
+    """
+    prompts = sample_prompts(task)
+    if not prompts:
+        return 0.0
+    prompts_s = len(prompts) * max(len(each.tokens) for each in prompts) * reading_s
+    num_wanted = max(each.answer_tokens_max for each in prompts)
+    num_tokens = affordable_tokens(num_wanted, answers_budget_s(run_s), writing_s)
+    whole_s = prompts_s + (TIMED_TOKENS + num_tokens) * writing_s
+    # The time limit cannot interrupt the pass over the prompts.
+    return max(prompts_s, min(ANSWERS_S_MAX, whole_s))

@@ -1,0 +1,204 @@
+"""Loads the model, tokenizer and data that a draft names, on the owner's machine."""
+
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+
+from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
+from p2pdiloco.data.image_chat.processor import PictureProcessor
+from p2pdiloco.data.image_chat.template import with_picture_template
+from p2pdiloco.data.paths import locate
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.tables.survey import DataSurvey
+from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
+from p2pdiloco.export.lessons import recorded_system_message
+from p2pdiloco.models.checkpoint import load_config
+from p2pdiloco.models.earlier import adapter_folder
+from p2pdiloco.spec import ModelSpec, RunSpec
+from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE
+from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
+from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
+
+
+class Inputs:
+    """A draft's inputs, each loaded on first use, and the warnings that arise from them.
+
+    `base` is the folder of the spec file, to which the draft's paths are relative. The folder
+    `segments` caches tokenized data for the next attempt. The test step runs on `machine`.
+    """
+
+    def __init__(
+        self,
+        draft: RunSpec,
+        base: Path,
+        segments: Path | None = None,
+        machine: OwnMachine | None = None,
+    ) -> None:
+        self._segments = segments
+        self.draft = draft
+        self.base = base
+        self._machine = machine
+        self.report = DataReport()
+        self.warnings: list[str] = []
+
+    @cached_property
+    def machine(self) -> OwnMachine:
+        """The machine that was given, or else this one without any options."""
+        return self._machine or OwnMachine(ANY_HARDWARE)
+
+    @cached_property
+    def workload(self) -> WorkloadChecks:
+        """The checks that are particular to the draft's kind of run."""
+        if not self.draft.traits.rolls_out:
+            return WorkloadChecks()
+        from p2pdiloco_daemon.owner.preflight.workloads.rl import (
+            RlChecks,  # imports the generation engine
+        )
+
+        return RlChecks(self)
+
+    @cached_property
+    def model(self) -> ModelSpec:
+        """The draft's model, with a checkpoint's folder as an absolute path."""
+        checkpoint = self.draft.model.checkpoint
+        if checkpoint is None:
+            return self.draft.model
+        return ModelSpec(checkpoint=self._folder_or_hub_name(checkpoint))
+
+    @cached_property
+    def tokenizer(self) -> PreTrainedTokenizerBase:
+        """The run's tokenizer. Its chat template adds the run's default system message."""
+        tokenizer = self._load_tokenizer()
+        if self.draft.traits.takes_pictures:
+            is_named = self.draft.data.chat_template is not None
+            tokenizer = with_picture_template(tokenizer, keeps_own=is_named)
+        system = self._default_system_message(tokenizer)
+        return with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
+
+    @cached_property
+    def processor(self) -> PictureProcessor:
+        return PictureProcessor(self.tokenizer, self.draft.data.image_size)
+
+    def _default_system_message(self, tokenizer: PreTrainedTokenizerBase) -> str | None:
+        """Returns the system message that the chat template should add to a chat without one.
+
+        That is `data.system` if it is set, and otherwise the message that the starting adapter or
+        the checkpoint was trained with.
+        """
+        given = self.draft.data.system
+        if given:
+            return self.workload.template_system_message(given, tokenizer)
+        if given is not None:
+            return None
+        start = self.draft.adapter.start if self.draft.adapter else None
+        folders = [locate(name, self.base) for name in (start, self.model.checkpoint) if name]
+        recorded = (recorded_system_message(folder) for folder in folders if folder)
+        template_default = defaults_in(tokenizer).system
+        system = next(filter(None, recorded), template_default)
+        if system and tokenizer.chat_template:
+            self.warnings.append(
+                f"the model was trained with the system message {system!r:.200}, so chats without "
+                "one get it; --system (data.system) gives another, or with '' none"
+            )
+        return system
+
+    def _load_tokenizer(self) -> PreTrainedTokenizerBase:
+        """Loads the tokenizer that the spec names, or else the checkpoint's, or else "bytes"."""
+        named = self.draft.data.tokenizer
+        checkpoint = self.model.checkpoint
+        template = self._template()
+        if named != "bytes":
+            tokenizer = load_tokenizer(self._folder_or_hub_name(named), template)
+            if checkpoint:
+                _require_same_ids(tokenizer, checkpoint)
+            return tokenizer
+        if checkpoint:
+            return self._tokenizer_of(checkpoint, template)
+        return load_tokenizer("bytes", template)
+
+    @cached_property
+    def data(self) -> Preparation:
+        """The data, listed but not yet read. Its format is detected if no task is set."""
+        draft = self.draft
+        if not self.workload.has_examples:
+            raise UserError("an RL run has no examples: it learns from its own rollouts")
+        if draft.data.source == "own" and not draft.data.paths:
+            raise UserError("members bring their own data; name a sample of it in data.paths")
+        wanted = draft.data_format if draft.task else None
+        return Preparation(
+            draft.data, wanted, self.tokenizer, self.base, self.report, self._segments
+        )
+
+    @cached_property
+    def survey(self) -> DataSurvey:
+        """Samples of the data, for advice on what else the draft could learn of it."""
+        return DataSurvey(self.draft.data, self.base)
+
+    def positions(self, config: PretrainedConfig) -> int | None:
+        """Returns the checkpoint's longest input. A new model is made to suit any length."""
+        if self.draft.model.checkpoint is None:
+            return None
+        return getattr(config.get_text_config(), "max_position_embeddings", None)
+
+    def load_start(self, model: PreTrainedModel) -> None:
+        """Gives the model's adapter the weights of `adapter.start`, if the draft has that key."""
+        start = self.draft.adapter.start if self.draft.adapter else None
+        if start:
+            from p2pdiloco.models.earlier_weights import start_from  # importing peft takes a second
+
+            folder = adapter_folder(self._folder_or_hub_name(start))
+            start_from(model, folder, str(self.model.checkpoint), self.warnings.append)
+
+    def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
+        """Loads the checkpoint's tokenizer, or falls back to bytes if it has none.
+
+        Every spec file of 0.1.0 says tokenizer = "bytes", so that line counts only for a checkpoint
+        without a tokenizer.
+        """
+        asks_for_bytes = "tokenizer" in self.draft.data.model_fields_set
+        vocabulary_size = load_config(checkpoint).get_text_config().vocab_size
+        try:
+            own = load_tokenizer(checkpoint, template)
+        except UserError:
+            if not asks_for_bytes and vocabulary_size != 256:
+                raise
+            self.warnings.append("the checkpoint has no tokenizer; it is fed one token per byte")
+            return load_tokenizer("bytes", template)
+        if asks_for_bytes:
+            self.warnings.append('the checkpoint\'s own tokenizer is used in place of "bytes"')
+        return own
+
+    def _template(self) -> Path | None:
+        """Returns the path of the file that `data.chat_template` names, if it names one."""
+        name = self.draft.data.chat_template
+        if not name:
+            return None
+        path = locate(name, self.base)
+        if path is None:
+            raise UserError(f"data.chat_template: {name!r:.100} is no file in {self.base}")
+        return path
+
+    def _folder_or_hub_name(self, name: str) -> str:
+        path = locate(name, self.base)
+        return str(path.absolute()) if path else name
+
+
+def _require_same_ids(tokenizer: PreTrainedTokenizerBase, checkpoint: str) -> None:
+    """Raises UserError if the tokenizer's vocabulary is not the checkpoint's.
+
+    A few special tokens may differ, as they do between a base model and its instruct model.
+    """
+    try:
+        own = load_tokenizer(checkpoint).get_vocab().items()
+    except UserError:
+        return  # the checkpoint has no usable tokenizer, which is why the spec names one
+    shared = own & tokenizer.get_vocab().items()
+    if len(shared) < 0.9 * len(own):
+        raise UserError(
+            "data.tokenizer gives tokens other ids than the checkpoint was trained with; remove "
+            "the key to use the checkpoint's own tokenizer"
+        )

@@ -1,0 +1,135 @@
+"""Tells which common machines can join a run, by the estimates and the plan that `join` uses."""
+
+import sys
+from collections.abc import Sequence
+
+from pydantic import BaseModel
+from rich.filesize import decimal
+
+from p2pdiloco.models.hardware.devices import DeviceTraits, hopeful_traits
+from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, MemoryEstimate
+from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS, Device, Precision, Preferences
+from p2pdiloco.models.memory.ladder import plan_fit
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
+from p2pdiloco_daemon.training.memory.estimates import estimate_memory
+from p2pdiloco_daemon.training.memory.worker_needs import plan_learner
+from p2pdiloco_daemon.training.rollout_backends import TORCH
+from p2pdiloco_daemon.training.workload_needs import workload_needs
+
+CARDS_GIB = (8, 12, 16, 24)
+MACS_GIB = (16, 32)
+CARD_TAKEN_BYTES = 1_000_000_000
+"""The VRAM that the desktop and a learner's CUDA context are assumed to take."""
+
+
+class Admission(BaseModel):
+    """Whether a kind of machine can join the run, and what it needs for that."""
+
+    machine: str
+    precision: Precision | None
+    """The precision in which the machine would train, or None if it cannot join."""
+    card_bytes: int
+    """The least VRAM that the machine needs in `precision`, or in any precision if that is None."""
+    host_bytes: int
+    """The least RAM that the machine needs, on the same assumption as `card_bytes`."""
+    download_bytes: int
+    length_max: int | None = None
+    """For a machine that cannot join, the `data.sequence_length` with which it could, if any."""
+    offloads_activations: bool = False
+    """Whether the GPU is too small unless the learner keeps activations in RAM."""
+    num_streamed_layers: int = 0
+    """The fewest layers that the learner must stream from RAM."""
+
+    @property
+    def label(self) -> str:
+        """The machine's name for text output. `machine` keeps its released wording for JSON."""
+        return self.machine.replace("card", "GPU")
+
+    def words(self) -> str:
+        vram = f"{decimal(self.card_bytes)} of VRAM and " if self.card_bytes else ""
+        needs = f"needs {vram}{decimal(self.host_bytes)} of RAM"
+        if self.precision is None:
+            shorter = f", or --max-length {self.length_max}" if self.length_max else ""
+            return f"cannot join; {needs}{shorter}"
+        how = str(self.precision)
+        if self.num_streamed_layers:
+            how += f", {self.num_streamed_layers} of the layers streamed"
+        elif self.offloads_activations:
+            how += ", activations offloaded"
+        return f"{how}; {needs}; downloads {decimal(self.download_bytes)}"
+
+
+def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
+    """Returns how each common GPU and Mac would take part. GPUs are NVIDIA's RTX 30 or later."""
+    cards = [(f"card of {n} GB", "cuda", (n << 30) - CARD_TAKEN_BYTES) for n in CARDS_GIB]
+    macs = [(f"Mac of {n} GB", "mps", int(MAC_FREE_SHARE * (n << 30))) for n in MACS_GIB]
+    return [
+        _admission(spec, machine, kind, free, download_bytes)
+        for machine, kind, free in (*cards, *macs)
+    ]
+
+
+def gpus_that_join(machines: Sequence[Admission]) -> str:
+    """Condenses the result of `who_can_join` into a sentence on the sizes of GPU."""
+    cards = dict(zip(CARDS_GIB, machines, strict=False))
+    joining = [size for size, card in cards.items() if card.precision]
+    parts = [
+        f"GPUs of {joining[0]} GB or more can join"
+        if joining
+        else f"no GPU of up to {CARDS_GIB[-1]} GB can join"
+    ]
+    for size, card in cards.items():
+        if card.length_max:
+            parts.append(f"{size} GB would need --max-length {card.length_max}")
+        elif card.precision and card.num_streamed_layers:
+            parts.append(f"{size} GB would stream layers, with {decimal(card.host_bytes)} of RAM")
+    return "; ".join(parts)
+
+
+def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:
+    """Returns the precision and memory with which a machine with `free` bytes would train."""
+    assert spec.genesis
+    capacity = _capacity(kind, free)
+    traits = capacity.traits
+    wanted = Preferences()
+    needs = capacity.estimate(spec, traits)
+    can_join = capacity.admits(spec)
+    if can_join:
+        frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
+        is_large = spec.genesis.num_parameters + frozen >= BF16_MIN_PARAMETERS
+        if traits.shares_host_memory:
+            free -= needs.other_bytes
+        device = Device(free, traits.precision if is_large else "float32", traits=traits)
+        if workload_needs(spec).has_worker:
+            fit = plan_learner(spec, device, wanted, TORCH)
+        else:
+            fit = plan_fit(spec, device, wanted)
+        wanted = Preferences(precision=fit.precision)
+        needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
+    if needs.offloading:
+        needs = needs.given(gpu_bytes=free)
+    return Admission(
+        machine=machine,
+        precision=wanted.precision,
+        card_bytes=needs.gpu_bytes,
+        host_bytes=needs.host_bytes,
+        download_bytes=download_bytes,
+        length_max=None if can_join else capacity.length_max(spec),
+        offloads_activations=bool(needs.offloaded_bytes),
+        num_streamed_layers=needs.num_streamed_layers,
+    )
+
+
+def _capacity(kind: str, free_bytes: int) -> Capacity:
+    """Returns the capacity of a node without options. A GPU's host is taken to have enough RAM."""
+
+    def estimate(spec: RunSpec, traits: DeviceTraits) -> MemoryEstimate:
+        return estimate_memory(spec, [kind], Preferences(), is_sharded=False, traits=traits)
+
+    best = hopeful_traits(kind)
+    if best.shares_host_memory:
+        free = FreeMemory(host_bytes=free_bytes)
+    else:
+        free = FreeMemory(host_bytes=sys.maxsize, gpu_bytes={kind: free_bytes})
+    return Capacity(estimate=estimate, free=free, traits=best, hopeful_traits=best)

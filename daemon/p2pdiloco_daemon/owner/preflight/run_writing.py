@@ -1,0 +1,241 @@
+"""The steps of building a run that do not depend on its task.
+
+`build.py` calls them to complete a draft with its genesis and manifest, so that it can be signed.
+
+The steps check that some device has enough memory, write the initial weights, and add what the run
+keeps of its checkpoint: the files that an export needs, and for an adapter the frozen base model.
+"""
+
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from importlib.metadata import version
+from pathlib import Path
+
+import torch
+from rich.filesize import decimal
+from transformers import PretrainedConfig, PreTrainedModel
+
+from p2pdiloco.data.paths import find_files
+from p2pdiloco.data.records import DataReport, Example
+from p2pdiloco.data.tokenizing.tokenizer import tokenizer_in_file
+from p2pdiloco.errors import UserError
+from p2pdiloco.export.lessons import conventions_of, examples_in, texts_of
+from p2pdiloco.export.origin import keep_origin
+from p2pdiloco.export.same_tokens import difference, differences
+from p2pdiloco.learn.text import TextStream, open_text
+from p2pdiloco.models import presets
+from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
+from p2pdiloco.models.memory.fit import trained_bytes_per_parameter
+from p2pdiloco.registry import TaskName
+from p2pdiloco.spec import Footprint, GenesisSpec, HubSource, Manifest, RunFile, RunSpec
+from p2pdiloco.spec.files import RunFiles, sha256_of
+from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, HubWeights
+from p2pdiloco.spec.traits import task_traits
+from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files, write_first_states
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.report import DataFacts, ImageFacts
+from p2pdiloco_daemon.owner.preflight.room import NoRoom, find_placement
+from p2pdiloco_daemon.system.memory import free_host_bytes
+from p2pdiloco_daemon.training.memory.estimates import VECTOR_BYTES_PER_PARAMETER
+
+
+@dataclass(frozen=True, slots=True)
+class Built:
+    """A run as it would be signed."""
+
+    spec: RunSpec
+    architecture: str
+    config: PretrainedConfig
+    original_logits: torch.Tensor | None
+    """The logits of the model as it was loaded. An adapter on a language model has none, because it
+    is built without the base's values."""
+    data: DataFacts | None
+    images: ImageFacts | None = None
+
+
+def require_room(size: int, draft: RunSpec, device: str) -> None:
+    """Raises UserError unless some device has room to train a model of `size` parameters.
+
+    The host must also hold the model in float32, because it is built there. This needs only the
+    number of parameters, so it can refuse a model before any weights are downloaded.
+    """
+    weight_bytes = size * VECTOR_BYTES_PER_PARAMETER
+    try:
+        needed = weight_bytes if draft.adapter else size * trained_bytes_per_parameter(draft)
+        find_placement(["float32"], lambda _: needed, device, may_fill=True)
+        free = free_host_bytes()
+        if weight_bytes > free:
+            raise NoRoom(f"needs {decimal(weight_bytes)} of memory ({decimal(free)} are free)")
+    except NoRoom as error:
+        alternative = "a smaller model" if draft.adapter else "a smaller model or an adapter"
+        raise UserError(
+            f"there is not enough memory to try this model: with {size:,} parameters it {error}; "
+            f"choose {alternative}, or start the run on a larger machine"
+        ) from error
+
+
+def write_states(
+    draft: RunSpec, model: PreTrainedModel, buffers: Mapping[str, torch.Tensor], directory: Path
+) -> GenesisSpec:
+    """Writes version 0 of each fragment, from the trained parameters and these buffers."""
+    state = {**presets.trained_parameters(model), **buffers}
+    return write_first_states(draft, state, presets.embedding_names(model), buffers, directory)
+
+
+def finish_files(
+    inputs: Inputs,
+    files: RunFiles,
+    model: PreTrainedModel,
+    task: TaskName,
+    footprint: Footprint,
+    is_kept: bool,
+) -> Manifest:
+    """Adds what the run keeps of its checkpoint to the run's files, and returns the manifest.
+
+    It also writes what an export must know of the examples, such as their system message, and adds
+    warnings to `inputs`. `is_kept` says whether the run will be served from these files, and is not
+    only checked.
+    """
+    draft = inputs.draft
+    checkpoint = inputs.model.checkpoint
+    if checkpoint:
+        _write_origin(inputs, checkpoint, files, model)
+    examples = examples_in(files.data) if draft.traits.has_sequences else None
+    if examples:
+        if draft.data.source != "own":  # the owner's sample is private
+            has_questions = bool(inputs.report.columns_with("input", "chat"))
+            # `has_rows` says that the examples are conversations which were written as plain text.
+            has_rows = has_questions and not task_traits(task).marks_answers
+            conventions = conventions_of(
+                examples, inputs.tokenizer, draft.data.system, has_rows=has_rows
+            )
+            conventions.write(files)
+        inputs.warnings += _tokenizer_warnings(inputs, examples, files, model)
+    hub = None
+    if draft.adapter:
+        hub = _write_base(str(checkpoint), files, is_kept)
+    elif checkpoint:
+        _write_hub_weights(checkpoint, files)
+    return Manifest(
+        task=task,
+        files=_list_files(draft, files),
+        footprint=footprint,
+        hub=hub,
+        versions={name: version(name) for name in ("p2pdiloco", "transformers", "peft")},
+    )
+
+
+def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
+    """Returns the draft with its genesis, which makes it a complete spec.
+
+    Older nodes refuse `epoch_tokens`, so only runs that take orders and have epochs state it. With
+    the members' own data it is the size of the owner's sample, which the roster then replaces.
+    """
+    has_epochs = draft.shares_data or (draft.keeps_roster and data)
+    if not (draft.takes_orders and has_epochs):
+        return draft.with_genesis(genesis)
+    epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
+    return draft.with_genesis(genesis.model_copy(update={"epoch_tokens": epoch_tokens}))
+
+
+def _built_in_epoch_tokens(draft: RunSpec) -> int:
+    """Returns the tokens in one pass over a text that has no shards, such as the built-in one."""
+    length = draft.data.sequence_length
+    stream = TextStream(open_text(draft.data), length, draft.seed, "")
+    return length * stream.windows_per_epoch
+
+
+def _tokenizer_warnings(
+    inputs: Inputs, examples: Sequence[Example], files: RunFiles, model: PreTrainedModel
+) -> Iterator[str]:
+    """Yields warnings if another tokenizer would split the examples differently from the run's.
+
+    It compares the checkpoint's tokenizer.json, and the tokenizer that AutoTokenizer will load from
+    the export. For some types of model, AutoTokenizer overrides what the files say.
+    """
+    ours = inputs.tokenizer
+    checkpoint = inputs.model.checkpoint
+    texts = texts_of(examples, ours)
+    with suppress(UserError):  # the spec may name a tokenizer because the checkpoint's is damaged
+        theirs = tokenizer_in_file(checkpoint) if checkpoint else None
+        if theirs:
+            yield from difference(ours, theirs, texts, "the checkpoint's tokenizer.json")
+    yield from differences(ours, texts, files.tokenizer, model.config)
+
+
+def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTrainedModel) -> None:
+    """Copies the files of the checkpoint that an export will need.
+
+    An adapter's run needs no extra tensors, because its base has them all. Training data that lies
+    in the checkpoint's folder is left out, so that it is not sent to members.
+    """
+    draft = inputs.draft
+
+    @cache
+    def data_files() -> set[Path]:
+        found = find_files(draft.data.paths, inputs.base, DataReport(), draft.data.split)
+        validation = inputs.data.validation if draft.data.eval_paths else None
+        if validation:
+            found += [Path(source.name) for source in validation.sources]
+        return {path.resolve() for path in found}
+
+    # The checkpoint's tokenizer files are left out if the run uses another tokenizer.
+    with_tokenizer = not draft.traits.has_sequences or inputs.tokenizer.name_or_path == checkpoint
+    keep_origin(
+        checkpoint,
+        files,
+        None if draft.adapter else model,
+        inputs.warnings.append,
+        with_tokenizer=with_tokenizer,
+        is_private=lambda path: path.resolve() in data_files(),
+    )
+
+
+def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | None:
+    """Puts the base's weights among the run's files, and returns their source on the hub, if any.
+
+    A run that is only checked uses symbolic links. Files in the hub's cache never change, so a hard
+    link will do for them. A user's own folder may change, so its files are copied.
+    """
+    folder = checkpoint_folder(checkpoint)
+    is_on_hub = not Path(checkpoint).is_dir()
+    files.base.mkdir()
+    for name in weight_files(folder):
+        source = (folder / name).resolve()
+        target = files.base / name
+        with suppress(OSError):  # links may be unsupported, or cross file systems
+            if not is_kept:
+                target.symlink_to(source)
+            elif is_on_hub:
+                target.hardlink_to(source)
+        if not target.exists():
+            shutil.copyfile(source, target)
+    # In the hub's cache, a checkpoint's folder is named after its revision.
+    return HubSource(repository=checkpoint, revision=folder.name) if is_on_hub else None
+
+
+def _write_hub_weights(checkpoint: str, files: RunFiles) -> None:
+    """Records where members can download the first weights, if the checkpoint is on the hub."""
+    if Path(checkpoint).is_dir():
+        return
+    folder = checkpoint_folder(checkpoint)
+    paths = {f"base/{name}": folder / name for name in weight_files(folder)}
+    weights = HubWeights(
+        source=HubSource(repository=checkpoint, revision=folder.name),
+        files=tuple(
+            RunFile(name=name, num_bytes=path.stat().st_size, sha256=sha256_of(path))
+            for name, path in paths.items()
+        ),
+    )
+    (files.root / HUB_WEIGHTS_FILE).write_text(weights.model_dump_json(), encoding="utf-8")
+
+
+def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
+    """Returns the manifest's entries. The owner's sample is left out if members bring own data."""
+    paths = [path for path in sorted(files.root.rglob("*")) if path.is_file()]
+    if draft.data.source == "own":
+        paths = [path for path in paths if path.parent != files.data]
+    return describe_files(paths, files)

@@ -1,0 +1,127 @@
+"""Turns a draft into a run: builds it, tests it and signs it.
+
+The owner creates the first weights once, and everybody else fetches them. A shared seed would not
+do, because torch's random numbers differ between instruction sets.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
+
+from p2pdiloco.errors import PeerError, UserError
+from p2pdiloco.models.memory.capacity import with_length
+from p2pdiloco.recipes.sameness import changes_to_signed
+from p2pdiloco.spec import GenesisSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles, listed
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
+from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
+from p2pdiloco_daemon.owner.preflight.launch import (
+    ANY_HARDWARE,
+    CheckRequest,
+    Hardware,
+    check_draft,
+)
+from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS
+from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
+from p2pdiloco_daemon.storage.files import write_whole
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+
+SIGNED_SPEC_FILE = "run.spec"
+
+
+class AnyReport(Protocol):
+    """The result of a check, as text and as JSON."""
+
+    def lines(self) -> list[str]: ...
+
+    def model_dump_json(self) -> str: ...
+
+
+def prepare_run(
+    draft: RunSpec,
+    owner: Identity,
+    directory: Path,
+    base: Path = Path(),
+    on_checked: Callable[[AnyReport], None] = lambda _: None,
+    forkserver: Forkserver | None = None,
+    num_members: int = MEMBERS,
+    hardware: Hardware = ANY_HARDWARE,
+    on_shortened: Callable[[int], None] = lambda _: None,
+) -> SignedSpec:
+    """Returns the signed run in `directory`, after building it from the draft if there is none.
+
+    If the check lowers the sequence length, `on_shortened` gets it before the run is signed.
+    Raises UserError if the draft cannot be trained, or differs from the run that is there.
+    """
+    existing = read_signed_spec(directory)
+    if existing is not None:
+        _require_same_run(existing, draft, owner, directory)
+        return existing
+    request = CheckRequest(
+        draft=draft, directory=directory, base=base, num_members=num_members, hardware=hardware
+    )
+    genesis, report = build_draft(request, forkserver)
+    if isinstance(report, Report) and report.length and report.length.chosen:
+        draft = with_length(draft, report.length.chosen)
+        on_shortened(report.length.chosen)
+    on_checked(report)
+    spec_bytes = canonical_bytes(draft.with_genesis(genesis))
+    signature = owner.sign(bytes_to_sign(spec_bytes))
+    signed = SignedSpec(spec_bytes, owner.public_key, signature)
+    write_whole(directory / SIGNED_SPEC_FILE, signed.pack(), ())
+    return signed
+
+
+def build_draft(
+    request: CheckRequest, forkserver: Forkserver | None = None
+) -> tuple[GenesisSpec, AnyReport]:
+    """Builds the run in the request's directory. Raises UserError if it cannot be trained."""
+    if request.draft.model.module:
+        # imported late: torch takes seconds
+        from p2pdiloco_daemon.owner.preflight.module_run import build_module_run
+
+        return build_module_run(request.draft, request.base, request.directory)
+    checked = check_draft(request, forkserver)
+    return checked.genesis, checked.report
+
+
+def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:
+    """Returns the paths of the run's files by digest. Raises UserError if one is missing or cut."""
+    root = RunFiles.in_directory(directory).root
+    for file in listed(spec):
+        path = root / file.name
+        if not path.is_file() or path.stat().st_size != file.num_bytes:
+            raise UserError(
+                f"{path} is missing or damaged; copy it from a member's directory, or start a new "
+                "run with another --dir"
+            )
+    return {file.sha256: root / file.name for file in listed(spec)}
+
+
+def read_signed_spec(directory: Path) -> SignedSpec | None:
+    """Reads and verifies the run in a bootstrap peer's directory. Returns None if there is none."""
+    path = directory / SIGNED_SPEC_FILE
+    try:
+        return SignedSpec.unpack(path.read_bytes(), verify_with_key)
+    except FileNotFoundError:
+        return None
+    except PeerError as error:
+        raise UserError(
+            f"{path}: {error}; restore it from a backup, or start a new run in another directory"
+        ) from error
+
+
+def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
+    """Raises UserError if the draft or the owner's key differs from the signed run's."""
+    run = with_unsigned_keys(existing.spec, path)
+    problems = changes_to_signed(run, draft)
+    if existing.owner != owner.public_key:
+        problems.append(f"owner: the run {existing.owner}, the key file {owner.public_key}")
+    if problems:
+        amend = " (`p2pdiloco amend` sets learning rates and the end)" if run.takes_orders else ""
+        raise UserError(
+            f"{path} holds the run {existing.run_id}, and a run that has started cannot be "
+            f"changed; undo the change{amend}, or start a new run with `p2pdiloco train`, or with "
+            "another --dir:\n  " + "\n  ".join(problems)
+        )

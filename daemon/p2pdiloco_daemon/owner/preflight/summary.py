@@ -1,0 +1,107 @@
+"""Condenses the preflight report into the few lines that `train` prints before the invite."""
+
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.owner.preflight.machines import gpus_that_join
+from p2pdiloco_daemon.owner.preflight.report import DataFacts, Report, from_chats
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.training.preview import Preview, what_is_trained
+
+
+def summary_rows(report: Report, draft: RunSpec, *, trains_here: bool = True) -> dict[str, str]:
+    """Returns the summary by label: what is learnt, from which data, where, and for how long."""
+    rows = {
+        "model": what_is_trained(draft),
+        "data": _amount_of_data(report),
+        "split": report.data.files.long_chats.summary() if report.data else "",
+        "reads": _what_is_read(report),
+        "learns": _what_is_learnt(report),
+        "left out": ", ".join(report.data.files.columns_with("left out")) if report.data else "",
+        "classes": _classes(report),
+        "device": _device(report),
+        "memory": _what_fits(report),
+        "time": _expected_time(report, trains_here),
+    }
+    return {label: text for label, text in rows.items() if text}
+
+
+def summary_warnings(report: Report) -> list[str]:
+    """Returns every warning of the report, and every note on data that was skipped."""
+    readings: list[DataReport | None] = []
+    if report.data:
+        readings += [report.data.files, report.data.validation_files]
+    if report.code:
+        readings.append(report.code.files)
+    on_data = [line for reading in readings if reading for line in reading.problems()]
+    return [*on_data, *report.warnings]
+
+
+def _amount_of_data(report: Report) -> str:
+    held_out_chats = ""
+    if report.data:
+        amount = plural(report.data.num_examples, "image" if report.images else "example")
+        amount += from_chats(report.data.num_rows, report.data.num_examples)
+        num_held_out = report.data.num_held_out
+        held_out_chats = from_chats(report.data.num_held_out_rows, num_held_out)
+    elif report.code and report.code.contents.num_training_rows:
+        amount = plural(report.code.contents.num_training_rows, "prompt")
+        num_held_out = report.code.contents.num_held_out_rows
+    else:
+        return report.sharing
+    if report.end.tokens and report.end.epoch_tokens:
+        epochs = float(f"{report.end.tokens / report.end.epoch_tokens:.3g}")
+        noun = "epoch" if epochs == 1 else "epochs"
+        amount += f", {epochs:,g} {noun}"
+    if not num_held_out:
+        return f"{amount}; too few or too alike to hold any out"
+    return f"{amount}; {num_held_out:,} more{held_out_chats} are held out"
+
+
+def _what_is_read(report: Report) -> str:
+    return _preview(report.data).what_is_read(report.data.files) if report.data else ""
+
+
+def _what_is_learnt(report: Report) -> str:
+    if report.images:
+        return f"to tell {len(report.images.classes):,} classes of images apart"
+    if report.code:
+        return f"from the rewards of {shown(report.code.name)}"
+    if report.data is None:
+        return ""
+    return _preview(report.data).what_is_learnt(report.data.files)
+
+
+def _preview(data: DataFacts) -> Preview:
+    return Preview(data.sample, data.sample_prompt, data.sample_targets, data.sample_rejected)
+
+
+def _classes(report: Report) -> str:
+    if not (report.data and report.data.classes):
+        return ""
+    counts = report.data.classes.values()
+    if min(counts) == max(counts):
+        return f"{len(counts):,}, with {plural(max(counts), 'example')} each"
+    return f"{len(counts):,}, with {min(counts):,} to {max(counts):,} examples each"
+
+
+def _what_fits(report: Report) -> str:
+    here = [report.length.line()] if report.length else []
+    return "; ".join([*here, gpus_that_join(report.machines)])
+
+
+def _device(report: Report) -> str:
+    if report.step is None:
+        return ""
+    device = "the CPU" if report.step.device == "cpu" else report.step.device
+    return f"{device}, in {report.step.precision}"
+
+
+def _expected_time(report: Report, trains_here: bool) -> str:
+    if report.end.own_epochs:
+        return "unknown until the members have joined with their data"
+    if report.end.tokens is None:
+        return "until you run `p2pdiloco finish`"
+    if not trains_here:
+        return "unknown until the first merges, because only other machines train"
+    return report.time.summary() if report.time else "unknown until the first merges"

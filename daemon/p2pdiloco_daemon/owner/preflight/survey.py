@@ -1,0 +1,235 @@
+"""Reads a sample of a draft's data, and chooses the sequence length, targets and epochs."""
+
+import math
+from contextlib import suppress
+from itertools import islice, repeat
+
+from transformers import GenerationConfig, PretrainedConfig
+
+from p2pdiloco.data.chat.rendering import end_of_turn_ids
+from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
+from p2pdiloco.data.checks.judgement import Judge
+from p2pdiloco.data.formats.reservoir import until_full
+from p2pdiloco.data.records import Conversation, DataReport, Example, Record
+from p2pdiloco.data.row_shapes.values import CLASS_NUMBERS
+from p2pdiloco.data.sources import Source, as_sample
+from p2pdiloco.data.task_reader import reader_for
+from p2pdiloco.data.tokenizing.examples import choose_encoder, nonempty, num_characters
+from p2pdiloco.errors import UserError
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
+from p2pdiloco.models.skeleton import meta_model
+from p2pdiloco.models.untrained_tokens import (
+    embedding_target,
+    targets_with_head,
+    trains_embedding,
+    trains_head,
+    untrained_tokens,
+)
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
+from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.call import serve
+
+SEQUENCE_LENGTH_MAX = 4096
+"""The longest sequence that the survey chooses. Every member needs memory for the longest example,
+so going beyond this is the owner's decision."""
+
+CHARACTERS_READ = 1 << 24
+"""The characters of the data that the survey reads, which takes about a second."""
+
+SAMPLE_FACTOR_MAX = 10
+"""A sample may exceed its size by this factor, since even the smallest file gives some rows."""
+
+EXAMPLES_MADE = 200
+"""The examples that the survey tokenizes, which takes about a second."""
+
+
+def survey(request: SurveyRequest) -> Survey:
+    """Returns the settings that a sample of the data calls for, with notes that explain them.
+
+    Raises UserError if the model or the data cannot be read.
+    """
+    quiet_libraries()
+    draft = request.draft
+    inputs = Inputs(draft, request.base)
+    tokenizer = inputs.tokenizer
+    config = load_config(str(inputs.model.checkpoint))
+    positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+    length = draft.data.sequence_length
+    limit = min(positions or SEQUENCE_LENGTH_MAX, SEQUENCE_LENGTH_MAX)
+    # The length is chosen for whole chats, since splitting shortens history and repeats tokens.
+    data = with_defaults(draft).data
+    data = data.model_copy(update={"sequence_length": limit, "long_rows": "truncate"})
+    notes = []
+    if data.prompt_column and not (draft.task or tokenizer.chat_template):
+        draft = draft.model_copy(update={"task": "text"})
+        notes.append(
+            "the model has no chat template, so each row is learnt as plain text: the input, an "
+            "empty line and the answer; an instruct model would learn the answers alone"
+        )
+    wanted = draft.data_format if draft.task else None
+    records = _sampled_records(data, wanted, inputs)
+    if CLASS_NUMBERS in inputs.report.warnings and "data.class_names" not in request.fixed:
+        data = data.model_copy(update={"class_names": True})
+        records = _sampled_records(data, wanted, inputs)
+        notes.append("classes are learnt by their names in the data (data.class_names)")
+    sample = _even_sample(records)
+    report = inputs.report
+    task, encoder, _ = choose_encoder(zip(repeat(0), sample), data, wanted, tokenizer, report)
+    judge = Judge(task, tokenizer)
+    encoded = encoder.examples(encoder.pieces(sample))
+    examples = list(judge.observed(islice(encoded, EXAMPLES_MADE)))
+    longest = _longest_sequence(examples, report, task)
+    is_fixed = "data.sequence_length" in request.fixed
+    if TRAITS[task].marks_answers and longest > length and not is_fixed:
+        next_power_of_two = 1 << (longest - 1).bit_length()
+        length = min(next_power_of_two, limit)
+        verb = "splits" if TRAITS[task].splits_chats and _num_answers(sample[0]) > 1 else "cuts"
+        notes.append(_length_note(length, longest, limit, positions, verb))
+    targets, target_notes = _choose_targets(request, inputs, config, judge)
+    return Survey(
+        task=draft.task,
+        sequence_length=length,
+        class_names=data.class_names,
+        targets=targets,
+        epochs=_choose_epochs(records, task, length),
+        notes=[*notes, *target_notes],
+    )
+
+
+def _longest_sequence(examples: list[Example], report: DataReport, task: DataFormat) -> int:
+    """Returns the tokens of the sample's longest sequence, even if that has made no example."""
+    if report.lengths:
+        return max(report.lengths)
+    longest = max(len(each.tokens) for each in nonempty(iter(examples), report))
+    return longest // TRAITS[task].num_sequences
+
+
+def _choose_targets(
+    request: SurveyRequest, inputs: Inputs, config: PretrainedConfig, judge: Judge
+) -> tuple[tuple[str, ...], list[str]]:
+    """Returns new `adapter.targets` and notes if the data needs a trained head or embedding."""
+    draft = request.draft
+    if not draft.adapter or "adapter.targets" in request.fixed:
+        return (), []
+    written = _untrained(inputs, config, judge.key_tokens())
+    # The embedding is left alone where pictures take the place of some of its rows.
+    own = [] if draft.traits.takes_pictures else judge.key_inputs()
+    read = _untrained(inputs, config, own, as_input=True) if own else []
+    if not (written or read):
+        return (), []
+    model = meta_model(config)
+    add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
+    *usual, head = targets_with_head(model)
+    needed = {}
+    if written and not trains_head(model):
+        needed[head] = written
+    if read and not trains_embedding(model):
+        needed[embedding_target(model)] = read
+    if not needed:
+        return (), []
+    notes = [
+        f"adapter.targets includes {name}, because the data has tokens that the "
+        f"model seems never to have learnt, such as {inputs.tokenizer.decode(tokens[:1])!r}"
+        for name, tokens in needed.items()
+    ]
+    return (*(draft.adapter.targets or usual), *needed), notes
+
+
+def _choose_epochs(records: list[Record], task: DataFormat, length: int) -> int:
+    if not TRAITS[task].imitates_answers:
+        return FINE_TUNING_EPOCHS
+    if TRAITS[task].splits_chats:
+        return epochs_for(sum(_num_pieces(record, length) for record in records))
+    return epochs_for(len(records))
+
+
+def _sampled_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> list[Record]:
+    """Returns all records of small data, or else some from all over it, the longest first."""
+    reader = reader_for(task, data, inputs.tokenizer)
+    sources = reader.sources(inputs.base, inputs.report)
+
+    def read(files: list[Source], factor: int) -> list[Record]:
+        numbered = islice(reader.records(files, inputs.report), factor * reader.rows_surveyed)
+        records = (record for _, record in numbered)
+        return list(until_full(records, num_characters, factor * CHARACTERS_READ))
+
+    records = read(sources, 1)
+    has_more = (
+        len(records) == reader.rows_surveyed or sum(map(num_characters, records)) > CHARACTERS_READ
+    )
+    # More than the start would have to be downloaded, or is not trained on.
+    if has_more and not (data.dataset or data.max_tokens):
+        with suppress(UserError):  # The check reports a later fault, with its true line.
+            records = read(as_sample(sources), SAMPLE_FACTOR_MAX)
+    return sorted(records, key=num_characters, reverse=True)
+
+
+def _even_sample(records: list[Record]) -> list[Record]:
+    """Returns up to `EXAMPLES_MADE` evenly spaced records, of records that begin with the longest.
+
+    It skips the longest 1 %, which are not worth memory on every member.
+    """
+    num_skipped = len(records) // 100
+    stride = math.ceil(len(records) / EXAMPLES_MADE)
+    return records[num_skipped::stride]
+
+
+def _num_answers(record: Record) -> int:
+    messages = record.messages if isinstance(record, Conversation) else []
+    return sum(message["role"] == "assistant" for message in messages)
+
+
+def _num_pieces(record: Record, length: int) -> int:
+    """Estimates the fewest examples into which a chat is split, without tokenizing it."""
+    num_filled = num_characters(record) // (USUAL_CHARACTERS_PER_TOKEN * length)
+    return max(1, min(num_filled, _num_answers(record)))
+
+
+def _length_note(length: int, longest: int, limit: int, positions: int | None, verb: str) -> str:
+    """Explains the chosen sequence length, given the `longest` chat and the survey's `limit`.
+
+    `verb` says what the length does to a longer chat.
+    """
+    if longest <= limit:
+        outcome = "so that the chats fit"
+    elif limit == positions:
+        outcome = f"which {verb} some chats; the model takes no more"
+    else:
+        outcome = f"which {verb} some chats; more takes much memory"
+    return f"data.sequence_length is {length:,} tokens, {outcome}"
+
+
+def _untrained(
+    inputs: Inputs, config: PretrainedConfig, tokens: list[int], *, as_input: bool = False
+) -> list[int]:
+    """Returns those of `tokens` that the model seems never to have been trained on.
+
+    This downloads no weights. If they are not here yet, it returns the end-of-turn tokens at which
+    the model does not stop, because those are untrained in most base models.
+    """
+    source = str(inputs.model.checkpoint)
+    tokenizer = inputs.tokenizer
+    with loading(source):
+        model = meta_model(config)
+        added = tokenizer.added_tokens_decoder
+        with suppress(FileNotFoundError):
+            return untrained_tokens(
+                model, checkpoint_folder(source), tokens, added, as_input=as_input
+            )
+    eos = config.get_text_config().eos_token_id
+    with suppress(OSError):
+        eos = GenerationConfig.from_pretrained(source).eos_token_id
+    model_stops = eos if isinstance(eos, list) else [eos]
+    stops = [tokenizer.eos_token_id, *model_stops]
+    return [token for token in end_of_turn_ids(tokenizer) if token in tokens and token not in stops]
+
+
+if __name__ == "__main__":
+    serve(SURVEY, lambda request, _: survey(request))

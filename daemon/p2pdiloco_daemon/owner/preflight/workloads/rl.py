@@ -1,0 +1,84 @@
+"""The owner's checks of an RL run: its task, and whether nodes could generate with its model."""
+
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat.prompt_defaults import defaults_in
+from p2pdiloco.errors import UserError
+from p2pdiloco.rollout.model_check import prepare_and_check
+from p2pdiloco.rollout.packed import num_positions
+from p2pdiloco.rollout.prompting import end_tokens_of
+from p2pdiloco.spec import Manifest, RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks.rl.model_formats import format_name
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, step_of
+from p2pdiloco_daemon.owner.preflight.workloads.interface import DraftInputs, WorkloadChecks
+from p2pdiloco_daemon.owner.preflight.workloads.rl_code import try_task, write_task
+from p2pdiloco_daemon.training.code_facts import CodeFacts
+from p2pdiloco_daemon.training.memory.worker_needs import rollout_device
+
+
+class RlChecks(WorkloadChecks):
+    """Checks a draft whose task is a built-in environment or the owner's code."""
+
+    has_examples = False
+    generates = True
+
+    def __init__(self, inputs: DraftInputs) -> None:
+        self._inputs = inputs
+
+    def write_files(self, files: RunFiles) -> None:
+        if self._inputs.draft.task_code:
+            write_task(self._inputs, files)
+
+    def template_system_message(self, given: str, tokenizer: PreTrainedTokenizerBase) -> str | None:
+        """Returns the system message for the chat template, or warns that it has no effect.
+
+        The prompts may come from the task's code, so only the template can add the message.
+        """
+        if self._rolls_out_chats(tokenizer):
+            return given
+        self._inputs.warnings.append(
+            "--system (data.system) has no effect, since the prompts do not go through a chat "
+            'template; that needs a model with one, and rl.format = "chat"'
+        )
+        return None
+
+    def complete_manifest(self, manifest: Manifest, model: PreTrainedModel) -> Manifest:
+        tokenizer = self._inputs.tokenizer
+        has_system = self._rolls_out_chats(tokenizer) and bool(defaults_in(tokenizer).system)
+        end_tokens = end_tokens_of(tokenizer, model.generation_config)
+        keys = {"end_tokens": end_tokens, "has_default_system": has_system}
+        return manifest.model_copy(update=keys)
+
+    def try_task(self, spec: RunSpec, files: RunFiles) -> CodeFacts | None:
+        if spec.code_digest:
+            return try_task(files.localized(spec), files, self._inputs)
+        _require_room_for_answers(files.localized(spec))
+        return None
+
+    def try_generating(self, spec: RunSpec, model: PreTrainedModel, device: str) -> None:
+        require_decodable(model.to(rollout_device(spec, device)), spec)
+
+    def _rolls_out_chats(self, tokenizer: PreTrainedTokenizerBase) -> bool:
+        return format_name(rl_of(self._inputs.draft), tokenizer) == "chat"
+
+
+def require_decodable(model: PreTrainedModel, spec: RunSpec) -> None:
+    """Raises UserError if a rollout worker would refuse the model.
+
+    The model is modified, and cannot be trained afterwards.
+    """
+    prepare_and_check(model, is_exact=spec.rolls_out_exactly)
+    if spec.data.sequence_length > num_positions(model):
+        raise UserError(
+            f"data.sequence_length is {spec.data.sequence_length}, but the rollout engine can give "
+            f"this model only {num_positions(model)} positions; lower it"
+        )
+
+
+def _require_room_for_answers(spec: RunSpec) -> None:
+    if min(step_of(rulebook_of(spec, "genesis", 0)).prompt_tokens) >= spec.data.sequence_length:
+        raise UserError(
+            f"data.sequence_length {spec.data.sequence_length}, of a whole trajectory, leaves no "
+            "room for an answer after the prompt of any task; raise it"
+        )

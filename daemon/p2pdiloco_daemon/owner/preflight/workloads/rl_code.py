@@ -1,0 +1,347 @@
+"""Packs an owner's RL task before the run is signed, and tests its code on made-up answers.
+
+The owner's code may be a script for TRL's `GRPOTrainer`. Since the rules of 0.4, a run takes its
+rewards and tools from the arguments that such a script passes to TRL. Earlier runs go by the file's
+top-level names instead.
+
+An episode begins with a seed. If the task has a file of prompts, the seed selects a row of it.
+"""
+
+import ast
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from itertools import product
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.paths import locate, shown
+from p2pdiloco.data.prompts import read_prompts
+from p2pdiloco.data.records import Message
+from p2pdiloco.errors import UserError
+from p2pdiloco.export.lessons import SAMPLE_SIZE, conventions_of_prompts
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles, sha256_of
+from p2pdiloco.tasks.rl.checks import RolloutConfig
+from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed
+from p2pdiloco.tasks.rl.model_formats import ChatFormat
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
+from p2pdiloco_daemon.owner.preflight.workloads.interface import DraftInputs
+from p2pdiloco_daemon.training.code_facts import CodeFacts, Contents
+from p2pdiloco_daemon.training.rl.user_code.code_process import LOAD_S, Code, CodeProcess
+from p2pdiloco_daemon.training.rl.user_code.contents import (
+    CONTENTS_FILE,
+    TRAINING,
+    read_row,
+    write_rows,
+)
+from p2pdiloco_daemon.training.rl.user_code.script import FOLLOWED, Argument, Script
+from p2pdiloco_daemon.training.rl.user_code.task import (
+    NO_REWARD,
+    OwnTask,
+    code_of,
+    limited,
+    scratch_of,
+)
+
+CODE_BYTES_MAX = 1 << 20
+"""The largest code file. Every member is asked to read it."""
+SCHEMA_MEMORY_MB = 2048
+"""Extra memory for making the tools' schemas. That imports transformers, which a member's process
+never does."""
+TEST_ROWS = 4
+TEST_TURNS = 3
+TEST_COLUMNS = 3
+"""The rows, turns per episode, and columns used as answers in the test. They are few, since the
+code may take seconds per answer."""
+TEST_ANSWERS = ("", "42", "I am not sure.\nPerhaps it is 7, or “none”?")
+"""An untrained policy writes such things. The row's own values are tried too."""
+PROMPTS_MEASURED = 64
+
+_ARGUMENTS: dict[str, JsonValue] = {"integer": 1, "number": 1.5, "boolean": True, "array": []}
+
+_Case = tuple[int, Completion]
+"""A seed, and the answer that is given in every turn."""
+
+
+def write_task(inputs: DraftInputs, files: RunFiles) -> None:
+    """Writes the code, its prompts, and a list of its rewards and tools to the run's files."""
+    rl = rl_of(inputs.draft)
+    files.task.mkdir(parents=True, exist_ok=True)
+    files.code.write_bytes(_source(str(rl.code), inputs))
+    code_with_limits = limited(rl, files, sha256_of(files.code))
+    contents = _inspect_code(code_with_limits, inputs)
+    if rl.prompts:
+        if locate(rl.prompts, inputs.base) is None:
+            raise UserError(f"rl.prompts: {rl.prompts!r:.100} is not a file in {inputs.base}")
+        data = inputs.draft.data
+        needs_prompt = not contents.has_environment
+        rows = read_prompts(rl.prompts, data, inputs.base, inputs.report, needs_prompt=needs_prompt)
+        contents = write_rows(rows, files.task, contents)
+        # Exports need to know the system message that nearly all prompts have, if there is one.
+        seeds = _spread_seeds(contents.num_training_rows, SAMPLE_SIZE)
+        prompts = [read_row(files.task, TRAINING, seed).get("prompt") for seed in seeds]
+        conventions_of_prompts(prompts).write(files)
+    elif not contents.has_environment:
+        raise UserError(
+            "rl.code has no class whose `reset` makes up prompts; name a file of them in rl.prompts"
+        )
+    (files.task / CONTENTS_FILE).write_text(contents.model_dump_json(), "utf-8")
+
+
+def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
+    """Tests the code on made-up answers, and returns what was found.
+
+    Raises UserError if the code fails, or if a second process gives different results for the same
+    answers in reverse order.
+    """
+    rl = rl_of(spec)
+    code = code_of(spec, files)
+    try:
+        with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_ignore_report)) as task:
+            _measure_prompts(spec, task, inputs)
+            cases = list(_cases(task, inputs))
+            first = [_play(task, case) for case in cases]
+            for difference in _differences(spec, task, code, cases):
+                inputs.warnings.append(shown(f"rl.code: unlike in TRL, {difference}"))
+        with closing(OwnTask(rl, code, tell=_ignore_report)) as again:
+            second = [_play(again, case) for case in reversed(cases)][::-1]
+    except EnvironmentFailed as error:
+        raise UserError(f"rl.code fails in a preflight check: {error}") from error
+    with suppress(OSError):
+        scratch_of(files).rmdir()
+    for case, one, other in zip(cases, first, second, strict=True):
+        _require_same(case, one, other)
+    rewards = [played[-1].reward for played in first if isinstance(played[-1], Ended)]
+    if not rewards:
+        cause = f"for each of {len(cases)} answers {NO_REWARD.reason}"
+        raise UserError(f"rl.code fails in a preflight check: {cause}")
+    return CodeFacts(
+        name=code.name,
+        digest=code.digest,
+        contents=task.contents,
+        files=inputs.report,
+        num_answers=len(cases),
+        reward_min=min(rewards),
+        reward_max=max(rewards),
+    )
+
+
+def _source(name: str, inputs: DraftInputs) -> bytes:
+    path = locate(name, inputs.base)
+    if path is None or not path.is_file():
+        raise UserError(f"rl.code: {name!r:.100} is not a file in {inputs.base}")
+    try:
+        with path.open("rb") as file:
+            source = file.read(CODE_BYTES_MAX + 1)
+    except OSError as error:
+        raise UserError(f"rl.code: {shown(path)} cannot be read: {error.strerror}") from error
+    if not 0 < len(source) <= CODE_BYTES_MAX:
+        raise UserError(
+            f"rl.code: {shown(path)} must have between 1 and {CODE_BYTES_MAX:,} bytes; data "
+            "belongs in rl.prompts"
+        )
+    return source
+
+
+def _inspect_code(code: Code, inputs: DraftInputs) -> Contents:
+    """Loads the code in a process of its own, and returns the rewards and tools that it has.
+
+    Adds warnings about the parts that the run does not use. Raises UserError if the code cannot be
+    loaded, or if loading it would start TRL's trainer.
+    """
+    follows_script = inputs.draft.features.follows_trl
+    trl_arguments = _passed_to_trl(code)
+    if follows_script:
+        _refuse_trainer_at_import(trl_arguments)
+    roomy = replace(code, memory_mb=code.memory_mb + SCHEMA_MEMORY_MB)
+    try:
+        with closing(CodeProcess(roomy)) as process:
+            process.start()
+            reply = process.ask({"do": "describe", "follows_script": follows_script}, LOAD_S)
+    except EnvironmentFailed as error:
+        raise UserError(f"rl.code cannot be used: {error}") from error
+    # The first line says what the run uses, and the second names functions that seem forgotten.
+    used, _, left_out = str(reply.reply).partition("\n")
+    if trl_arguments:
+        ignored = _describe_ignored(trl_arguments, follows_script)
+        inputs.warnings.append(shown(f"rl.code gives the run {used}. {ignored}"))
+    if left_out:
+        inputs.warnings.append(
+            f"rl.code has functions that the run does not use: {shown(left_out)}; list them in "
+            "`reward_funcs` or `tools`"
+        )
+    return Contents(
+        rewards=reply.rewards,
+        has_environment=reply.has_environment,
+        tools=reply.tools,
+        follows_script=follows_script,
+    )
+
+
+def _refuse_trainer_at_import(trl_arguments: Sequence[Argument]) -> None:
+    """Raises UserError if merely importing the script would create TRL's trainer."""
+    for argument in trl_arguments:
+        # `scope` is the top-level statement around the argument. A plain assignment or call runs
+        # at import, unlike the body of a function or of `if __name__ == "__main__":`.
+        runs_at_import = isinstance(argument.scope, ast.Assign | ast.Expr)
+        if argument.key == "reward_funcs" and runs_at_import:
+            raise UserError(
+                f"rl.code: line {argument.scope.lineno} would start TRL's trainer on every member; "
+                'put it, and the loading of model and data, under `if __name__ == "__main__":`'
+            )
+
+
+def _passed_to_trl(code: Code) -> list[Argument]:
+    try:
+        return Script(code.path.read_bytes()).arguments
+    except (SyntaxError, ValueError):
+        return []  # Loading the code fails next, with a message that names the line.
+
+
+def _describe_ignored(trl_arguments: Sequence[Argument], follows_script: bool) -> str:
+    """Returns the sentences of a warning about the arguments to TRL that the run ignores."""
+    others = sorted({each.key for each in trl_arguments}.difference(FOLLOWED))
+    words = f"The run's spec replaces TRL's other arguments: {', '.join(others) or 'none'}"
+    task_arguments = ", ".join(
+        f"{key}={ast.unparse(value)}" for key, value, _ in trl_arguments if key in FOLLOWED
+    )
+    if follows_script or not task_arguments:
+        return words
+    return f'{words}. Only a run whose file has defaults = "0.4" or later reads {task_arguments}'
+
+
+def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -> Iterator[str]:
+    """Yields the ways in which this code gets other inputs than TRL would give it."""
+    first = cases[0][0]
+    source = code.path.read_bytes()
+    group = [answer for seed, answer in cases if seed == first]
+    comparing_rewards = task.comparing(first, group)
+    if comparing_rewards:
+        yield (
+            f"{', '.join(comparing_rewards)} gets one completion at a time, and cannot compare it "
+            "with the others of its group"
+        )
+    if task.contents.tools and b"completion_ids" in source:
+        yield "completion_ids lacks the tokens of the tools' results"
+    if b"trainer_state" in source:
+        yield "trainer_state has only global_step, which counts merges"
+    if b"log_metric" in source or b"log_extra" in source:
+        yield "log_metric and log_extra do nothing"
+    is_chat = isinstance(_rulebook_at_start(spec, task).format, ChatFormat)
+    if is_chat and not rl_of(spec).format and isinstance(task.row_of(first).get("prompt"), str):
+        yield 'a prompt that is text becomes a user\'s message, unless rl.format = "text"'
+
+
+def _rulebook_at_start(spec: RunSpec, task: OwnTask) -> RolloutConfig:
+    """Returns the rules of the first step. An unsigned run has no id yet, so any text serves."""
+    return rulebook_of(spec, run_id="genesis", step=0, task=task)
+
+
+def _measure_prompts(spec: RunSpec, task: OwnTask, inputs: DraftInputs) -> None:
+    """Refuses prompts that the format cannot express, and warns of those that are too long."""
+    text_format = _rulebook_at_start(spec, task).format
+    assert text_format
+    if task.contents.tools and not isinstance(text_format, ChatFormat):
+        raise UserError(
+            'rl.code has tools, which need a model with a chat template and rl.format = "chat"'
+        )
+    num_rows = task.contents.num_training_rows
+    count = TEST_ROWS if task.contents.has_environment else PROMPTS_MEASURED
+    lengths = []
+    for seed in _spread_seeds(num_rows, count):
+        dialogue = task.begin(seed)
+        try:
+            lengths.append(len(text_format.opening(dialogue)))
+        except ValueError as error:
+            raise UserError(
+                f"the prompt {dialogue.prompt!r:.200} cannot be used: {error}"
+            ) from error
+    if min(lengths) >= spec.data.sequence_length:
+        raise UserError(
+            f"data.sequence_length {spec.data.sequence_length} leaves no room for an answer after "
+            f"a prompt of {min(lengths)} tokens or more; raise it, since it limits the prompt and "
+            "the answers together"
+        )
+    num_long = sum(length >= spec.data.sequence_length for length in lengths)
+    if num_long:
+        inputs.warnings.append(
+            f"{num_long} of {len(lengths)} sampled prompts leave no room for an answer within "
+            f"data.sequence_length {spec.data.sequence_length}, and are not trained on"
+        )
+
+
+def _spread_seeds(num_rows: int, count: int) -> Sequence[int]:
+    """Returns up to `count` seeds, which are the indexes of evenly spaced rows."""
+    if not num_rows:  # The environment makes up its prompts, so any seeds will do.
+        return range(count)
+    return range(0, num_rows, math.ceil(num_rows / count))
+
+
+def _cases(task: OwnTask, inputs: DraftInputs) -> Iterator[_Case]:
+    """Yields the test cases: fixed answers, each row's own values, and calls of each tool."""
+    seeds = _spread_seeds(task.contents.num_training_rows, TEST_ROWS)
+    for seed in seeds:
+        row = task.row_of(seed)
+        values = [str(value)[:200] for name, value in row.items() if name != "prompt"]
+        for text in dict.fromkeys([*TEST_ANSWERS, *values[:TEST_COLUMNS]]):
+            yield seed, _completion(inputs, {"role": "assistant", "content": text})
+    for seed, tool in product(seeds[:2], task.contents.tools):
+        message: Message = {"role": "assistant", "content": "", "tool_calls": [_call_of(tool)]}
+        yield seed, _completion(inputs, message)
+
+
+def _completion(inputs: DraftInputs, message: Message) -> Completion:
+    text = str(message["content"])
+    end = inputs.tokenizer.eos_token_id
+    tokens = inputs.tokenizer.encode(text, add_special_tokens=False)
+    return Completion(text, message, (*tokens, end or 0))
+
+
+def _call_of(tool: JsonValue) -> JsonValue:
+    match tool:
+        case {"function": {"name": name, "parameters": {"properties": dict(properties)}}}:
+            arguments = {key: _argument(schema) for key, schema in properties.items()}
+            return {"type": "function", "function": {"name": name, "arguments": arguments}}
+    raise UserError(f"rl.code has a tool without a schema: {tool!r:.200}")
+
+
+def _argument(schema: JsonValue) -> JsonValue:
+    return _ARGUMENTS.get(str(schema.get("type")), "1") if isinstance(schema, dict) else "1"
+
+
+def _play(task: OwnTask, case: _Case) -> list[object]:
+    """Plays one episode, and returns its prompt and every outcome."""
+    seed, completion = case
+    dialogue = task.begin(seed)
+    played: list[object] = [dialogue.prompt]
+    while not isinstance(played[-1], Ended | Failed):
+        is_over = len(played) > TEST_TURNS
+        played.append(dialogue.truncate() if is_over else dialogue.step(completion))
+    last = played[-1]
+    if isinstance(last, Failed) and last is not NO_REWARD:
+        raise UserError(
+            f"rl.code fails on the answer {_shown(completion)} to the prompt "
+            f"{dialogue.prompt!r:.200}:\n  {last.reason}\nit must cope with any answer"
+        )
+    return played
+
+
+def _require_same(case: _Case, one: list[object], other: list[object]) -> None:
+    for first, second in zip(one, other, strict=False):
+        if first != second:
+            raise UserError(
+                f"rl.code is not deterministic: with the answer {_shown(case[1])} it gave "
+                f"{first!r:.200} and then {second!r:.200}. Nodes verify each other by running it "
+                "again, so it may depend only on the row, the answers and the module `random`, "
+                "and not on a clock, the network or earlier calls"
+            )
+
+
+def _shown(completion: Completion) -> str:
+    return f"{completion.message.get('tool_calls') or completion.text!r:.200}"
+
+
+def _ignore_report(_cause: str) -> None:
+    """Ignores a report, since the first failure ends the test with its cause."""

@@ -1,0 +1,314 @@
+"""Checks and signs a run, and starts its bootstrap peer, for `bootstrap` and `train`."""
+
+import asyncio
+import gc
+import logging
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pdiloco.data.paths import locate
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import sha256_of
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
+from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
+from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
+from p2pdiloco_daemon.network.ports import announced_addresses, require_free
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.owner.bootstrap_peer.options import PAGE_PORT, BootstrapOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
+    RelayChoice,
+    choose_relays,
+    named_relays,
+)
+from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
+from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
+from p2pdiloco_daemon.owner.peer_port import free_port
+from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE, Hardware
+from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS
+from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.owner.preflight.signing import (
+    AnyReport,
+    prepare_run,
+    read_signed_spec,
+    served_files,
+)
+from p2pdiloco_daemon.owner.preflight.summary import summary_rows, summary_warnings
+from p2pdiloco_daemon.owner.run_file import (
+    bootstrap_peer_directory,
+    owner_key_path,
+    read_owner,
+)
+from p2pdiloco_daemon.owner.tries import directory_for, note_given_keys
+from p2pdiloco_daemon.storage.directories import (
+    node_directory,
+    owners_node,
+    remember_bootstrap_peer,
+)
+from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.system.log import configure_logging
+from p2pdiloco_daemon.system.log_file import open_log_file
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, forkserver_on_demand
+from p2pdiloco_daemon.system.terminal import say, styled, warn, warning_line
+
+if TYPE_CHECKING:
+    from p2pdiloco_daemon.owner.bootstrap_peer.app import Companion
+    from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+
+
+@dataclass(frozen=True, slots=True)
+class SpecFile:
+    """A spec file, the draft that it holds, and the owner's key beside it."""
+
+    path: Path
+    draft: RunSpec
+    owner: Identity
+
+
+def run_bootstrap(path: Path, options: BootstrapOptions) -> None:
+    """Serves the run in the spec file until the peer is stopped."""
+    file = SpecFile(path, read_spec_file(path), read_owner(path))
+    options = settled(replace(options, dir=_directory_of(file, options.dir)))
+    with opened_run(file, options) as peer:
+        prepare_limits(peer.directory, peer.signed.run_id, options.limits)
+        serve(peer)
+
+
+def settled(options: BootstrapOptions) -> BootstrapOptions:
+    """Adds the options of the last start, picks a port, and raises UserError for mistakes.
+
+    This comes before `opened_run`, whose check takes long.
+    """
+    # A peer that already runs here holds the port too. The lock's error explains that better.
+    if is_in_use(options.directory):
+        return options
+    options = options.recalled()
+    if "port" in options.given or options.announce:
+        require_free(options.listen, options.port, "--port")
+    else:
+        options = replace(options, port=free_port(options.listen, options.port, options.directory))
+    if options.status_port:
+        require_free("127.0.0.1", options.status_port, "--status-port")
+    _require_valid_addresses(options)
+    if options.patience and (options.no_evaluate or options.no_follow):
+        raise UserError(
+            "--patience needs the evaluations that --no-evaluate and --no-follow turn off; leave "
+            "one out, or take it back with --forget"
+        )
+    return options
+
+
+@contextmanager
+def opened_run(
+    file: SpecFile,
+    options: BootstrapOptions,
+    num_members: int = MEMBERS,
+    hardware: Hardware = ANY_HARDWARE,
+    get_forkserver: GetForkserver | None = None,
+) -> Iterator["BootstrapPeerOptions"]:
+    """Locks the run's directory, and yields the options with which to run its bootstrap peer.
+
+    A run that has not started yet is checked and signed first. The check forecasts the costs for a
+    group of `num_members`. Without `get_forkserver`, the check starts a forkserver of its own,
+    which ends with the check.
+    """
+    directory = options.directory
+    # While no peer runs, an owner's command may lock the directory to deliver an order itself. This
+    # waits until such a command is done.
+    with lock_after_commands(directory) as lock:
+        # A forked child must not go on holding the lock after this process is killed.
+        os.register_at_fork(after_in_child=lock.close)
+        if options.supervisor_fd is None:  # A supervisor keeps the output by itself.
+            open_log_file(directory)
+        signed_before = read_signed_spec(directory)
+        resumed_spec = signed_before.spec if signed_before else None
+        draft_with_wait = _waiting_for(options.wait_for, file.draft, resumed_spec)
+        resolved_draft = resolve_draft(draft_with_wait, resumed_spec)
+        if signed_before:
+            doing = f"resuming the run in {directory}; its model and data are not read again"
+        else:
+            doing = "checking the run and making its first weights ..."
+        say(doing, file=sys.stderr)
+        base = file.path.absolute().parent
+        with ExitStack() as stack:
+            if get_forkserver is None:
+                get_forkserver = stack.enter_context(forkserver_on_demand("torch", preloaded=()))
+            show = partial(_show, resolved_draft, hardware)
+            signed = prepare_run(
+                resolved_draft,
+                file.owner,
+                directory,
+                base,
+                show,
+                get_forkserver(),
+                num_members,
+                hardware,
+                partial(_keep_length, file.path),
+            )
+        _show_code(signed.spec, base)
+        with logging_store_errors():
+            if not signed_before:
+                OwnerFiles(directory, signed).note_new_run()
+                note_given_keys(file.draft, directory)
+            signing_key_path = owner_key_path(file.path)
+            OwnerFiles(directory, signed).remember_key(signing_key_path)
+        remember_options(directory, [str(file.path.absolute()), *options.to_saved()])
+        yield _prepare_peer(options, file.owner, signed, directory)
+
+
+def serve(options: "BootstrapPeerOptions", companion: "Companion | None" = None) -> None:
+    """Runs the bootstrap peer until it is stopped, or until `companion` returns.
+
+    `train` passes a companion that trains on this machine and exports the model.
+    """
+    from p2pdiloco_daemon.owner.bootstrap_peer.app import run_bootstrap_peer
+
+    configure_logging()
+    # A peer that another program has started, such as the demo, must not become the default run of
+    # the owner's commands.
+    if options.supervisor_fd is None:
+        remember_bootstrap_peer(options.directory)
+    # A line for each merge would scroll the invite away. The status page has them.
+    logging.getLogger("p2pdiloco_daemon.training.shell.node_shell").setLevel(logging.WARNING)
+    gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.
+    asyncio.run(run_bootstrap_peer(options, companion))
+
+
+def _directory_of(file: SpecFile, named: Path | None) -> Path:
+    """Returns the directory in which `bootstrap` serves the file's run.
+
+    The usual directory is that of `--dir`, or else the run's default one. Beside it there may be
+    numbered ones, in which `train` has started a new run after each change of the draft. This takes
+    the directory whose run matches the draft, and otherwise the usual one, where `opened_run`
+    refuses a draft that contradicts the signed run. It never starts a numbered directory, because
+    the service also runs this command, unattended.
+    """
+    unnumbered = named or bootstrap_peer_directory(file.draft.name, file.owner.public_key)
+    directory, differences = directory_for(file.draft, file.owner, unnumbered)
+    return unnumbered if differences else directory
+
+
+def _require_valid_addresses(options: BootstrapOptions) -> None:
+    """Raises UserError if an announced address or a relay is malformed.
+
+    The values are parsed here only for their errors, and again where they are used.
+    """
+    announced_addresses(options.announce)
+    _tickets(options.relay)
+    named_relays(options.meet_at)
+    require_valid_variable()  # This checks the environment variable P2PDILOCO_RELAYS.
+
+
+def _waiting_for(count: int | None, draft: RunSpec, started: RunSpec | None) -> RunSpec:
+    """Returns the draft with `sync.wait_for` set to `count`, the value of `--wait-for`.
+
+    That key is signed, so a run that has started keeps its own value.
+    """
+    if started:
+        signed_count = started.sync.wait_for
+        if count not in (None, signed_count):
+            ignored = f"--wait-for {count} is ignored, because the run was signed to wait for"
+            if signed_count:
+                warn(
+                    f"{ignored} {signed_count}; to begin with fewer machines, run `p2pdiloco start`"
+                )
+            else:
+                warn(f"{ignored} nobody")
+        count = signed_count
+    if count in (None, draft.sync.wait_for):
+        return draft
+    sync = draft.sync.model_copy(update={"wait_for": count})
+    return draft.model_copy(update={"sync": sync})
+
+
+def _tickets(texts: Sequence[str]) -> tuple[RelayTicket, ...]:
+    """Parses the tickets of `--relay`, and drops duplicates."""
+    return tuple(dict.fromkeys(map(read_ticket, texts)))
+
+
+def _settle_relays(options: BootstrapOptions, files: OwnerFiles) -> RelayChoice:
+    """Chooses the relays at which the run's tunnels meet, and saves them for the invites."""
+    choice = choose_relays(
+        options.meet_at,
+        is_older_run=not files.read().began_with_tunnels,
+        listen_host=options.listen,
+        upnp=not options.no_upnp,
+        has_tickets=bool(options.relay),
+    )
+    files.remember_relays(choice.names)
+    return choice
+
+
+def _keep_length(file: Path, length: int) -> None:
+    """Writes the length that the check has chosen to the file, so that the file names this run."""
+    set_sequence_length(file, length)
+    say(
+        f"data.sequence_length is lowered to {length:,} tokens, the most that fits this machine",
+        file=sys.stderr,
+    )
+
+
+def _show(draft: RunSpec, hardware: Hardware, report: AnyReport) -> None:
+    """Prints the report of the preflight check, or only its summary if the output is brief."""
+    brief = []
+    # The report of a script's run has no summary, but such a run's output is never brief.
+    if isinstance(report, Report):
+        rows = summary_rows(report, draft, trains_here=hardware.node is not None)
+        brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
+        brief += map(warning_line, summary_warnings(report))
+    say("\n".join([*report.lines(), ""]), brief="\n".join(brief), file=sys.stderr)
+
+
+def _show_code(spec: RunSpec, base: Path) -> None:
+    """Prints how members agree to the run's code, and warns if the signed file has changed."""
+    if not spec.task_code:
+        return
+    lines = [f"members agree to the run's code with: join --allow-code {spec.code_digest}"]
+    with suppress(OSError):
+        path = locate(spec.task_code, base)
+        if path and sha256_of(path) != spec.code_digest:
+            lines.append(f"warning: {path} has changed, but the run keeps the code that it signed")
+    say("\n".join(lines), file=sys.stderr)
+
+
+def _prepare_peer(
+    options: BootstrapOptions, owner: Identity, signed: SignedSpec, directory: Path
+) -> "BootstrapPeerOptions":
+    """Saves the choice of relays in the directory, and returns the bootstrap peer's options."""
+    files = served_files(signed.spec, directory)
+    own_node = None
+    with suppress(UserError):  # The error means that the user has no home directory.
+        own_node = owners_node(signed.run_id) or node_directory(signed.run_id)
+    # Imported late, because hivemind takes seconds and mistakes should be reported at once.
+    from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+
+    return BootstrapPeerOptions(
+        directory=directory,
+        signed=signed,
+        owner=owner,
+        say=say,
+        listen=(options.listen, options.port),
+        files=files,
+        announced=announced_addresses(options.announce),
+        upnp=not options.no_upnp,
+        relays=_tickets(options.relay),
+        meeting=_settle_relays(options, OwnerFiles(directory, signed)),
+        status_ports=(PAGE_PORT, 0) if options.status_port is None else (options.status_port,),
+        follows=not options.no_follow,
+        evaluates=not options.no_evaluate,
+        patience=options.patience,
+        node_directory=own_node,
+        supervisor_fd=options.supervisor_fd,
+        outlasts=options.outlast and options.supervisor_fd is not None,
+    )

@@ -1,0 +1,211 @@
+"""Assembles the storage, the core and the shell. Members and the bootstrap peer both use this."""
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from aiohttp import web
+
+from p2pdiloco.data.own_size import own_data_size
+from p2pdiloco.data.sharding.processed_tokens import processed_per_target
+from p2pdiloco.optim.averaging import is_averaged
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.replica import replica_of
+from p2pdiloco.protocol.events import DataCounted
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.http.peer_api import exchange_application
+from p2pdiloco_bootstrap.http.probe_route import add_probe
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_bootstrap.membership.addresses import relays_in
+from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.network.network import Network
+from p2pdiloco_daemon.storage.content_source import NodeContent
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.log import naming_members
+from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from p2pdiloco_daemon.system.machine_tag import machine_tag
+from p2pdiloco_daemon.training.memory.estimates import WriteCache, save_period_s
+from p2pdiloco_daemon.training.reporting.reporter import Reporter
+from p2pdiloco_daemon.training.reporting.status import StatusBuilder
+from p2pdiloco_daemon.training.shell.finish import export_command
+from p2pdiloco_daemon.training.shell.interface import Shell
+from p2pdiloco_daemon.training.shell.link_reports import report_round_trips
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+from p2pdiloco_daemon.training.shell.periodic import save_periodically, tell_of_sleep
+from p2pdiloco_daemon.training.shell.restore import restore_node
+from p2pdiloco_daemon.training.shell.running_average import RunningAverage
+from p2pdiloco_daemon.training.shell.strategies.base import StrategyHandlers
+from p2pdiloco_daemon.training.shell.strategies.gossip.handlers import GossipHandlers
+from p2pdiloco_daemon.training.shell.strategies.gossip.vectors import MixSettings
+from p2pdiloco_daemon.training.shell.strategies.hybrid import HybridHandlers
+from p2pdiloco_daemon.training.shell.strategies.quorum.handlers import QuorumHandlers
+from p2pdiloco_daemon.training.shell.twins import outlast_twins
+
+GOODBYE_S = 2.0
+"""How long a leaving node waits for its goodbye messages to be sent."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerContext:
+    """The parts that a member and the bootstrap peer both have before their core exists."""
+
+    node_dir: NodeDirectory
+    identity: Identity
+    orders: OrderLog | None
+    gate: Gate | None
+    """None in a run that is open to anybody."""
+    network: Network
+    exchange: Exchange
+    traffic: Traffic
+    status: StatusBuilder
+
+
+class OpenNode:
+    """A restored core in its shell. The core handles no event until `start`."""
+
+    def __init__(
+        self, peer: PeerContext, spec: RunSpec, shell: NodeShell, tasks: asyncio.TaskGroup
+    ) -> None:
+        self.shell = shell
+        self.tasks = tasks
+        self.rediscover = asyncio.Event()
+        """Set when members should be looked for at once."""
+        self.average = RunningAverage(shell.node, shell.storage) if is_averaged(spec) else None
+        lag = LagMonitor(partial(tell_of_sleep, shell, self.rediscover))
+        command = export_command(peer.node_dir.directory)
+        self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
+        self._peer = peer
+        self._spec = spec
+        self.limit_writes(shell.storage.disk.write_limit)
+
+    def limit_writes(self, bytes_per_day: int | None) -> None:
+        """Sets the write budget of this process, and shows what a crash can then lose."""
+        disk = self.shell.storage.disk
+        disk.write_limit = bytes_per_day
+        if disk.keeps_budget:
+            self.reporter.save_period_s = save_period_s(self._spec, bytes_per_day)
+
+    def application(self, content: NodeContent) -> web.Application:
+        """Returns the peer API that serves `content` and feeds the core."""
+        shell = self.shell
+        traffic = self._peer.traffic
+        app = exchange_application(content, traffic, shell.take_message, shell.strategy.served)
+        if self._spec.sync.adaptive:
+            add_probe(app, self._may_probe, traffic)
+        return app
+
+    def _may_probe(self, peer: str) -> bool:
+        """Returns whether a peer may send uplink probes here, as members and our relays may.
+
+        A dedicated relay sends no heartbeats, so it is recognized by this node's addresses.
+        """
+        is_member = self.shell.node.read.member(PeerId(peer)) is not None
+        return is_member or peer in relays_in(self._peer.network.addresses())
+
+    def start(self) -> asyncio.Task[None]:
+        """Runs the core and shows it in the status. The task ends once the node has left."""
+        self._peer.status.attach(self.reporter)
+        return self.tasks.create_task(self.shell.run(), name="owner of the core")
+
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        """Returns, by name, the work that every node does beside its core."""
+        shell = self.shell
+        background = {
+            "lag monitor": self.reporter.lag.run(),
+            "merge rate": self.reporter.keep_measuring(),
+            "round trips": report_round_trips(shell, self._peer.traffic),
+            "twins": outlast_twins(shell, self._peer.network.key_use, self.rediscover),
+            "count of writes": self.reporter.writes.run(),
+            "saving": save_periodically(shell.storage, shell, self._peer.node_dir.directory),
+        }
+        if self.average:
+            background["averaging"] = self.average.run()
+        return background
+
+
+@contextmanager
+def open_storage(
+    spec: RunSpec,
+    directory: Path,
+    worker: ThreadPoolExecutor,
+    cache: WriteCache,
+    write_limit: int | None = None,
+) -> Iterator[NodeStorage]:
+    """Opens the store of a directory that the caller has locked, and flushes it at the end."""
+    fragments = fragments_of(spec)
+    is_short = not cache.holds_states
+    with (
+        ThreadPoolExecutor(1, "disk") as disk,
+        Store(directory, len(fragments), is_locked=True, has_scratch_files=is_short) as store,
+    ):
+        replica = replica_of(spec, fragments)
+        storage = NodeStorage(
+            replica, store, worker, disk, keeps_budget=cache.keeps_budget, write_limit=write_limit
+        )
+        try:
+            yield storage
+        finally:
+            storage.flush_at_exit()
+
+
+@asynccontextmanager
+async def open_node(
+    peer: PeerContext, signed: SignedSpec, storage: NodeStorage, wants_credit: bool = False
+) -> AsyncIterator[OpenNode]:
+    """Restores the core from `storage`, and yields it in its shell.
+
+    The caller must start the node, and make it leave before the block ends.
+    """
+    spec = signed.spec
+    status = peer.status
+    status.spec = spec
+    status.sentence = "Reading what is on disk."
+    restore = partial(
+        restore_node,
+        orders=peer.orders if spec.takes_orders else None,
+        is_observer=status.is_observer,
+        name=status.node_name,
+        wants_credit=wants_credit,
+        credential=peer.gate.certificate.credential if peer.gate else None,
+        machine=await storage.disk.run(machine_tag, signed.run_id),
+    )
+    files = RunFiles.in_directory(peer.node_dir.directory)
+    factor = await storage.disk.run(processed_per_target, spec, files)
+    announces_data = spec.keeps_roster and not status.is_observer
+    data_size = await storage.disk.run(own_data_size, spec, files) if announces_data else None
+    now = asyncio.get_running_loop().time()
+    core = await storage.disk.run(restore, storage, signed, peer.identity, peer.node_dir, now)
+    async with asyncio.TaskGroup() as tasks:
+        shell = NodeShell(core, storage, peer.exchange, tasks, partial(handlers_of, spec))
+        if peer.gate:
+            peer.gate.on_orders = shell.take_orders
+            shell.credential_of = peer.gate.credential_of
+        if data_size:
+            shell.post(DataCounted(data_size))
+        node = OpenNode(peer, spec, shell, tasks)
+        node.reporter.processed_per_target = factor
+        with naming_members(node.reporter.with_names):
+            yield node
+
+
+def handlers_of(spec: RunSpec, shell: Shell) -> StrategyHandlers:
+    """Returns the handlers that match the core's strategy."""
+    shares_data = spec.directions_agree
+    config = shell.node.config
+    if config.gossip:
+        return GossipHandlers(shell, MixSettings.of(spec, config.me))
+    if config.mixes_below_quorum:
+        return HybridHandlers(shell, MixSettings.of(spec, config.me), shares_data)
+    return QuorumHandlers(shell, shares_data)

@@ -1,0 +1,257 @@
+"""Chooses which columns of a table are learnt, by inspecting the data or by asking."""
+
+import asyncio
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from types import NoneType
+
+from pydantic import BaseModel
+
+from p2pdiloco.data.tables.columns import (
+    ColumnChoice,
+    Keys,
+    as_flags,
+    choose_columns,
+    choose_other_tables,
+    completion_keys,
+    names_in,
+    names_under,
+)
+from p2pdiloco.data.tables.fallback_columns import fallback_columns, read_error, with_keys
+from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
+from p2pdiloco.display import escaped
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.spec import DataSpec
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    Timeouts,
+    call_in_child,
+    serve,
+)
+from p2pdiloco_daemon.system.signals import interruptible
+from p2pdiloco_daemon.system.terminal import Detail
+from p2pdiloco_daemon.training.columns import column_questions
+
+SURVEY_S = 180
+"""The time limit of a child process that inspects the data.
+
+It allows for imports on a busy machine, and for downloading a tokenizer and the start of a dataset.
+"""
+
+
+class _Request(BaseModel):
+    """The arguments of `choose_columns`."""
+
+    data: DataSpec
+    base: Path
+    named: Keys
+    wants_pairs: bool
+    may_lack_header: bool
+
+
+class _Found(BaseModel):
+    choice: ColumnChoice
+    fallback: Keys | None = None
+    """The keys to use, with a warning, if the choice is in doubt and nobody can be asked."""
+    is_readable: bool = False
+    """Whether, in that case, the data can also be read without any keys."""
+
+
+_CHOICE = ChildFunction("p2pdiloco_daemon.training.columns.columns", _Request, NoneType, _Found)
+
+
+def settled_columns(
+    data: DataSpec,
+    base: Path,
+    named: Keys,
+    *,
+    wants_pairs: bool,
+    must_settle: bool,
+    cache: SampleCache | None = None,
+) -> tuple[Keys, list[str]]:
+    """Returns the keys of [data] that select the columns, and notes for the owner.
+
+    `named` holds the keys that the owner has given, and the rest are inferred from the data. An
+    uncertain guess must be confirmed at the terminal. Without a terminal, the fallback is used with
+    a warning, and UserError is raised only if there is none.
+
+    If no column is named and `must_settle` is false, nobody is asked. An uncertain guess then gives
+    a warning, and the fallback only if the data cannot be read without keys.
+    """
+    names = _distinct_names(named)
+    request = _Request(
+        data=data,
+        base=base,
+        named=named,
+        wants_pairs=wants_pairs,
+        may_lack_header="header" not in data.model_fields_set,
+    )
+    found = _inspect(request, cache)
+    choice = found.choice
+    may_ask = must_settle or bool(named)
+    can_be_confirmed = choice.is_found and not choice.refusal
+    will_ask = may_ask and can_be_confirmed and column_questions.has_keyboard()
+    if found.fallback is not None and not will_ask:
+        keys = {} if found.is_readable and not may_ask else found.fallback
+        return keys, [_fallback_warning(choice, names, keys)]
+    if choice.refusal:
+        raise UserError(choice.refusal)
+    if not choice.is_found:
+        raise UserError(_not_found(names, choice))
+    # Unreadable files may still be a table. A spec that was written for them now would name no
+    # columns, and would be used like that once the files are repaired.
+    error = None if named or choice.examples or not data.paths else read_error(data, base)
+    if error:
+        if must_settle:
+            raise error
+        return {}, [f"warning: no columns are chosen, because {one_line(error)}"]
+    if not (choice.is_clear or may_ask):
+        return {}, [f"warning: {column_questions.doubt(choice)}"]
+    keys = choice.keys if choice.is_clear else _confirmed(choice, request)
+    _require_whole(keys)
+    for key in named.keys() & keys.keys():  # Keep typed names, by which `train` finds its file.
+        if names_under(key, named) == names_under(key, keys):
+            keys[key] = named[key]
+    return keys, _notes_on(keys, choice)
+
+
+def with_other_tables(
+    data: DataSpec, base: Path, named: Keys, cache: SampleCache
+) -> tuple[DataSpec, list[str]]:
+    """Returns `data` with the columns of its further tables, and a note on each."""
+    if "other_tables" in data.model_fields_set:
+        return data, []
+    tables = choose_other_tables(DataSurvey(data, base, cache), named)
+    notes = [
+        f"from a further table, {_meaning(completion_keys(inputs, answer))} (data.other_tables)"
+        for *inputs, answer in tables
+    ]
+    return data.model_copy(update={"other_tables": tuple(tables)}), notes
+
+
+def _distinct_names(named: Keys) -> list[str]:
+    """Returns the named columns. Raises UserError if one is named for two uses."""
+    names = [name for key in named for name in dict.fromkeys(names_under(key, named))]
+    twice = [name for name in names if names.count(name) > 1]
+    if twice:
+        raise UserError(f"column {escaped(twice[0])} is named twice; a column has one use")
+    return names
+
+
+def _inspect(request: _Request, cache: SampleCache | None = None) -> _Found:
+    """Inspects the data, and returns the columns that it suggests.
+
+    A dataset on the hub is read in a child process, unless `datasets` is imported already. The
+    child has a deadline, and keeps the heavy imports out of this process.
+    """
+    if not request.data.dataset or "datasets" in sys.modules:
+        return _choose(request, cache)
+    with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
+        return asyncio.run(call_in_child(_CHOICE, request, Timeouts(total_s=SURVEY_S)))
+    return _Found(choice=ColumnChoice(request.named))
+
+
+def _choose(request: _Request, cache: SampleCache | None = None) -> _Found:
+    data = request.data
+    base = request.base
+    survey = DataSurvey(data, base, cache)
+    choice = choose_columns(
+        survey,
+        request.named,
+        wants_pairs=request.wants_pairs,
+        may_lack_header=request.may_lack_header,
+    )
+    if _is_certain(choice, request):
+        return _Found(choice=choice)
+    fallback = fallback_columns(survey, request.named, wants_pairs=request.wants_pairs)
+    if fallback is None:
+        return _Found(choice=choice)
+    is_readable = not fallback or read_error(data, base) is None
+    choice = replace(choice, keys=choice.keys or fallback, is_clear=False)
+    return _Found(choice=choice, fallback=fallback, is_readable=is_readable)
+
+
+def _is_certain(choice: ColumnChoice, request: _Request) -> bool:
+    """Returns whether a choice is clear and works. Labels that only few rows have do not work."""
+    if not (choice.is_clear and choice.is_found) or choice.refusal:
+        return False
+    if choice.keys.keys() in ({"prompt_column"}, {"completion_column"}):
+        return False
+    if request.data.dataset and choice.keys == request.named:
+        return True  # Nothing is guessed, so a second download is not worth its time.
+    return read_error(with_keys(request.data, choice.keys), request.base) is None
+
+
+def _notes_on(keys: Keys, choice: ColumnChoice) -> list[str]:
+    """Says what the model learns from these columns. That is a warning if another may be meant."""
+    if not names_in(keys):
+        return []
+    reading = f"{_meaning(keys)} ({as_flags(keys)})"
+    if choice.is_clear and choice.other_reading:
+        other = as_flags(choice.other_reading)
+        return [f"warning: {reading}; if the answer is in a column of objects, try {other}"]
+    return [Detail(reading)]
+
+
+def _fallback_warning(choice: ColumnChoice, names: list[str], keys: Keys) -> str:
+    """Returns a warning with the doubt, the flags that settle it, and what is learnt instead."""
+    doubt = column_questions.doubt(choice) if choice.is_found else _not_found(names, choice)
+    if keys and choice.is_found:
+        reading = f"{_meaning(keys)} ({as_flags(keys)})"
+    elif keys:
+        reading = f"the model learns what can be read in spite of {as_flags(keys)}"
+    else:
+        reading = "no columns are chosen: the model learns plain text, or columns of usual names"
+    return f"warning: {choice.refusal or doubt}\nFor now, {reading}."
+
+
+def _confirmed(choice: ColumnChoice, request: _Request) -> Keys:
+    """Asks the owner to confirm or correct a guess. Raises UserError if there is no terminal."""
+    if not column_questions.has_keyboard():
+        raise UserError(column_questions.doubt(choice))
+    if "header" in choice.keys and column_questions.has_header(choice):
+        choice = _inspect(request.model_copy(update={"may_lack_header": False})).choice
+    return column_questions.asked_columns(choice) if choice.keys else {}
+
+
+def _not_found(names: list[str], choice: ColumnChoice) -> str:
+    """Returns the message for named columns that the data does not have."""
+    missing = [name for name in names if name not in choice.examples]
+    if not missing:
+        return f"no table in the data has all of the columns {escaped(', '.join(names))}"
+    problem = f"the data has no column {missing[0]!r}, but:\n{column_questions.listing(choice)}"
+    if missing[0].isdecimal():
+        return f"{problem}\nif the table has no header, --no-header numbers its columns from 1"
+    return problem
+
+
+def _require_whole(keys: Keys) -> None:
+    """Raises UserError if a column lacks its counterpart, such as a prompt without a completion."""
+    if ("chosen_column" in keys) != ("rejected_column" in keys):
+        raise UserError("--chosen-column and --rejected-column belong together; give both")
+    if "chosen_column" not in keys and ("prompt_column" in keys) != ("completion_column" in keys):
+        raise UserError(
+            "--prompt-column and --completion-column belong together; give both, or for "
+            "preference pairs, --chosen-column and --rejected-column"
+        )
+
+
+def _meaning(keys: Keys) -> str:
+    """Returns a sentence that says what the model learns from these columns."""
+    names = {key: " and ".join(names_under(key, keys)) for key in keys}
+    if "chosen_column" in names:
+        meaning = f"to prefer column {names['chosen_column']} to {names['rejected_column']}"
+        if "prompt_column" in names:
+            meaning += f", in answer to {names['prompt_column']}"
+    elif "prompt_column" in names:
+        meaning = f"to answer column {names['prompt_column']} with {names['completion_column']}"
+    else:
+        meaning = f"column {names_in(keys)[0]}"
+    return escaped(f"the model learns {meaning}")
+
+
+if __name__ == "__main__":
+    serve(_CHOICE, lambda request, _: _choose(request))

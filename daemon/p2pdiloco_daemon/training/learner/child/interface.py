@@ -1,0 +1,74 @@
+"""The interfaces through which the learner's loop uses a task's trainer and evaluator."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+from p2pdiloco.protocol.spans import unpacked
+from p2pdiloco_daemon.system.processes.shared_memory import Vector
+from p2pdiloco_daemon.training.learner.messages import Answers, LearnerSettings
+
+if TYPE_CHECKING:  # these import transformers, which an attached script may not need
+    from p2pdiloco.learn.local_model import LocalModel, StepResult
+    from p2pdiloco.tasks.base import Score
+
+
+class Fragments(Protocol):
+    """The part of `p2pdiloco.learn.local_fragments.LocalFragments` that `FragmentServer` uses."""
+
+    @property
+    def steps(self) -> Sequence[int]: ...
+
+    @property
+    def tokens(self) -> Sequence[int]: ...
+
+    def read_fragment(self, p: int, out: Vector) -> None: ...
+
+    def overwrite_fragment(self, p: int, values: Vector) -> None: ...
+
+    def rebase_fragment(
+        self, p: int, base: Vector, share: float, steps: int, tokens: int
+    ) -> None: ...
+
+    def add_to_fragment(self, p: int, values: Vector) -> None: ...
+
+
+class Trainer(Fragments, Protocol):
+    """The part of `p2pdiloco.learn.inner_loop.InnerLoop` that the learner's loop uses."""
+
+    @property
+    def num_steps(self) -> int: ...
+
+    @property
+    def learning_rate(self) -> float: ...
+
+    def step(self) -> "StepResult": ...
+
+    def save(self, path: Path) -> None: ...
+
+
+class Evaluator(Protocol):
+    """Evaluates the model between steps."""
+
+    def score(self, sample_share: float = 1.0, digest: str = "") -> "Score | None":
+        """Evaluates this multiple of the standard sample. Returns None if there is no result.
+
+        `digest` names weights that may be evaluated again, on a sample of another size.
+        """
+
+    def answers(self, budget_s: float) -> Answers | None:
+        """Returns answers to held-out prompts, or None if this learner cannot generate them."""
+
+    def predictions(self) -> bytes: ...
+
+
+def configure(trainer: "LocalModel", settings: LearnerSettings) -> None:
+    """Applies those of the settings that are present to the trainer."""
+    if settings.progress is not None:
+        trainer.follow(settings.progress)
+    if settings.peaks:
+        trainer.set_peaks(*settings.peaks)
+    if settings.factors:
+        trainer.steer(*settings.factors)
+    if settings.blocks is not None:
+        trainer.deal(unpacked(settings.blocks))

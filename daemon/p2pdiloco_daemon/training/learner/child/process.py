@@ -1,0 +1,303 @@
+"""The entry point of the learner process, which builds the trainer and runs `learner.child.loop`.
+
+Its arguments are CONTROL_FD MEMORY_FD, and the first message that it receives is `Start`. It exits
+on `Stop`, or when the control socket closes.
+
+The process chooses its fit, builds the model and the trainer, and reports `Ready`. With several
+devices it forks one rank for each further device, and only rank 0 talks to the daemon. Special exit
+codes tell the daemon of an fp16 overflow or a lack of memory, so that the next learner avoids it.
+"""
+
+import math
+import os
+import signal
+import socket
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import astuple, dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from p2pdiloco.errors import NotFiniteError, P2PDilocoError, StoreError, one_line
+from p2pdiloco.learn.compiled import CompiledLayers
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.models.hardware.accelerators import activate, is_out_of_memory
+from p2pdiloco.models.memory.fit import RL_UNCHECKPOINTED_TOKENS_MAX, Preferences
+from p2pdiloco.models.presets import num_parameters
+from p2pdiloco.models.probes import overflows_fp16
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
+from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
+from p2pdiloco_daemon.system.processes.channel import ChannelError
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.system.processes.priority import work_in_background
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
+from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
+from p2pdiloco_daemon.system.processes.watchdog import Activity
+from p2pdiloco_daemon.system.sensors import usable_cores
+from p2pdiloco_daemon.training.learner import messages
+from p2pdiloco_daemon.training.learner.child.change_reporter import ChangeReporter
+from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
+from p2pdiloco_daemon.training.learner.child.episode_feed import feed_of
+from p2pdiloco_daemon.training.learner.child.group import Group, build_trainer, join_group
+from p2pdiloco_daemon.training.learner.child.heartbeat import heartbeats
+from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer, configure
+from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
+from p2pdiloco_daemon.training.learner.child.out_of_memory import lacks_memory
+from p2pdiloco_daemon.training.learner.child.stopwatch import queued_clock
+from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
+from p2pdiloco_daemon.training.learner.fitting import choose_fit
+from p2pdiloco_daemon.training.learner.messages import Start
+from p2pdiloco_daemon.training.learner.rank_processes import OVERFLOW_CODE, running_ranks
+
+CHECKPOINT_NAME = "inner.safetensors"
+"""The inner checkpoint in the node's directory. It holds Adam's moments, the position in the data
+and the step count, but no weights."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Rank:
+    """The task and trainer that one process has built for its device."""
+
+    spec: RunSpec
+    task: Task
+    trainer: LocalModel
+    why_fit: str
+    checkpoint_problem: str | None
+    """Why the inner checkpoint could not be loaded, if that failed."""
+    compiled: CompiledLayers | None
+    overhead_s: float = math.inf
+    """The fixed cost of an update. It is infinite with several ranks, because they have divided the
+    batch already."""
+
+
+def main(control_fd: int, memory_fd: int) -> None:
+    """Runs one learner, and returns when it is told to stop or the daemon is gone."""
+    # Ctrl-C is left to the daemon, which then stops the learner in an orderly way.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    for fd in (control_fd, memory_fd):
+        os.set_inheritable(fd, False)
+    control = LearnerSocket(socket.socket(fileno=control_fd))
+    with suppress(EOFError):
+        start = receive_start(control)
+        run = _run_group if start.more_devices else _run_alone
+        run(start, control, memory_fd)
+
+
+def receive_start(control: LearnerSocket) -> Start:
+    """Receives the first message. The daemon sends nothing more before `Ready`."""
+    while True:
+        control.wait()
+        match control.commands():
+            case []:
+                continue
+            case [Start() as start]:
+                return start
+            case others:
+                raise ChannelError(f"expected Start and nothing else, got {others!r:.80}")
+
+
+@contextmanager
+def _as_memory_error() -> Iterator[None]:
+    """Turns an unhandled allocation failure into a MemoryError that names where it happened.
+
+    The learner then exits without saving, because an optimizer step may be half applied.
+    """
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if not is_out_of_memory(error):
+            raise
+        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+        ours = [f for f in frames if str(f.f_globals.get("__package__")).startswith("p2pdiloco")]
+        raise MemoryError(
+            f"out of memory in {ours[-1].f_code.co_qualname}, which cannot be repeated, so the "
+            f"learner restarts from the last merge, one size smaller ({one_line(error)})"
+        ) from error
+
+
+@_as_memory_error()
+def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
+    spec, task = _open(start)
+    fit, why_fit = choose_fit(spec, start, task.prefix_tokens())
+    model = task.fitted_model(fit, start.device)
+    if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
+        # This is raised now, before an evaluation can report NaN.
+        raise NotFiniteError("the model overflows fp16")
+    trainer = task.trainer(model, start.node_key, start.device, fit)
+    overhead_s = _warm_up(control, task, trainer)
+    local = _prepare(start, spec, task, trainer, why_fit)
+    local = replace(local, overhead_s=overhead_s)
+    evaluator = TaskEvaluator(control, task, model)
+    _lead(start, control, memory_fd, local, trainer, evaluator, partial(configure, trainer))
+
+
+def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
+    """Tunes the kernels, and returns the fixed cost of an update if the run divides its batch.
+
+    In such a run, members may take smaller batches than the spec's, and choose them by that cost.
+    These first passes are short, so the watchdog notices a hang soon.
+    """
+    is_divided = task.spec.inner.batch_steps > 1
+    if not isinstance(trainer, InnerLoop):
+        # This trainer's cost cannot be measured. Infinity makes it take whole batches.
+        return math.inf if is_divided else 0.0
+    beat = partial(control.post, messages.Alive(Activity.WARMING_UP.name))
+    beat()
+    overhead_s = 0.0
+    with heartbeats(beat):
+        # CPU time is used, so that the load from other programs does not sway the choice.
+        trainer.tune_kernels(time.process_time)
+        if is_divided:
+            overhead_s = trainer.measure_overhead_s(time.perf_counter, task.prefix_tokens())
+    control.post(messages.Alive(Activity.LOADING.name))
+    return overhead_s
+
+
+def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
+    """Runs a learner on several devices, with this process as rank 0."""
+    devices = [start.device, *start.more_devices.split(",")]
+    # The ranks inherit this empty file, and find each other through it.
+    store_fd = open_memory_file(0)
+
+    def join(rank: int) -> tuple[_Rank, Group]:
+        own = replace(start, device=devices[rank])
+        spec, task = _open(own)
+        join_group(rank, len(devices), own.device, store_fd)
+        fit, why_fit = choose_fit(spec, own, task.prefix_tokens())
+        trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
+        local = _prepare(own, spec, task, trainer, why_fit)
+        evaluator = TaskEvaluator(control, task, trainer.model, rank)
+        return local, Group(trainer, evaluator)
+
+    @_as_memory_error()
+    def serve(rank: int) -> None:
+        _, group = join(rank)
+        work_in_background()
+        group.serve()
+
+    with running_ranks(devices, serve), _as_memory_error(), suppress(EOFError):
+        local, group = join(0)
+        _lead(
+            start,
+            control,
+            memory_fd,
+            local,
+            trainer=group,
+            evaluator=group,
+            on_settings=group.configure,
+        )
+
+
+def _open(start: Start) -> tuple[RunSpec, Task]:
+    """Sets up this process for its device, and returns the run's spec and task."""
+    keep_kernels_in(Path(start.directory))  # bitsandbytes also compiles kernels
+    quiet_libraries()
+    torch.set_num_threads(start.threads)
+    spec = RunSpec.model_validate_json(start.spec)
+    activate(start.device, is_exact=spec.traits.rolls_out)
+    if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
+        # Otherwise the heap keeps most of the memory that gradient checkpointing frees.
+        unmap_large_blocks()
+    return spec, open_task(spec, RunFiles.in_directory(Path(start.directory)))
+
+
+def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_fit: str) -> _Rank:
+    """Reseeds torch, compiles the layers if that is wanted, and loads the inner checkpoint."""
+    # Forked ranks, and GPUs that were seeded while the model was built, would otherwise all use the
+    # same dropout masks.
+    torch.seed()
+    compiled = None
+    if Preferences.model_validate_json(start.preferences).compiles:
+        compiled = CompiledLayers(trainer.model, start.device)
+    checkpoint_problem = _restore(trainer, start)
+    return _Rank(spec, task, trainer, why_fit, checkpoint_problem, compiled)
+
+
+def _restore(trainer: LocalModel, start: Start) -> str | None:
+    """Loads the inner checkpoint if there is one. Returns why that failed, or None."""
+    checkpoint = Path(start.directory) / CHECKPOINT_NAME
+    try:
+        if checkpoint.exists():
+            trainer.load(checkpoint)
+    except StoreError as error:
+        return str(error)
+    return None
+
+
+def _lead(
+    start: Start,
+    control: LearnerSocket,
+    memory_fd: int,
+    local: _Rank,
+    trainer: Trainer,
+    evaluator: Evaluator,
+    on_settings: Callable[[messages.LearnerSettings], None],
+) -> None:
+    """Reports `Ready` and runs the main loop, in the one process that talks to the daemon.
+
+    `local` is this process's own rank. `trainer` and `evaluator` act for the whole learner, so with
+    several devices they are the group of all ranks.
+    """
+    memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(local.spec)])
+    if local.checkpoint_problem:
+        control.post(messages.CheckpointFailed(local.checkpoint_problem))
+    size = num_parameters(local.trainer.model)
+    devices = _describe_devices(start)
+    shares_cores = start.device == "cpu" and start.threads >= usable_cores()
+    control.post(messages.Ready(size, devices, trainer.num_steps, local.overhead_s, shares_cores))
+    held_out = astuple(local.task.held_out_size())
+    control.post(messages.SampleCounted(local.task.score_tokens(), held_out))
+    changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)
+    changes.report()
+    process = LearnerProcess(
+        control,
+        memory,
+        trainer,
+        evaluator,
+        Path(start.directory) / CHECKPOINT_NAME,
+        queued=queued_clock(),
+        feed=feed_of(trainer),
+        after_step=changes.report,
+        write_limit=start.write_limit,
+        configure=on_settings,
+    )
+    # The priority is lowered only now, because everything else waits for the learner's start.
+    work_in_background()
+    process.run()
+
+
+def _describe_devices(start: Start) -> str:
+    if not start.more_devices:
+        return start.device
+    count = 1 + len(start.more_devices.split(","))
+    kind = torch.device(start.device).type
+    parallelism = "FSDP2" if start.is_sharded else "DDP"
+    return f"{count} x {kind} ({parallelism})"
+
+
+if __name__ == "__main__":
+    enable_stack_dumps()
+    try:
+        main(int(sys.argv[1]), int(sys.argv[2]))
+    except NotFiniteError as error:
+        os.write(2, f"{error}\n".encode())
+        os._exit(OVERFLOW_CODE)
+    except (P2PDilocoError, MemoryError) as error:
+        # A lack of memory has its own exit code, which makes the next learner smaller, down to 4
+        # bits.
+        if not lacks_memory(error):
+            sys.exit(str(error))
+        os.write(2, f"{error}\n".encode(errors="replace"))
+        # A normal exit unloads torch, and the daemon would not wait that long.
+        os._exit(OUT_OF_MEMORY_CODE)

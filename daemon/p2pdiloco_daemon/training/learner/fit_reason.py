@@ -1,0 +1,38 @@
+"""Says why a learner has not taken a faster fit, for the log and the status page."""
+
+from dataclasses import replace
+
+from rich.filesize import decimal
+
+from p2pdiloco.models.hardware.devices import DeviceTraits
+from p2pdiloco.models.memory.fit import (
+    USABLE_SHARE,
+    Fit,
+    Preferences,
+    learner_bytes,
+    offloaded_bytes,
+    stored_precision,
+)
+from p2pdiloco.models.memory.ladder import skips_16_bits
+from p2pdiloco.spec import RunSpec
+
+
+def consequences(spec: RunSpec, fit: Fit, wanted: Preferences, traits: DeviceTraits) -> str:
+    """Continues a sentence on the free memory with what the fit gives up, if anything."""
+    if fit.offloads_activations:
+        in_ram = decimal(offloaded_bytes(spec, fit, traits))
+        resident = Fit(fit.precision, fit.micro_batch_size, gradient_checkpointing=True)
+        if fit.num_streamed_layers:
+            needed = learner_bytes(spec, replace(resident, offloads_activations=True), traits)
+            faster = "keeping all layers on the GPU"
+        else:
+            needed = round(learner_bytes(spec, resident, traits) / USABLE_SHARE)
+            faster = "keeping the activations on the GPU"
+        return f", so up to {in_ram} are held in RAM; {faster} would need {decimal(needed)}"
+    if fit.precision != "4bit" or wanted.precision or stored_precision(spec) == "4bit":
+        return ""
+    if skips_16_bits(spec, traits):
+        return f", so the base is quantized; this GPU has no fast attention in {traits.half}"
+    half_fit = Fit(traits.half, micro_batch_size=1, gradient_checkpointing=True)
+    half_bytes = learner_bytes(spec, half_fit, traits) / USABLE_SHARE
+    return f", so the base is quantized; 16 bits would need {half_bytes / 1e9:.1f} GB"

@@ -1,0 +1,157 @@
+"""Measures the learner's device, and has `p2pdiloco.models.memory.ladder` plan a fit for it."""
+
+import math
+import time
+from dataclasses import replace
+from itertools import compress
+
+import torch
+import torch.distributed as dist
+
+from p2pdiloco.learn.mixed_precision import fastest_precision, measure_fastest_type
+from p2pdiloco.models.hardware.accelerators import (
+    avoid_fp16,
+    limit_memory,
+    prefer_type,
+    row_of,
+    traits_of,
+)
+from p2pdiloco.models.hardware.devices import TABLE, FloatType
+from p2pdiloco.models.hardware.fused_attention import prepare_attention
+from p2pdiloco.models.memory.config_sizes import config_sizes
+from p2pdiloco.models.memory.fit import (
+    USABLE_SHARE,
+    Device,
+    Fit,
+    Preferences,
+    host_embedding_bytes,
+    learner_bytes,
+    tower_cache_bytes,
+)
+from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, total_host_bytes
+from p2pdiloco_daemon.training.learner.fit_reason import consequences
+from p2pdiloco_daemon.training.learner.messages import Start
+from p2pdiloco_daemon.training.memory.estimates import bytes_saved_by_sharding, daemon_bytes
+from p2pdiloco_daemon.training.memory.worker_needs import plan_learner, shares_memory
+
+KERNEL_BYTES = 500_000_000
+"""The memory that a learner on a Mac may always use beyond its plan, for Metal's own buffers."""
+
+_PRECISIONS: tuple[FloatType, ...] = ("float32", "fp16", "bf16")
+"""The precisions in order of ability. A GPU that is fast in one can compute in all before it."""
+
+
+def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit, str]:
+    """Returns the fit with which this learner trains, and the reason in words.
+
+    Each earlier learner that ran out of memory makes the fit smaller. If an earlier learner
+    overflowed fp16, this whole process avoids fp16.
+
+    The ranks of a group must call this together, each with its own device. All get the same fit.
+    """
+    avoid_fp16(start.avoids_fp16)
+    device = measure_device(spec, start.device, start.threads)
+    host_bytes = 0 if start.host_ran_out else min(device.host_bytes, start.budget_bytes)
+    device = replace(device, prefix_tokens=prefix_tokens, host_bytes=host_bytes)
+    is_limited = device.traits.shares_host_memory and start.budget_bytes < device.free_bytes
+    if is_limited:
+        device = replace(device, free_bytes=start.budget_bytes)
+    wanted = Preferences.model_validate_json(start.preferences)
+    traits = prepare_attention(start.device, config_sizes(spec).head_size)
+    device = replace(device, traits=traits)
+    if start.more_devices:
+        device = _weakest(device, start)
+        fit = _plan_rank(spec, device, wanted, start)
+        where = "each device"
+    else:
+        fit = _plan(spec, device, wanted, start)
+        where = start.device
+    planned_bytes = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
+    allowed_bytes = max(device.free_bytes, int(planned_bytes))
+    limit_memory(start.device, min(allowed_bytes, total_host_bytes()))
+    overflow = "the model overflows fp16, so that is not used; " if start.avoids_fp16 else ""
+    if start.num_oom_kills:
+        return fit, f"{overflow}an earlier learner ran out of memory"
+    free = f"{device.free_bytes / 1e9:.1f} GB"
+    why = f"the memory limit leaves {free} for it" if is_limited else f"{free} were free on {where}"
+    return fit, overflow + why + consequences(spec, fit, wanted, device.traits)
+
+
+def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
+    """Returns a device's free memory, fastest precision and traits, for planning a fit.
+
+    A Mac's types are timed, and this process then loads and computes in the fastest.
+    """
+    assert spec.genesis
+    choose_type(name)
+    size = spec.genesis.num_parameters
+    if spec.footprint:
+        size += spec.footprint.num_frozen_parameters
+    # The node has yet to take this RAM.
+    reserved_bytes = daemon_bytes(spec) + tower_cache_bytes(spec)
+    reserved_bytes += host_embedding_bytes(spec, "4bit", traits_of(name))
+    return Device(
+        free_bytes=free_memory_bytes(name),
+        # CPU time is used, so that the load from other programs does not sway the choice.
+        fastest=fastest_precision(size, name, time.process_time),
+        cpu_threads=threads if name == "cpu" else None,
+        traits=traits_of(name),
+        host_bytes=max(0, free_host_bytes() - reserved_bytes),
+    )
+
+
+def choose_type(device: str) -> None:
+    """Times a Mac's types, and makes this process use the fastest. Other devices have a table."""
+    if device == "mps":
+        prefer_type(device, measure_fastest_type(device, time.perf_counter))
+
+
+def _weakest(own: Device, start: Start) -> Device:
+    """Returns a device with the least free memory and the fewest abilities among all ranks.
+
+    Ranks on the CPU share the host's memory, so each counts only its part.
+    """
+    num_sharing = dist.get_world_size() if own.traits.shares_host_memory else 1
+    own_precision = _PRECISIONS.index(own.fastest)
+    own_row = TABLE.index(row_of(start.device))
+    own_fused = [each in own.traits.fuses_attention for each in _PRECISIONS]
+    # The row is negated, so that the minimum selects the last of the ranks' rows in `TABLE`.
+    least = torch.tensor([own.free_bytes // num_sharing, own_precision, -own_row, *own_fused])
+    dist.all_reduce(least, dist.ReduceOp.MIN)
+    free_bytes, precision, negated_row, *is_fused = least.tolist()
+    traits = TABLE[-negated_row]
+    if not traits.fuses_attention:  # Each rank has probed its own.
+        traits = replace(traits, fuses_attention=tuple(compress(_PRECISIONS, is_fused)))
+    if start.avoids_fp16:
+        traits = traits.without_fp16()
+    return replace(own, free_bytes=free_bytes, fastest=_PRECISIONS[precision], traits=traits)
+
+
+def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:
+    """Plans the fit for one rank's part of the batch.
+
+    In a sharded model, the memory that is saved because other ranks hold shards counts as free.
+    """
+    size = dist.get_world_size()
+    host_bytes = torch.tensor(device.host_bytes // size)
+    dist.all_reduce(host_bytes, dist.ReduceOp.MIN)  # Each rank has measured at another moment.
+    device = replace(device, host_bytes=int(host_bytes))
+    rank_batch_size = math.ceil(spec.inner.batch_size / size)
+    inner = spec.inner.model_copy(update={"batch_size": rank_batch_size})
+    if start.is_sharded:
+        saved = bytes_saved_by_sharding(spec, smallest_fit(spec, wanted), size)
+        device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
+        if not device.cpu_threads:  # Without a budget, checkpointing would bring no larger tree.
+            device = replace(device, prefix_tokens=0)
+    fit = _plan(spec.model_copy(update={"inner": inner}), device, wanted, start)
+    # Sharded ranks must all make the same number of passes, so they get no token budget.
+    return replace(fit, budget=None, checkpointed_budget=None) if start.is_sharded else fit
+
+
+def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:
+    """Plans the fit, and leaves room for a rollout worker that shares the device's memory."""
+    if start.worker and shares_memory(spec, start.device):
+        return plan_learner(spec, device, wanted, start.worker, start.num_oom_kills)
+    return plan_fit(spec, device, wanted, start.num_oom_kills)

@@ -1,0 +1,227 @@
+"""The daemon's handle on a user's script that has attached in place of the learner process.
+
+The daemon neither starts nor ends the script (docs/how-to/attach.md). `Stop` therefore means
+something else to a script: the run is finished, and `incoming` holds its final model.
+"""
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from contextlib import AbstractAsyncContextManager, suppress
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.node import Node
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
+from p2pdiloco_daemon.system.processes.child import Connection
+from p2pdiloco_daemon.system.processes.shared_memory import Vector, memory_bytes
+from p2pdiloco_daemon.system.processes.supervisor import kept_alive
+from p2pdiloco_daemon.training.learner.messages import (
+    Advise,
+    Command,
+    Limit,
+    Linger,
+    LoopEnded,
+    Message,
+    Stop,
+)
+from p2pdiloco_daemon.training.learner.supervision.advice import ScriptAdvice
+from p2pdiloco_daemon.training.learner.supervision.learner import (
+    Detached,
+    Learner,
+    LearnerOptions,
+    OnEvent,
+)
+from p2pdiloco_daemon.training.learner.supervision.listener import LearnerSlot, ScriptListener
+from p2pdiloco_daemon.training.node_options import NodeOptions
+
+UNREAD_BYTES_MAX = 1 << 20
+"""The most bytes of commands that a script may leave unread. Beyond that it is disconnected, and
+must attach again."""
+
+KEPT_BYTES_MAX = 1 << 30
+"""Shared memory up to this size stays allocated between transfers. If it were released, the page
+faults would cost the script several times as long as the copy itself."""
+
+POLL_S = 0.2
+"""The interval at which the unread commands, the end of the run and new advice are checked."""
+
+logger = logging.getLogger(__name__)
+
+
+def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
+    """Raises UserError unless the run suits the kind of learner that this node has."""
+    if not options.attaches:
+        if spec.model.module:
+            raise UserError(
+                f"the members of the run {spec.name} bring its model in a training script; get "
+                "that from the owner, and give the invite to its call of p2pdiloco.attach"
+            )
+        return
+    if options.data:
+        raise UserError("a script reads its own data; leave out --data")
+    reason = why_not_attachable(spec)
+    if reason:
+        raise UserError(f"no script can attach to the run {spec.name}: {reason}")
+
+
+def why_not_attachable(spec: RunSpec) -> str | None:
+    """Returns the reason why no script can attach to this run, or None if one can."""
+    sync = spec.sync
+    if spec.traits.rolls_out:
+        return "it learns from the swarm's own rollouts"
+    if sync.strategy in ("diloco", "factored") or (sync.gossips and sync.mix == "GlobalM1LocalM2"):
+        return f"its sync.strategy {sync.strategy} makes learners wait, which a script never does"
+    return None
+
+
+def attached_learner(
+    options: LearnerOptions,
+    on_event: OnEvent,
+    executor: Executor,
+    listener: ScriptListener,
+    anchors: Callable[[], list[Vector] | None],
+    finished: asyncio.Event,
+    node: Node,
+) -> AbstractAsyncContextManager["AttachedLearner"]:
+    """Accepts an attached script during the block, as `running_learner` runs a process.
+
+    `anchors` returns the node's model, or None while a fragment is missing.
+    """
+    return kept_alive(
+        lambda fd: AttachedLearner(
+            options, on_event, executor, fd, listener, anchors, finished, node
+        ),
+        [fragment.size for fragment in options.fragments],
+    )
+
+
+class AttachedLearner(Learner):
+    """A `Learner` that serves whichever script connects, and starts no process of its own."""
+
+    def __init__(
+        self,
+        options: LearnerOptions,
+        on_event: OnEvent,
+        executor: Executor,
+        memory_fd: int,
+        listener: ScriptListener,
+        anchors: Callable[[], list[Vector] | None],
+        finished: asyncio.Event,
+        node: Node,
+    ) -> None:
+        super().__init__(options, on_event, executor, memory_fd)
+        self._transfers.returns_memory = memory_bytes(self.sizes) > KEPT_BYTES_MAX
+        self._listener = listener
+        self._anchors = anchors
+        self._finished = finished
+        self._node = node
+        self._script: Connection[Command] | None = None
+
+    async def keep_alive(self) -> None:
+        """Offers the learner's slot to scripts until the node stops."""
+        self._on_event(Detached("no script has attached yet", is_first=True))
+        self._listener.slot = LearnerSlot(self._memory_fd, self._has_model, self._serve)
+        await self._stopping.wait()
+
+    async def stop(self) -> None:
+        self._listener.slot = None
+        self._stopping.set()
+        if self._script:
+            self._script.writer.transport.abort()
+
+    def evaluate(self) -> None:
+        """Does nothing, because a script decides for itself when to evaluate."""
+
+    async def score_of(self, anchors: Sequence[Vector]) -> None:
+        """Returns None, because the daemon has no access to a script's held-out data."""
+
+    def limit(self, tokens: int | None) -> None:
+        """Does nothing. A script cannot wait, so a limit would only waste its steps."""
+
+    def _has_model(self) -> bool:
+        return self._anchors() is not None
+
+    def _ready_child(self) -> Connection[Command] | None:
+        return self._script if self._script and self._script.is_ready else None
+
+    async def _serve(self, connection: socket.socket) -> None:
+        """Serves one connected script until it leaves, and then reports `Detached`."""
+        reader, writer = await asyncio.open_unix_connection(sock=connection)
+        script: Connection[Command] = Connection(reader=reader, writer=writer)
+        self._script = script
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                side_tasks = [
+                    tasks.create_task(self._run_alongside(script), name="installs for the script"),
+                    tasks.create_task(self._end(script), name="the end for the script"),
+                    tasks.create_task(self._advise(script), name="advice for the script"),
+                ]
+                reason = await self._listen_to(script)
+                for task in side_tasks:
+                    task.cancel()
+        finally:
+            self._script = None
+            writer.transport.abort()
+            self._on_exit("")
+        if not self._stopping.is_set():
+            self._on_event(Detached(reason))
+
+    async def _listen_to(self, script: Connection[Command]) -> str:
+        """Delivers the script's messages until the connection ends, and returns why it ended."""
+        reader: MessageReader[Message] = MessageReader(self.messages)
+        try:
+            with suppress(ConnectionError):
+                while data := await script.reader.read(READ_BYTES):
+                    for message in reader.feed(data):
+                        await self._deliver(script, message)
+        except ChannelError as error:
+            return f"the script sent garbage: {error}"
+        return "the script has left"
+
+    async def _deliver(self, child: Connection[Command], message: Message) -> None:
+        if isinstance(message, LoopEnded):
+            self._set_step_snapshots(False)
+            child.send(Limit(0))  # no further step will come, so no snapshot may wait for one
+        await super()._deliver(child, message)
+
+    async def _advise(self, script: Connection[Command]) -> None:
+        """Sends the script new warnings, what the node waits for, and how long to stay."""
+        advice = ScriptAdvice(self._node)
+        last_linger: Linger | None = None
+        last_awaited = ""
+        while True:
+            await asyncio.sleep(POLL_S)
+            linger = advice.linger()
+            if linger and linger != last_linger:
+                script.send(linger)
+            last_linger = linger
+            awaited = self._node.read.progress().why_not_started
+            if awaited and awaited != last_awaited:
+                script.send(Advise(awaited))
+            last_awaited = awaited
+            for text in advice.news():
+                # The script prints the text itself, so logging a warning would show it twice.
+                logger.info("%s", text)
+                script.send(Advise(text))
+
+    async def _end(self, script: Connection[Command]) -> None:
+        """Sends the final model once the run is finished and the script has caught up.
+
+        Until then, it disconnects a script that leaves too many commands unread.
+        """
+        while not (self._finished.is_set() and self._is_up_to_date(script)):
+            if script.num_unsent > UNREAD_BYTES_MAX:
+                script.writer.transport.abort()
+                return
+            await asyncio.sleep(POLL_S)
+        script.is_ready = False  # stops any further installs
+        await self._transfers.write_model(self._anchors() or [])
+        script.send(Stop())
+
+    def _is_up_to_date(self, script: Connection[Command]) -> bool:
+        """Returns whether the node has the whole model and no transfer to the script is open."""
+        is_busy = script.installing or self._transfers.is_busy
+        return script.is_ready and not is_busy and self._has_model()

@@ -1,0 +1,76 @@
+"""Tracks the time that a learner spends evaluating, and when to evaluate its own model.
+
+The decision itself is made by `p2pdiloco.planning.evaluation`.
+"""
+
+import math
+
+from p2pdiloco.planning.evaluation import (
+    STANDARD_SAMPLE,
+    UNKNOWN_SIZE,
+    HeldOutSize,
+    LocalFacts,
+    TimeAccount,
+    next_local_evaluation,
+)
+from p2pdiloco_daemon.training.learner import messages
+
+
+class LocalEvaluations:
+    """Follows the learner's messages in the daemon, so the account survives a learner's restart."""
+
+    def __init__(self, every_steps: int, has_own_data: bool) -> None:
+        self.account = TimeAccount()
+        self.held_out = UNKNOWN_SIZE
+        self.is_counted = False
+        """Whether the learner has reported `held_out`."""
+        self.is_lent = False
+        """Whether the learner also evaluates for a bootstrap peer."""
+        self._every_steps = every_steps
+        self._has_own_data = has_own_data
+        self._num_steps = 0
+        """The steps since the last evaluation."""
+        self._last_point_at = math.inf
+
+    @property
+    def has_stepped(self) -> bool:
+        return math.isfinite(self._last_point_at)
+
+    def take(self, message: messages.Message, now: float) -> bool:
+        """Notes a message, and returns whether the learner should now evaluate its model."""
+        match message:
+            case messages.Ready():
+                return self._decide(now, lacks_base=self._has_own_data and message.step == 0)
+            case messages.StepsDone():
+                self.account.add_steps(now, message.step_s, message.tokens)
+                self._num_steps += message.steps
+                self._last_point_at = min(self._last_point_at, now - message.step_s)
+                return self._decide(now, lacks_base=False)
+            case messages.SampleCounted():
+                self.account.sample_tokens = message.num_tokens
+                self.held_out = HeldOutSize(*message.held_out)
+                self.is_counted = True
+            case messages.Evaluated():
+                self.account.charge(message.seconds, STANDARD_SAMPLE)
+                self._begin_period(now)
+        return False
+
+    def _decide(self, now: float, lacks_base: bool) -> bool:
+        """Returns whether an evaluation should start now, and if so, begins a new period."""
+        facts = LocalFacts(
+            costs=self.account.costs(now),
+            held_out=self.held_out,
+            lacks_base=lacks_base,
+            is_lent=self.is_lent,
+            has_stepped_enough=self._num_steps >= self._every_steps,
+            last_point_at=self._last_point_at,
+        )
+        if next_local_evaluation(facts, now).job is None:
+            return False
+        self._begin_period(now)  # begun now, because a failed evaluation sends no answer
+        return True
+
+    def _begin_period(self, now: float) -> None:
+        self._num_steps = 0
+        if self.has_stepped:  # periods start only with the first step
+            self._last_point_at = now

@@ -1,0 +1,110 @@
+"""Collects the facts about a running core from which `status/diagnosis.py` says how it is doing."""
+
+from dataclasses import replace
+
+from p2pdiloco.node import Node
+from p2pdiloco.protocol.names import name_and_id
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.facts import Facts
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.training.learner.supervision.report import STILL_S, LearnerReport
+from p2pdiloco_daemon.training.reporting.learner_status import is_stalled
+from p2pdiloco_daemon.training.reporting.member_status import MemberNames
+
+
+def with_stage(facts: Facts, node: Node) -> Facts:
+    """Adds how far the node is on its way from fetching the model to the run's end."""
+    progress = node.read.progress()
+    attendance = node.read.attendance()
+    return replace(
+        facts,
+        num_fragments_held=sum(each.chain is not None for each in node.read.fragments()),
+        num_fragments=node.config.num_fragments,
+        awaited=progress.why_not_started,
+        why_waiting=attendance.why_waiting,
+        left_behind=node.read.names_of(attendance.left_behind) if attendance.left_behind else "",
+        # A finished node stays finished while it leaves, because an open page keeps showing the
+        # last status that it got.
+        condition=Condition.FINISHED if node.is_finished else node.condition,
+        is_settled=node.is_settled and not progress.is_ending,
+        ending=progress.end_explanation if progress.is_ending else "",
+        is_unconfirmed=node.is_finished and not progress.is_final,
+        going_back_to=min(progress.rollback_targets).version if progress.is_rolling_back else None,
+    )
+
+
+def with_members(facts: Facts, node: Node, names: MemberNames) -> Facts:
+    """Adds whom this node hears. No count includes this node."""
+    members = node.read.members()
+    heard = [each for each in members if each.is_alive and each.heartbeat]
+    trainers = [each for each in members if not (each.has_left or each.is_observer)]
+    silent = [each for each in trainers if not each.is_alive]
+    return replace(
+        facts,
+        activity_alone=node.read.activity_alone(),
+        hears_anybody=bool(heard),
+        hears_bootstrap_peer=any(each.is_observer for each in heard),
+        has_bootstrap_peer_left=any(each.has_left and each.is_observer for each in members),
+        silent_names=[name_and_id(each.peer, names.own_name(each)) for each in silent],
+        num_ready=len(node.read.ready_heartbeats()),
+        num_unready=sum(each.is_alive and not each.is_ready for each in trainers),
+        num_silent=len(silent),
+    )
+
+
+def with_obstacles(facts: Facts, node: Node) -> Facts:
+    """Adds what keeps work from being merged."""
+    defences = node.read.defences()
+    own = node.read.training()
+    plan = node.read.rounds().plan
+    return replace(
+        facts,
+        is_faulty=node.config.me in defences.flagged,
+        why_work_is_refused=defences.why_work_is_refused,
+        uplink=1e6 * own.uplink_mb_s,
+        needed_uplink=plan.needed_uplink if plan and own.is_uplink_too_slow else 0.0,
+    )
+
+
+def with_learner(facts: Facts, node: Node, learner: LearnerReport, now: float) -> Facts:
+    """Adds what a node with a learner is doing."""
+    others = plural(len(node.read.ready_heartbeats()), "other node")
+    doing = "waits for rollouts" if learner.state is view.LearnerState.IDLE else "learns"
+    works = learner.state in (view.LearnerState.TRAINING, view.LearnerState.IDLE)
+    is_detached = learner.state is view.LearnerState.DETACHED
+    return replace(
+        facts,
+        activity=node.read.activity(others, doing),
+        learner_death=learner.death,
+        # This fact means "no step for longer than this time", so it gets the threshold.
+        learner_still_s=STILL_S if is_stalled(node, learner, now) else None,
+        is_learner_starting=not (works and node.read.training().has_learner),
+        is_script=learner.is_script,
+        why_detached=learner.why_detached if is_detached else None,
+    )
+
+
+def without_learner(facts: Facts, node: Node, own_node_trains: bool) -> Facts:
+    """Adds what a peer without a learner is doing. Under `train`, a node may train beside it."""
+    return replace(
+        facts,
+        activity=_describe_following(node, own_node_trains),
+        trains_beside=own_node_trains,
+        only_serves=not node.config.is_observer,
+    )
+
+
+def _describe_following(node: Node, own_node_trains: bool) -> str:
+    alive = [each for each in node.read.members() if each.is_alive]
+    num_ready = sum(each.is_ready and not each.is_flagged for each in alive)
+    if not num_ready:
+        return "Waiting for members: nobody is training."
+    words = f"Following the run, with {plural(num_ready, 'member')} contributing"
+    if own_node_trains:
+        others = f"with {plural(num_ready - 1, 'other member')}" if num_ready > 1 else "alone"
+        words = f"Training on this machine, {others}"
+    quorum = node.config.times.quorum
+    if num_ready < quorum and not node.config.gossip:
+        return f"{words}; {quorum} are needed for a merge."
+    return f"{words}."

@@ -1,0 +1,347 @@
+"""Turns the views of a running core, its storage and its learner into the status of a peer.
+
+It supplies the sections that the page shows, and the facts from which `status/diagnosis.py` says
+how the peer is doing. Members and the bootstrap peer both have a reporter.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Protocol
+
+from p2pdiloco.planning.gain import GainWarning
+from p2pdiloco.protocol.accounting.ledger import Totals
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.names import with_names
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.views import FragmentView
+from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.facts import Facts
+from p2pdiloco_daemon.status.merge_rate import MergeRate
+from p2pdiloco_daemon.status.own_training import OwnTraining
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
+from p2pdiloco_daemon.system.disk_writes import DayOfWrites
+from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
+from p2pdiloco_daemon.training.reporting import core_facts, learner_status, run_status
+from p2pdiloco_daemon.training.reporting.member_status import MemberNames, MemberTable
+from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+
+DIGEST_SHOWN = 12
+"""The number of characters that are shown of a digest."""
+OVER_BUDGET = "memory is short, so every merge is written"
+MEASURE_EVERY_S = 1.0
+VERSIONS_BEHIND_MAX = 2
+"""A node that is more versions behind than this is catching up. Its merges then say nothing about
+the speed of the run."""
+
+
+class OwnerView(Protocol):
+    """The facts about a run that only its bootstrap peer has."""
+
+    own: OwnTraining
+    """The training of the node that `train` runs beside this peer. `news` is its last report."""
+
+    def invite_name_of(self, peer: PeerId) -> str | None: ...
+    def evaluation(self) -> whole_run.Evaluation: ...
+    def accounts(self) -> Sequence[whole_run.Account]: ...
+    def refused_newcomers(self) -> Sequence[str]: ...
+
+
+@dataclass
+class Reporter:
+    """Adds the facts and the sections of a running core to what `StatusBuilder` builds.
+
+    The code that assembles a node or a bootstrap peer sets the optional fields for the parts that
+    it has.
+    """
+
+    spec: RunSpec
+    shell: NodeShell
+    lag: LagMonitor
+    now: Callable[[], float]
+    """Returns monotonic seconds."""
+    export_command: str
+    learner: LearnerReport | None = None
+    """None on the bootstrap peer, and on a node that only serves the final model."""
+    owner_view: OwnerView | None = None
+    """None except on the bootstrap peer."""
+    workload: WorkloadReport = field(default_factory=WorkloadReport)
+    save_period_s: float | None = None
+    processed_per_target: float | None = None
+    """The number of processed tokens, prompts included, for each token that the run counts. It
+    is None if this peer cannot know that."""
+    stopping: bool = False
+    child_budget_bytes_per_day: int = 0
+    """The write budget of the node that `train` runs, whose writes count as those of a child."""
+
+    def __post_init__(self) -> None:
+        self.node = self.shell.node
+        self.storage = self.shell.storage
+        self.writes = DayOfWrites()
+        self._token_rate = MergeRate()
+        self._version_rate = MergeRate()
+        self._gain_warning = GainWarning()
+        self._names = MemberNames(self.node, self.storage, self._invite_name_of)
+        self._logged_names: dict[str, str] = {}
+        """The members' names by short id. Other threads read it when they log, so it is replaced
+        and never changed in place."""
+
+    @property
+    def steps_taken(self) -> int:
+        return self.learner.steps_taken if self.learner else 0
+
+    @property
+    def tokens(self) -> Totals:
+        return self.node.tokens
+
+    async def keep_measuring(self) -> None:
+        """Samples the run's progress, so that the first reader already sees the time left."""
+        while True:
+            self.measure()
+            await asyncio.sleep(MEASURE_EVERY_S)
+
+    def with_names(self, text: str) -> str:
+        """Puts the members' names beside their ids in a message."""
+        return with_names(text, self._logged_names)
+
+    def measure(self) -> None:
+        """Refreshes the members' names, and samples the run's speed and the swarm's speed-up."""
+        self._logged_names = self._names.by_short_id()
+        now = self.now()
+        fragments = self.node.read.fragments()
+        is_current = all(map(_is_current, fragments))
+        tokens = self.node.read.progress().tokens_merged
+        version = min(fragment.version for fragment in fragments)
+        self._token_rate.add(now, tokens if is_current else None)
+        self._version_rate.add(now, version if is_current else None)
+        estimate = None
+        if is_current and not self.spec.traits.rolls_out:  # The estimate does not apply to RL.
+            estimate = run_status.estimate_gain(
+                self.node,
+                num_values=sum(fragment.size for fragment in self.storage.replica.fragments),
+                tokens_per_s=self._token_rate.per_s(now),
+                merges_per_s=self._version_rate.per_s(now),
+                has_forecast=self.spec.has_forecast,
+            )
+        self._gain_warning.add(now, estimate)
+
+    def add_facts(self, facts: Facts) -> Facts:
+        """Returns `facts` with what the core, the workload and the learner have observed."""
+        facts = core_facts.with_stage(facts, self.node)
+        facts = core_facts.with_members(facts, self.node, self._names)
+        facts = core_facts.with_obstacles(facts, self.node)
+        if self.learner:
+            facts = core_facts.with_learner(facts, self.node, self.learner, self.now())
+        else:
+            own_node_trains = bool(self.owner_view and self.owner_view.own.news.is_training)
+            facts = core_facts.without_learner(facts, self.node, own_node_trains)
+        return self.workload.add_facts(self._with_daemon_facts(facts))
+
+    def add_sections(self, status: view.Status, started: float) -> view.Status:
+        """Returns `status` with the sections of the core, the workload and the learner filled in.
+
+        `started` is the monotonic time at which the node started.
+        """
+        status = self._with_run(status)
+        status = self._with_rounds(status, started)
+        status = self._with_daemon(status)
+        if self.owner_view:
+            status = self._with_owner(status, self.owner_view)
+        status = self.workload.add_sections(status, self.now())
+        if self.learner:
+            return self._with_learner(status, self.learner)
+        if self.node.config.is_observer:
+            return status
+        # This node only serves the final model.
+        return replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
+
+    def _with_daemon_facts(self, facts: Facts) -> Facts:
+        learner = self.learner
+        save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
+        have_merges_stalled = self._version_rate.is_stalled(self.now())
+        return replace(
+            facts,
+            is_stopping=self.stopping,
+            ending=self.with_names(facts.ending),
+            refusal=self.with_names(facts.refusal) if facts.refusal else facts.refusal,
+            jump=self.owner_view.evaluation().jump if self.owner_view else None,
+            disk_error=save_failure.reason if save_failure else None,
+            is_disk_full=bool(save_failure and save_failure.is_disk_full),
+            is_step_overdue=self.spec.traits.rolls_out and have_merges_stalled,
+            poor_gain=self._gain_warning.poor,
+            could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
+        )
+
+    def _with_run(self, status: view.Status) -> view.Status:
+        node = self.node
+        unit = status.run.unit
+        is_script = status.run.is_script or bool(self.learner and self.learner.is_script)
+        is_saved = not self.storage.disk.error
+        return replace(
+            status,
+            completion=run_status.completion(
+                node, self._token_rate, self.now(), self.export_command, unit, is_saved
+            ),
+            members=self._members(),
+            orders=run_status.orders(node, self._names.label, unit),
+            learning_rates=run_status.learning_rates(node, self.spec, is_script),
+            defences=run_status.defences(node, self._names.label),
+            refusals=dict(node.read.defences().refusals),
+        )
+
+    def _with_rounds(self, status: view.Status, started: float) -> view.Status:
+        rounds = self.node.read.rounds()
+        first_merge_at = self.shell.first_merge_at
+        # The status names one synchronizer, which is that of the first fragment.
+        peer, term, attempt = self.node.read.leases()[0]
+        is_self = peer == self.node.config.me
+        return replace(
+            status,
+            merges_total=rounds.num_merges,
+            first_merge_s=None if first_merge_at is None else first_merge_at - started,
+            synchronizer=view.Synchronizer(peer=peer, is_self=is_self) if peer else None,
+            term=term,
+            attempt=attempt,
+            disagreement=self.shell.strategy.disagreement(),
+            rounds=[
+                view.snapshot(view.Round, each, seconds_ago=self.now() - each.at)
+                for each in reversed(rounds.recent)
+            ],
+            fragments=[self._fragment(each) for each in self.node.read.fragments()],
+        )
+
+    def _with_daemon(self, status: view.Status) -> view.Status:
+        return replace(
+            status,
+            loop_lag=view.LoopLag(
+                p50_ms=self.lag.percentile_ms(0.5),
+                p99_ms=self.lag.percentile_ms(0.99),
+                max_ms=self.lag.percentile_ms(1.0),
+            ),
+            checkpoint=self._checkpoint(),
+            events=[
+                view.Event(seconds_ago=self.now() - at, text=self.with_names(text))
+                for at, text in reversed(self.shell.notes)
+            ],
+        )
+
+    def _checkpoint(self) -> view.Checkpoint:
+        disk = self.storage.disk
+        last_saved_s_ago = self._seconds_since(disk.saved_at)
+        # A crash loses the training of one save period, and more while saves are failing.
+        at_risk_s = self.save_period_s
+        if disk.error and last_saved_s_ago:
+            at_risk_s = (at_risk_s or 0.0) + last_saved_s_ago
+        own_budget_bytes = disk.write_limit or BYTES_PER_DAY
+        return view.Checkpoint(
+            last_saved_s_ago=last_saved_s_ago,
+            error=disk.error,
+            bytes_on_disk=self.storage.bytes_on_disk,
+            written_last_day_bytes=self.writes.num_bytes,
+            budget_bytes_per_day=own_budget_bytes + self.child_budget_bytes_per_day,
+            save_period_s=at_risk_s,
+            why_over_budget=None if disk.keeps_budget else OVER_BUDGET,
+            unsaved_merges=self.storage.log.num_unsaved,
+        )
+
+    def _with_learner(self, status: view.Status, learner: LearnerReport) -> view.Status:
+        section = learner_status.learner(self.node, learner, self.now())
+        processed_tokens_per_s = self._processed_rate(section.tokens_per_s)
+        return replace(
+            status,
+            learner=replace(section, processed_tokens_per_s=processed_tokens_per_s),
+            loss_curve=learner.losses.points(),
+            held_out_curve=learner.held_out.points(),
+            held_out_per_token_curve=learner.held_out_per_token.points(),
+            held_out_accuracy_curve=learner.accuracies.points(),
+            experts=learner.experts,
+            plan=learner_status.plan(self.node, self._gain_warning.newest),
+            pacing=learner_status.pacing(self.node),
+        )
+
+    def _with_owner(self, status: view.Status, owner: OwnerView) -> view.Status:
+        rollouts = owner.own.news.rollouts
+        return replace(
+            status,
+            overview=self._overview(owner, status.members),
+            rollouts=view.Rollouts(**rollouts) if rollouts else status.rollouts,
+        )
+
+    def _overview(self, owner: OwnerView, members: Sequence[view.Member]) -> whole_run.Overview:
+        """Builds the bootstrap peer's overview of the whole run.
+
+        Its speed leaves out the members that the swarm takes to be faulty.
+        """
+        accounts = sorted(owner.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
+        flagged = self.node.read.defences().flagged
+        counted = [m for m in members if m.alive and m.peer not in flagged]
+        tokens_per_s = sum(m.tokens_per_s or 0.0 for m in counted)
+        gain = self._gain_warning.newest
+        return whole_run.Overview(
+            evaluation=owner.evaluation(),
+            tokens_per_s=tokens_per_s,
+            processed_tokens_per_s=self._processed_rate(tokens_per_s),
+            training_loss=owner.own.loss,
+            training_curve=owner.own.curve.points(),
+            speed_up=gain.speed_up if gain else None,
+            accounts=accounts[: view.MEMBERS_MAX],
+            num_accounts=len(accounts),
+            refused_newcomers=owner.refused_newcomers(),
+        )
+
+    def _members(self) -> list[view.Member]:
+        """Lists the members that train. This node comes first, if it has a learner."""
+        table = MemberTable(self.node, self._names, self.now())
+        rows = [table.own_row(), *table.other_rows()] if self.learner else table.other_rows()
+        return [
+            replace(row, processed_tokens_per_s=self._processed_rate(row.tokens_per_s))
+            for row in rows
+        ]
+
+    def _fragment(self, fragment: FragmentView) -> view.Fragment:
+        held = self.storage.replica.state(fragment.index)
+        if held and held.version != fragment.version:
+            held = None  # The state has just been replaced, which the core learns in a moment.
+        head = fragment.head
+        return view.Fragment(
+            index=fragment.index,
+            version=fragment.version,
+            head_version=max(fragment.newest_seen, fragment.version),
+            state=_sync_state(fragment),
+            num_values=self.storage.replica.fragments[fragment.index].size,
+            digest=held.digest[:DIGEST_SHOWN] if held else None,
+            record_digest=head.digest[:DIGEST_SHOWN] if head else None,
+            local_steps=fragment.steps,
+            merged_tokens=head.tokens_total if head else 0,
+            damaged_times=fragment.times_damaged,
+            mended_s_ago=self._seconds_since(fragment.mended_at),
+        )
+
+    def _invite_name_of(self, peer: PeerId) -> str | None:
+        return self.owner_view.invite_name_of(peer) if self.owner_view else None
+
+    def _processed_rate(self, targets_per_s: float | None) -> float | None:
+        """Converts a rate of counted tokens into one of all tokens, prompts included."""
+        if targets_per_s is None or self.processed_per_target is None:
+            return None
+        return targets_per_s * self.processed_per_target
+
+    def _seconds_since(self, at: float | None) -> float | None:
+        return None if at is None else self.now() - at
+
+
+def _is_current(fragment: FragmentView) -> bool:
+    """Returns whether this node holds the fragment, and is not catching up on it."""
+    is_held = bool(fragment.chain)
+    return is_held and fragment.newest_seen - fragment.version <= VERSIONS_BEHIND_MAX
+
+
+def _sync_state(fragment: FragmentView) -> view.FragmentSync:
+    if fragment.is_diverged:
+        return view.FragmentSync.DIVERGED
+    if fragment.chain is None:
+        return view.FragmentSync.FETCHING if fragment.is_fetching else view.FragmentSync.EMPTY
+    behind = fragment.newest_seen > fragment.version
+    return view.FragmentSync.BEHIND if behind else view.FragmentSync.IN_SYNC

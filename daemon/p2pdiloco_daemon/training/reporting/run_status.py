@@ -1,0 +1,239 @@
+"""Builds the status sections about the whole run: its progress, access, orders and defences."""
+
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from math import floor
+from typing import assert_never
+
+from p2pdiloco.display import rough_duration
+from p2pdiloco.node import Node
+from p2pdiloco.planning.gain import GainEstimate, effective_members_of
+from p2pdiloco.planning.link_budget import merge_density
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.signed.orders import (
+    Amendment,
+    Finish,
+    OrderBody,
+    Revocation,
+    Rollback,
+    Roster,
+    Start,
+)
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.merge_rate import MergeRate
+
+ORDERS_SHOWN = 20
+
+Label = Callable[[PeerId], str]
+"""Returns the text by which people recognize a member."""
+
+
+def completion(
+    node: Node,
+    rate: MergeRate,
+    now: float,
+    export_command: str,
+    unit: str = "token",
+    is_saved: bool = True,
+) -> whole_run.Completion:
+    """Returns how far the run is and how much time is left, or says why that is unknown."""
+    progress = node.read.progress()
+    merged = progress.tokens_merged
+    end = progress.end_tokens
+    speed = rate.per_s(now)
+    is_finished = node.is_finished
+    percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
+    words = f"{merged:,} {unit}s merged"
+    if end:
+        words = f"{percent:g} %, {merged:,} of {end:,} {unit}s merged"
+    left_s = None
+    if node.condition is Condition.FETCHING:
+        percent = None
+        words = "not known until the model is here"
+    elif progress.is_ending:
+        left_s = 0.0 if is_finished else None
+        speed = None
+        if percent != 100:
+            words += "; ended by the owner"
+    elif progress.awaits_start:
+        words += "; the run has not started"
+    elif node.read.attendance().why_waiting:
+        words += "; the run waits for a member"
+    elif not end:
+        words += "; no end is set"
+    elif speed:
+        left_s = max(0, end - merged) / speed
+        words += f"; about {rough_duration(left_s)} left to train"
+    elif rate.is_stalled(now):
+        words += "; time left is unknown, because merges have stalled"
+    else:
+        words += "; time left is unknown until more is merged"
+    return whole_run.Completion(
+        tokens_merged=merged,
+        end_tokens=end,
+        percent=percent,
+        tokens_per_s=speed,
+        left_s=left_s,
+        words=words,
+        export_command=export_command if is_finished else None,
+        is_final=is_finished and progress.is_final and is_saved,
+    )
+
+
+def access(
+    spec: RunSpec, addresses: Sequence[str], refusals: Mapping[str, int]
+) -> whole_run.Access:
+    """Returns who may use the run, how to reach this node, and which requests were refused."""
+    words = "This run is open to anybody who knows an address: its model and data need no invite."
+    if spec.security.members_only:
+        words = "Members only: peers serve nobody without an invite."
+    return whole_run.Access(
+        members_only=spec.security.members_only,
+        words=words,
+        addresses=addresses,
+        refusals=dict(refusals),
+    )
+
+
+def orders(node: Node, label: Label, unit: str = "token") -> list[whole_run.Order] | None:
+    """Returns the owner's last orders, newest first, or None if the run takes no orders."""
+    log = node.read.orders()
+    if log is None:
+        return None
+    return [
+        view.snapshot(
+            whole_run.Order, each, kind=each.body.kind, words=_describe(each.body, label, unit)
+        )
+        for each in reversed(log.orders[-ORDERS_SHOWN:])
+    ]
+
+
+def learning_rates(node: Node, spec: RunSpec, is_script: bool = False) -> whole_run.LearningRates:
+    """Returns the learning rates in force, and their source. A script sets its own inner rates."""
+    log = node.read.orders()
+    amended = node.read.training().amendment
+    newest = log.amendment if log else Amendment()
+    source = "the owner's amendment" if _rates_in(amended) else "the run spec"
+    if _rates_in(newest) != _rates_in(amended):
+        source += f", until version {newest.from_version}"
+    muon = amended.muon_learning_rate or spec.inner.muon_learning_rate
+    inner = amended.inner_learning_rate or spec.inner.learning_rate
+    return whole_run.LearningRates(
+        inner=None if is_script else inner,
+        muon=muon if spec.inner.optimizer == "muon" and not is_script else None,
+        outer=amended.outer_learning_rate or spec.outer.learning_rate,
+        source=source,
+    )
+
+
+def defences(node: Node, label: Label) -> whole_run.Defences | None:
+    """Returns the flagged members and the outcomes of audits, or None unless the run is robust."""
+    if not node.config.is_robust:
+        return None
+    found = node.read.defences()
+    me = node.config.me
+    flagged = sorted(found.flagged, key=lambda peer: (peer != me, peer))[: view.MEMBERS_MAX]
+    audits = {outcome: found.audits.get(outcome, 0) for outcome in ("right", "false", "failed")}
+    words = "{right} right, {false} false, {failed} not completed".format_map(audits)
+    return whole_run.Defences(
+        named=[_flagged(peer, found.flagged[peer], peer == me, label) for peer in flagged],
+        audits=audits,
+        words=words if any(found.audits.values()) else "none by this node",
+    )
+
+
+def estimate_gain(
+    node: Node,
+    num_values: int,
+    tokens_per_s: float | None,
+    merges_per_s: float | None,
+    has_forecast: bool = False,
+) -> GainEstimate | None:
+    """Estimates whether the swarm beats its fastest member.
+
+    The two rates are those of recent merges. Until they are known, the members' speeds and the
+    planned period stand in. Returns None if fewer than two members have a speed, or at the end.
+    """
+    progress = node.read.progress()
+    rounds = node.read.rounds()
+    own = node.read.training()
+    members = [(h.tokens_per_s, h.uplink_mb_s) for h in node.read.ready_heartbeats().values()]
+    if own.is_ready:
+        members.append((own.tokens_per_s, own.uplink_mb_s))
+    speeds = [speed for speed, _ in members if speed]
+    period_s = 1 / merges_per_s if merges_per_s else rounds.period_s
+    if len(speeds) < 2 or not period_s or progress.is_ending:
+        return None
+    # In a large swarm, `members` is only a sample.
+    throughput = sum(speeds) * max(1.0, rounds.num_ready / len(members))
+    num_merges = None
+    if progress.end_tokens:
+        tokens_left = max(0, progress.end_tokens - progress.tokens_merged)
+        left_s = tokens_left / (tokens_per_s or throughput)
+        num_merges = min(each.version for each in node.read.fragments()) + left_s / period_s
+    # Members of a run with fixed rounds report what they send, and not what they could.
+    uplinks = [1e6 * mb_s for _, mb_s in members if mb_s and rounds.plan]
+    plan = rounds.plan if has_forecast else None
+    density = (plan.usual_density or plan.density) if plan else None
+    return GainEstimate(
+        period_s=period_s,
+        num_merges=num_merges,
+        num_values=num_values,
+        uplink=statistics.median_high(uplinks) if uplinks else None,
+        fastest_share=max(speeds) / throughput,
+        merge_density=density and merge_density(density, len(speeds)),
+        divides_batch=node.config.divides_batch,
+        keeps_fast_pace=node.config.features.keeps_fast_pace,
+        effective_members=effective_members_of(speeds) * throughput / sum(speeds),
+    )
+
+
+def _flagged(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.NamedMember:
+    who = "This node" if is_self else f"Member {label(peer)}"
+    grounds = f"{why.num_accusers} members accuse it"
+    if why.proof:
+        grounds = f"The proof is merge record {why.proof[:12]}, which it has signed"
+    words = f"{who} is flagged as faulty and is left out: {why.reason}. {grounds}."
+    return view.snapshot(whole_run.NamedMember, why, peer=peer, is_self=is_self, words=words)
+
+
+def _describe(body: OrderBody, label: Label, unit: str) -> str:
+    """Returns what an order says, in words for the status page."""
+    match body:
+        case Revocation(members, invites, kept):
+            parts = [f"member {label(peer)}" for peer in members]
+            parts += [f"invite {key[:8]}" for key in invites]
+            keeps = f"; keep {plural(len(kept), 'member')} already admitted" if kept else ""
+            return f"Revoke {', '.join(parts)}{keeps}."
+        case Amendment():
+            rates = ", ".join(_rates_in(body)) or "as in the run spec"
+            words = f"Learning rates from version {body.from_version}: {rates}."
+            if body.end_tokens:
+                return f"{words} End after {body.end_tokens:,} {unit}s."
+            return words if body.end_tokens is None else f"{words} The run has no end."
+        case Start():
+            return "Start without waiting for more members."
+        case Roster(entries):
+            examples = plural(sum(each.size.examples for each in entries if each.size), "example")
+            words = f"Expect {plural(len(entries), 'member')}, with {examples} so far."
+            return f"{words} End after {body.end_tokens:,} {unit}s." if body.end_tokens else words
+        case Finish():
+            return "Finish the run."
+        case Rollback():
+            return f"Go back to version {body.version}."
+        case _:
+            assert_never(body)
+
+
+def _rates_in(amendment: Amendment) -> list[str]:
+    """Lists the learning rates that an amendment sets, such as "outer 0.7"."""
+    rates = {
+        "inner": amendment.inner_learning_rate,
+        "Muon": amendment.muon_learning_rate,
+        "outer": amendment.outer_learning_rate,
+    }
+    return [f"{name} {rate:g}" for name, rate in rates.items() if rate]

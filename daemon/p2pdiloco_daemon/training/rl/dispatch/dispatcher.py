@@ -1,0 +1,254 @@
+"""Dispatches the rollouts of an RL run while this node is elected.
+
+Each version of the model has one step. Its dispatcher has the members' workers generate episodes,
+one turn at a time. It then sends each learner its share of them, and the merge of what they learn
+makes the next version.
+
+    wait --elected--> roll out --all have ended--> share --next version--> wait
+                           ^----a forged turn-----|
+
+The core elects a dispatcher for each version. If the dispatcher or the lineage changes in mid-step,
+all state here is dropped: the successor asks workers what they hold and members what they accepted.
+Two nodes that both believe they are elected only duplicate work, since members accept shares by
+their own view of the election (`SwarmView.may_dispatch`).
+
+A member that finds an invalid token in its share disputes it. The dispatcher then replays that
+share, and redoes the step once if a worker has indeed forged a turn. A node that is not elected
+watches the dispatcher instead, and has the core elect another if it stays idle.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from p2pdiloco.protocol.backoff import Backoff
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.checks import placeholder
+from p2pdiloco.tasks.rl.dispatch.placement import Rules
+from p2pdiloco.tasks.rl.dispatch.reputation import WorkerRecord, WorkerReputation
+from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S, DispatcherTimeout
+from p2pdiloco.tasks.rl.dispatch.turns import Step
+from p2pdiloco.tasks.rl.episodes import pack
+from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
+from p2pdiloco_daemon.training.rl.dispatch.share_sender import ShareSender
+from p2pdiloco_daemon.training.rl.dispatch.step_rollout import WORKERS_MAX, StepRollout
+from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.training.rl.dispatch.worker_replies import request_load
+from p2pdiloco_daemon.training.rl.worker.interface import (
+    Worker,
+)
+from p2pdiloco_daemon.training.shell.interface import Expected
+
+FALSE_ALARM_S = 600.0
+FALSE_ALARM_MAX_S = 4 * 3600.0
+"""The first and the longest time for which a peer's disputes are ignored after it has disputed a
+valid share. A recheck is expensive."""
+PING_S = 15.0
+"""Every member is pinged this often, several times within its dispatcher timeout."""
+POLL_S = 0.25
+"""The interval between checks of whether this node is elected."""
+RETRY_S = 5.0
+"""The delay before a step in which no trajectory ended is skipped."""
+
+
+class Dispatcher:
+    """Dispatches each step for which this node is elected. `run` never returns."""
+
+    def __init__(
+        self,
+        swarm: SwarmView,
+        worker_of: Callable[[PeerId], Worker],
+        receiver: ShareReceiver,
+        exchange: Exchange,
+        step_of: Callable[[int], Step],
+        rules: Rules,
+        inner_steps: int,
+        checker: Checker,
+    ) -> None:
+        """Creates an idle dispatcher.
+
+        `step_of` builds a version's step, and runs in a thread. `rules` are the settings for
+        placing turns on workers. `receiver` takes this node's own share.
+        """
+        self._swarm = swarm
+        self._worker_of = worker_of
+        self._receiver = receiver
+        self._exchange = exchange
+        self._step_of = step_of
+        self._rules = rules
+        self._inner_steps = inner_steps
+        self._checker = checker
+        self._reputation = WorkerReputation()
+        self._rollout: StepRollout | None = None
+        self._sender: ShareSender | None = None
+        self._false_alarms = Backoff(FALSE_ALARM_S, FALSE_ALARM_MAX_S)
+        self._redone_version = -1
+        """The last version whose step was restarted because of a forged turn."""
+        self._timeout = DispatcherTimeout()
+        self._num_requests = 0
+
+    def status(self) -> view.Dispatching:
+        rollout = self._rollout
+        sender = self._sender
+        assignment = sender.assignment if sender else None
+        records = self._reputation.records
+        total_tokens = sum(record.tokens for record in records.values())
+        if sender:
+            phase = "sharing"
+        elif rollout:
+            phase = "rolling out"
+        else:
+            phase = "waiting"
+        return view.Dispatching(
+            step=rollout.step.number if rollout else None,
+            phase=phase,
+            trajectories=rollout.stage_counts() if rollout else {},
+            groups_waiting=assignment.num_waiting if assignment else 0,
+            workers=[
+                _worker(peer, records[peer], total_tokens)
+                for peer in sorted(records, key=lambda peer: (-records[peer].turns, peer))
+            ],
+        )
+
+    def on_request(self, peer: PeerId) -> None:
+        """Counts a rollout request from the elected dispatcher, which shows that it is active."""
+        self._num_requests += peer == self._swarm.dispatcher
+
+    async def run(self) -> None:
+        while True:
+            if own := self._own_step():
+                await self._run_while_elected(*own)
+            else:
+                self._check_timeout()
+            await asyncio.sleep(POLL_S)
+
+    def _check_timeout(self) -> None:
+        """Skips an elected dispatcher that stays idle."""
+        swarm = self._swarm
+        now = asyncio.get_running_loop().time()
+        has_share = self._receiver.groups(swarm.version) is not None
+        is_waiting = swarm.me in swarm.learners() and not has_share
+        # Each request restarts the timeout. None holds it off while this node needs no share.
+        signs = self._num_requests if is_waiting else None
+        if self._timeout.is_over(swarm.version, swarm.dispatcher, signs, now):
+            swarm.skip_synchronizer(
+                f"step {swarm.version} has not been dispatched for {PATIENCE_S:.0f} s"
+            )
+
+    def _own_step(self) -> tuple[int, str | None] | None:
+        """Returns the version and state digest to dispatch for, if this node is elected."""
+        swarm = self._swarm
+        # The version is negative while this node has no model.
+        is_mine = swarm.version >= 0 and swarm.dispatcher == swarm.me
+        return (swarm.version, swarm.head) if is_mine else None
+
+    async def _run_while_elected(self, version: int, head: str | None) -> None:
+        """Runs a step until this node is no longer elected for it, or the step must be redone."""
+        task = asyncio.create_task(self._step(version), name=f"dispatch step {version}")
+        try:
+            is_redo = self._redone_version == version
+            while self._own_step() == (version, head) and not task.done():
+                await asyncio.wait((task,), timeout=POLL_S)
+                # `_recheck` has found a forged turn, so this try ends, and `run` starts another.
+                if not is_redo and self._redone_version == version:
+                    break
+        finally:
+            if not task.done():
+                task.cancel()
+                await asyncio.wait((task,))
+            self._rollout = None
+            self._sender = None
+        if task.done() and not task.cancelled():
+            task.result()  # raises the step's error, if it had one
+
+    async def _step(self, version: int) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            pings = tasks.create_task(self._ping_all(), name="ping all")
+            await self._dispatch(version)
+            pings.cancel()
+
+    async def _dispatch(self, version: int) -> None:
+        """Generates a step's episodes, and then offers the shares until it is cancelled."""
+        step = await asyncio.to_thread(self._step_of, version)
+        checker = (
+            self._checker.replaying_all() if self._redone_version == version else self._checker
+        )
+        rollout = StepRollout(
+            step, self._rules, self._swarm, self._worker_of, self._reputation, checker
+        )
+        self._rollout = rollout
+        now = asyncio.get_running_loop().time
+        began = now()
+        await rollout.run()
+        self._rules = self._rules.after_step_of(now() - began)
+        groups = rollout.buffer.ended() or await self._pass_over(step)
+        recheck = partial(self._recheck, rollout)
+        self._sender = ShareSender(
+            version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange, recheck
+        )
+        await self._sender.run()
+
+    async def _pass_over(self, step: Step) -> dict[int, list[bytes]]:
+        """Returns one failed episode per group, for a step in which no trajectory has ended.
+
+        The learners still need shares, because only a merge leads to the next step and its new
+        tasks.
+        """
+        self._swarm.note(
+            f"step {step.number} brought nothing to learn from, and is skipped: its prompts"
+            " leave no room within data.sequence_length, or the task's code or the workers failed"
+        )
+        await asyncio.sleep(RETRY_S)
+        firsts = enumerate(range(0, step.num_trajectories, step.group_size))
+        return {group: [pack(placeholder(step.number, first))] for group, first in firsts}
+
+    async def _ping_all(self) -> None:
+        while True:
+            await asyncio.sleep(PING_S)
+            workers = self._swarm.workers()
+            for first in range(0, len(workers), WORKERS_MAX):
+                async with asyncio.TaskGroup() as tasks:
+                    for worker in workers[first : first + WORKERS_MAX]:
+                        tasks.create_task(self._ping(worker), name=f"ping {worker}")
+
+    async def _ping(self, worker: PeerId) -> None:
+        """Requests a member's load, which resets its `DispatcherTimeout` while it has no share."""
+        with suppress(*Expected):
+            await request_load(self._worker_of(worker))
+
+    async def _recheck(self, rollout: StepRollout, peer: PeerId, episodes: Sequence[bytes]) -> None:
+        """Replays a whole share in which the peer reported an invalid token.
+
+        If an episode is invalid, the step is marked to be redone. Otherwise the peer has raised a
+        false alarm, and its disputes are ignored for a while.
+        """
+        version = rollout.step.number
+        now = asyncio.get_running_loop().time()
+        if self._redone_version == version or not self._false_alarms.over(peer, now):
+            return
+        verdicts = await self._checker.verdicts(version, episodes, range(len(episodes)), ended=True)
+        for data, verdict in zip(episodes, verdicts, strict=True):
+            if verdict.is_invalid:
+                rollout.reject_episode(data, verdict)
+        if any(verdict.is_invalid for verdict in verdicts):
+            self._redone_version = version
+        else:
+            self._false_alarms.begin(peer, now)
+
+
+def _worker(peer: PeerId, record: WorkerRecord, total_tokens: int) -> view.DispatchedWorker:
+    prompts = record.prompt_tokens
+    return view.DispatchedWorker(
+        peer=peer,
+        turns=record.turns,
+        tokens=record.tokens,
+        token_share=record.tokens / total_tokens if total_tokens else None,
+        cached_share=record.reused / prompts if prompts else None,
+        failures=record.failures,
+        lies=record.lies,
+        last_problem=record.last_problem,
+    )

@@ -1,0 +1,112 @@
+"""Assembles a node's part in an RL run: turns, shares and dispatching."""
+
+import random
+from functools import partial
+
+from aiohttp import ClientSession, web
+from aiohttp.typedefs import Handler
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.state import ASIDE_S
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco.tasks.rl.dispatch.placement import Rules
+from p2pdiloco.tasks.rl.environments import Task
+from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of, task_key
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, sender
+from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.training.learner.supervision import learner as learners
+from p2pdiloco_daemon.training.rl.dispatch.arbiter import Arbiter
+from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.client import RemoteWorker, WorkerClient, worker_client
+from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.routes import RolloutRoutes
+from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
+from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.training.rl.worker.interface import (
+    RolloutsBusy,
+    Worker,
+)
+from p2pdiloco_daemon.training.rl.worker.worker import Rollouts
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+
+
+class RlService:
+    """A node's services in an RL run. `member.workloads.rl` sets `learner` and `rollouts` once
+    started."""
+
+    def __init__(
+        self, signed: SignedSpec, shell: NodeShell, traffic: Traffic, files: RunFiles, task: Task
+    ) -> None:
+        """Assembles the parts. `task` may block, so it is used only in threads."""
+        self.learner: learners.Learner | None = None
+        self.rollouts: Rollouts | None = None
+        self._spec = files.localized(signed.spec)
+        self._traffic = traffic
+        self._swarm = SwarmView(shell)
+        rl = rl_of(signed.spec)
+        rules_of = partial(rulebook_of, self._spec, task_key(self._spec, signed.run_id), task=task)
+        self._checker = Checker(
+            own=lambda: self.rollouts,
+            rulebook_of=rules_of,
+            replayed_share=rl.replayed_share,
+            rng=random.SystemRandom(),
+            arbiter=Arbiter(rules_of, self._step_aside) if rl.code else None,
+        )
+        self._shares = ShareReceiver(
+            self._swarm, rl.group_size, self._checker, lambda: self.learner
+        )
+        self._routes = RolloutRoutes(lambda: self.rollouts, traffic, lambda: self._swarm.dispatcher)
+        self._dispatcher: Dispatcher | None = None
+
+    def add_to(self, app: web.Application) -> None:
+        app.middlewares.append(self._notice)
+        self._routes.add_to(app)
+        self._shares.add_to(app.router)
+
+    def on_learner(self, event: learners.LearnerEvent) -> None:
+        if isinstance(event, learners.Ready):
+            self._shares.learner_started()
+
+    async def dispatch(self, exchange: Exchange, session: ClientSession) -> None:
+        """Runs the dispatcher until cancelled."""
+        limits = limits_of(self._spec)
+        async with worker_client(session, self._traffic) as client:
+            self._dispatcher = Dispatcher(
+                self._swarm,
+                partial(self._worker, client),
+                self._shares,
+                exchange,
+                lambda version: step_of(self._checker.rulebook_of(version)),
+                Rules(
+                    turns_max=limits.turns_max,
+                    tokens_max=limits.tokens_max,
+                    answer_tokens_max=limits.answer_tokens_max,
+                ),
+                self._spec.sync.inner_steps,
+                self._checker,
+            )
+            await self._dispatcher.run()
+
+    def status(self) -> view.Dispatching:
+        return self._dispatcher.status() if self._dispatcher else view.Dispatching()
+
+    def _step_aside(self, reason: str) -> None:
+        self._swarm.step_aside(reason)
+        if self.rollouts:
+            self.rollouts.rest(reason, ASIDE_S)
+
+    def _worker(self, client: WorkerClient, peer: PeerId) -> Worker:
+        if peer != self._swarm.me:
+            return RemoteWorker(client, peer)
+        if self.rollouts is None:
+            raise RolloutsBusy("this node has no rollout worker")
+        return self.rollouts
+
+    @web.middleware
+    async def _notice(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Reports each rollout request to the timeout that detects an idle dispatcher."""
+        if self._dispatcher and request.path.startswith("/v1/rollouts/"):
+            self._dispatcher.on_request(PeerId(sender()))
+        return await handler(request)

@@ -1,0 +1,359 @@
+"""Receives and verifies this node's share of a step, for the learner.
+
+The step's dispatcher sends the share in whole groups. Each episode's transcript is checked without
+the model, and a replay recomputes its tokens with the model.
+
+    POST /v1/rollouts/share/{step}   {"episodes": [...]} in msgpack -> 204 accepted, now or before;
+                                     409 refused; 422 invalid token: recheck; 503 retry; 413
+    GET  /v1/rollouts/share/{step}   {"groups": [...]} in msgpack: the accepted groups; 404
+
+A share is accepted only for our version, and from a peer that may dispatch it. Each trajectory
+counts once, whoever sends it. A restarted learner gets its share again.
+
+The sender checks every transcript, so it is blamed for an invalid transcript at once. It replays
+only a sample of the tokens, so the first invalid token is reported to it, and only the second is
+blamed on it.
+
+Nobody is blamed for an episode that the environment does not confirm here (but see `arbiter.py`).
+The same holds for an episode that only just fails a tolerant replay, since it may have passed with
+the sender's rounding. The learner gets placeholders for these episodes, which count as failed. If a
+peer is blamed, the core avoids it for a while, and elects another dispatcher.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, TypeVar
+
+import msgpack
+from aiohttp import web
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from p2pdiloco.display import short_id
+from p2pdiloco.errors import P2PDilocoError, PeerError
+from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.tasks.rl.checks import Verdict, placeholder
+from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, pack, unpack
+from p2pdiloco_bootstrap.libp2p.transport.serving import sender
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
+from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
+
+SHARE_PATH = r"/v1/rollouts/share/{step:\d{1,16}}"
+SHARE_BYTES_MAX = 64 << 20
+"""This bounds the memory that one peer's upload can take."""
+EPISODES_MAX = 4096
+"""The most episodes in a share."""
+GROUPS_BYTES_MAX = 16 * EPISODES_MAX
+"""The largest list of accepted groups."""
+BODY_S = 120.0
+"""The timeout for receiving a share."""
+DOUBTED = 422
+"""The HTTP status with which a share is refused for an invalid token."""
+CHECK_S = 60.0
+"""The timeout for verifying a share. The sender retries after it."""
+
+
+class NotYet(P2PDilocoError):
+    """The share may be accepted later."""
+
+
+class ShareRefused(P2PDilocoError):
+    """The share will not be accepted."""
+
+
+class ShareDoubted(ShareRefused):
+    """The share has an invalid token that its sender may have missed."""
+
+
+@dataclass(slots=True)
+class Share:
+    """The accepted episodes of one step, generated with the state `head`."""
+
+    step: int
+    head: str | None
+    parts: list[tuple[bytes, ...]] = field(default_factory=list)
+    """The packed episodes of each accepted upload, since a share may arrive in several."""
+    trajectories: set[int] = field(default_factory=set)
+
+
+_Judged = tuple[bytes, Verdict]
+"""A packed episode and the verdict on it."""
+
+
+class _WireShare(BaseModel):
+    """The body of a POST: the packed episodes of a share."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+
+    episodes: list[Annotated[bytes, Field(max_length=EPISODE_BYTES_MAX)]] = Field(
+        max_length=EPISODES_MAX
+    )
+
+
+class _WireGroups(BaseModel):
+    """The body of the response to a GET: the groups that this member has accepted."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+
+    groups: list[Annotated[int, Field(ge=0, lt=1 << 32)]] = Field(max_length=EPISODES_MAX)
+
+
+class ShareReceiver:
+    """Accepts shares. Peers use the HTTP handlers; the local dispatcher calls `take`."""
+
+    def __init__(
+        self,
+        swarm: SwarmView,
+        group_size: int,
+        checker: Checker,
+        learner: Callable[[], Learner | None],
+    ) -> None:
+        self._swarm = swarm
+        self._group_size = group_size
+        self._checker = checker
+        self._learner = learner
+        self._share: Share | None = None
+        self._lock = asyncio.Lock()
+        self._uploading: set[PeerId] = set()
+        """Peers with a share in progress. Each may have one, because shares are large."""
+        self._doubted: tuple[PeerId, int] | None = None
+        """The sender and step of the last disputed share."""
+        self._verified: tuple[tuple[int, str | None] | None, dict[int, _Judged]] = (None, {})
+        """A step and state, and its episodes that are judged but not yet accepted."""
+
+    def add_to(self, router: web.UrlDispatcher) -> None:
+        router.add_post(SHARE_PATH, self._post)
+        router.add_get(SHARE_PATH, self._get)
+
+    def groups(self, step: int) -> Collection[int] | None:
+        """Returns the groups accepted in this step, or None without a share."""
+        share = self._of(step)
+        if share is None:
+            return None
+        return {trajectory // self._group_size for trajectory in share.trajectories}
+
+    def learner_started(self) -> None:
+        """Resends the current share, which a restarted learner has lost."""
+        if share := self._of(self._swarm.version):
+            for part in share.parts:
+                self._send_to_learner(share.step, part)
+
+    async def take(self, peer: PeerId, step: int, episodes: Sequence[bytes]) -> None:
+        """Accepts the new episodes, or raises NotYet, ShareRefused or PeerError."""
+        async with self._lock:
+            self._require_dispatcher(peer, step)
+            share = self._of(step) or Share(step, self._swarm.head)
+            new = await asyncio.to_thread(_new, step, episodes, share.trajectories)
+            if share is self._share and not new:
+                return
+            unusable: Mapping[int, Verdict] = {}
+            if peer != self._swarm.me:  # Our own dispatcher has checked its episodes already.
+                unusable = await self._verify(peer, share, new)
+                # The version or the election may have changed during the checks.
+                self._require_dispatcher(peer, step)
+            if unusable:
+                self._swarm.note(
+                    f"step {step}: {len(unusable)} of {len(new)} episodes are not learnt from;"
+                    f" the first: {next(iter(unusable.values())).refusal}"
+                )
+            placeholders = {each: pack(placeholder(step, each)) for each in unusable}
+            part = tuple((new | placeholders).values())
+            share.parts.append(part)
+            share.trajectories.update(new)
+            self._share = share
+            self._verified = (None, {})
+            self._send_to_learner(step, part)
+
+    def _of(self, step: int) -> Share | None:
+        """Returns the step's share, unless our lineage has changed since."""
+        share = self._share
+        if share is None or share.step != step:
+            return None
+        # `head` identifies our present state, so it says nothing about an earlier step's share.
+        is_past = step != self._swarm.version
+        return share if is_past or share.head == self._swarm.head else None
+
+    def _require_dispatcher(self, peer: PeerId, step: int) -> None:
+        """Raises NotYet or ShareRefused unless the peer may send a share of this step now."""
+        version = self._swarm.version
+        dispatcher = self._swarm.dispatcher
+        if step > version:
+            raise NotYet(f"a share of step {step}; this node is at {version} still")
+        if step < version:
+            raise ShareRefused(f"a share of step {step}; this node is at {version} already")
+        if not self._swarm.may_dispatch(peer):
+            raise ShareRefused(f"step {step} is dispatched by {dispatcher} as seen from here")
+
+    async def _verify(
+        self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]
+    ) -> dict[int, Verdict]:
+        """Returns the episodes that are refused without blame. Raises for any other defect."""
+        step = share.step
+        try:
+            async with asyncio.timeout(CHECK_S):
+                refused, is_token = await self._refused(peer, share, episodes)
+        except TimeoutError as error:
+            raise NotYet(f"the checks of a share took more than {CHECK_S:.0f} s") from error
+        if self._swarm.version == step and self._swarm.head != share.head:
+            raise NotYet("this node has come to another lineage while it looked through a share")
+        defect = next(filter(_is_proven, refused.values()), None)
+        if defect is None:
+            return refused
+        text = f"an episode in the share of {short_id(peer)} is not true: {defect.refusal}"
+        # The sender replays only a sample, so its first invalid token in a step is not blamed.
+        if not is_token or self._doubted == (peer, step):
+            raise PeerError(text)
+        self._doubted = (peer, step)
+        raise ShareDoubted(text)
+
+    async def _refused(
+        self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]
+    ) -> tuple[dict[int, Verdict], bool]:
+        """Returns the refused episodes, and whether the defect is a token that failed its replay.
+
+        At the first proven defect, only that episode is returned. Verdicts are remembered, so a
+        call after a timeout continues where the last one stopped.
+        """
+        step = share.step
+        checker = self._checker
+        if self._verified[0] != (step, share.head):
+            self._verified = ((step, share.head), {})
+        judged = self._verified[1]
+        refused = {}
+        for trajectory, data in episodes.items():
+            # A placeholder stands for a lost episode, and has nothing to check.
+            if trajectory < EPISODES_MAX and data == pack(placeholder(step, trajectory)):
+                continue
+            known, verdict = judged.get(trajectory, (None, Verdict()))
+            if known != data:  # These bytes have not been judged yet.
+                self._require_dispatcher(peer, step)
+                verdict = await checker.judge(
+                    peer, step, data, replays=False, ended=True, is_generator=False
+                )
+                if _is_proven(verdict):
+                    return {trajectory: verdict}, False
+                if not verdict.refusal and checker.should_replay():
+                    [verdict] = await checker.verdicts(step, [data], (0,), ended=True)
+                if _is_proven(verdict):
+                    return {trajectory: verdict}, True
+                judged[trajectory] = data, verdict
+            if verdict.refusal:
+                refused[trajectory] = verdict
+        return refused, False
+
+    def _send_to_learner(self, step: int, part: Sequence[bytes]) -> None:
+        if learner := self._learner():
+            learner.learn(step, part)  # If it is starting, `learner_started` resends.
+
+    # ---------------------------------------------------------------- over the network
+
+    async def _post(self, request: web.Request) -> web.StreamResponse:
+        peer = PeerId(sender())
+        step = int(request.match_info["step"])
+        try:
+            self._require_dispatcher(peer, step)  # before a large body is read
+            await self._receive(peer, step, request)
+        except NotYet as error:
+            raise web.HTTPServiceUnavailable(text=str(error)) from error
+        except ShareDoubted as error:
+            raise web.HTTPUnprocessableEntity(text=str(error)) from error
+        except ShareRefused as error:
+            raise web.HTTPConflict(text=str(error)) from error
+        except PeerError as error:
+            self._swarm.blame(peer, str(error))
+            raise web.HTTPConflict(text=str(error)) from error
+        return web.Response(status=204)
+
+    async def _receive(self, peer: PeerId, step: int, request: web.Request) -> None:
+        if peer in self._uploading:
+            raise NotYet("another share of yours is on its way")
+        self._uploading.add(peer)
+        try:
+            await self.take(peer, step, unpack_share(await _read(request)))
+        finally:
+            self._uploading.discard(peer)
+
+    async def _get(self, request: web.Request) -> web.StreamResponse:
+        groups = self.groups(int(request.match_info["step"]))
+        if groups is None:
+            raise web.HTTPNotFound(text="no share was taken here")
+        return web.Response(body=pack_groups(groups))
+
+
+def share_path(step: int) -> str:
+    return f"/v1/rollouts/share/{step}"
+
+
+def pack_share(episodes: Sequence[bytes]) -> bytes:
+    return bytes(msgpack.packb({"episodes": list(episodes)}))
+
+
+def unpack_share(body: bytes) -> list[bytes]:
+    """Returns a share's packed episodes. Raises PeerError for a malformed body."""
+    return _unpacked(_WireShare, body).episodes
+
+
+def pack_groups(groups: Collection[int]) -> bytes:
+    return bytes(msgpack.packb({"groups": sorted(groups)}))
+
+
+def unpack_groups(body: bytes | bytearray) -> list[int]:
+    """Returns the numbers of the accepted groups. Raises PeerError for a malformed body."""
+    return _unpacked(_WireGroups, body).groups
+
+
+def _is_proven(verdict: Verdict) -> bool:
+    """Returns whether the defect is certain, so that an honest dispatcher would find it too."""
+    return verdict.is_invalid and not verdict.is_borderline
+
+
+def _new(step: int, episodes: Sequence[bytes], known: Collection[int]) -> dict[int, bytes]:
+    """Returns the new episodes by trajectory. Raises PeerError for a duplicate or a wrong step."""
+    new: dict[int, bytes] = {}
+    for data in episodes:
+        episode = unpack(data)
+        if episode.step != step or episode.trajectory in new:
+            raise PeerError(
+                f"trajectory {episode.trajectory} of step {episode.step} twice, or in a share"
+                f" of step {step}"
+            )
+        if episode.trajectory not in known:
+            new[episode.trajectory] = data
+    return new
+
+
+async def _read(request: web.Request) -> bytes:
+    body = bytearray()
+    try:
+        async with asyncio.timeout(BODY_S):
+            async for piece in request.content.iter_any():
+                body += piece
+                if len(body) > SHARE_BYTES_MAX:
+                    raise web.HTTPRequestEntityTooLarge(SHARE_BYTES_MAX, len(body))
+    except TimeoutError:
+        raise web.HTTPRequestTimeout from None
+    return bytes(body)
+
+
+M = TypeVar("M", bound=BaseModel)
+
+
+def _unpacked(form: type[M], body: bytes | bytearray) -> M:
+    try:
+        return form.model_validate(
+            msgpack.unpackb(body, max_map_len=1, max_array_len=EPISODES_MAX, list_hook=_flat)
+        )
+    except ValidationError as error:
+        first = error.errors()[0]
+        where = ".".join(str(part) for part in first["loc"])
+        raise PeerError(sentence(f"a malformed share: {where}: {first['msg']}")) from error
+    except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
+        raise PeerError(sentence(f"a malformed share: {error}")) from error
+
+
+def _flat(items: list[object]) -> list[object]:
+    """Refuses nested containers, with which a small body could take much memory."""
+    if any(isinstance(item, list | dict) for item in items):
+        raise ValueError("a list in which there are more of them")
+    return items

@@ -1,0 +1,110 @@
+"""Sends a step's episodes to the learners, as `ShareAssignment` decides."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from p2pdiloco.display import short_id
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.dispatch.share_assignment import (
+    Event,
+    LearnersSeen,
+    SendShare,
+    ShareAssignment,
+    ShareFailed,
+    ShareTaken,
+)
+from p2pdiloco_daemon.network.client import Exchange, Refused, Unreachable
+from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
+from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.training.shell.interface import Expected
+
+POLL_S = 1.0
+"""The interval at which the assignment is told which learners are present."""
+TAKEN_S = 5.0
+"""Members have this long to report what they accepted from a previous dispatcher."""
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass
+class ShareSender:
+    """Sends one step's shares to the learners. `run` never returns."""
+
+    _step: int
+    _groups: Mapping[int, Sequence[bytes]]
+    """The packed episodes of each group."""
+    _inner_steps: int
+    _swarm: SwarmView
+    _receiver: shares.ShareReceiver
+    _exchange: Exchange
+    _recheck: Callable[[PeerId, Sequence[bytes]], Awaitable[None]]
+    """Called when a member reports an invalid token in its share."""
+    assignment: ShareAssignment | None = None
+    _inbox: asyncio.Queue[Event] = field(default_factory=asyncio.Queue)
+    """Bounded by the shares in flight: one per member."""
+    _unreachable: set[PeerId] = field(default_factory=set)
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            peers = sorted(self._swarm.learners())
+            queries = {peer: tasks.create_task(self._taken_by(peer)) for peer in peers}
+        taken = {}
+        for peer, query in queries.items():
+            groups = query.result()
+            if groups is not None:
+                taken[peer] = groups
+        assignment = ShareAssignment(self._groups, self._inner_steps, taken, self._unreachable)
+        self.assignment = assignment
+        loop = asyncio.get_running_loop()
+        poll_at = loop.time()
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                event: Event
+                try:
+                    async with asyncio.timeout_at(poll_at):
+                        event = await self._inbox.get()
+                except TimeoutError:
+                    event = LearnersSeen(self._swarm.learners())
+                    poll_at = loop.time() + POLL_S
+                for share in assignment.handle(event, loop.time()):
+                    tasks.create_task(self._offer(share), name=f"share for {share.peer}")
+
+    async def _offer(self, share: SendShare) -> None:
+        episodes = [episode for group in share.groups for episode in self._groups[group]]
+        try:
+            await self._send(share.peer, episodes)
+        except Expected as error:
+            logger.info("%s has not accepted its share: %s", short_id(share.peer), error)
+            self._inbox.put_nowait(ShareFailed(share.peer))
+        else:
+            self._inbox.put_nowait(ShareTaken(share.peer, share.groups))
+
+    async def _send(self, peer: PeerId, episodes: Sequence[bytes]) -> None:
+        if peer == self._swarm.me:
+            await self._receiver.take(peer, self._step, episodes)
+            return
+        try:
+            await self._exchange.hand(
+                peer, shares.share_path(self._step), shares.pack_share(episodes)
+            )
+        except Refused as error:
+            if error.status == shares.DOUBTED:
+                await self._recheck(peer, episodes)
+            raise
+
+    async def _taken_by(self, peer: PeerId) -> Collection[int] | None:
+        """Returns the groups that the member has accepted; None without a share or an answer."""
+        if peer == self._swarm.me:
+            return self._receiver.groups(self._step)
+        path = shares.share_path(self._step)
+        try:
+            async with asyncio.timeout(TAKEN_S):
+                body = await self._exchange.get(peer, path, shares.GROUPS_BYTES_MAX)
+            return shares.unpack_groups(body)
+        except Expected as error:
+            if isinstance(error, Unreachable):
+                self._unreachable.add(peer)
+            logger.debug("%s reports no share: %s", peer, error)
+            return None

@@ -1,0 +1,173 @@
+"""Begins a step: finds its workers, and collects the turns that they already hold.
+
+A dispatcher keeps no state for its successor. Instead, each worker holds its last result for each
+trajectory, and a new dispatcher fetches and verifies those results. Every step begins this way.
+Unless a previous dispatcher has left in mid-step, the workers hold nothing.
+"""
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+
+from p2pdiloco.display import short_id
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.checks import Verdict
+from p2pdiloco.tasks.rl.dispatch.turns import (
+    Held,
+    Holding,
+    LoadReported,
+    Step,
+    TurnId,
+    WorkerInstalling,
+)
+from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown
+from p2pdiloco_daemon.training.rl.dispatch.worker_replies import (
+    checked_load,
+    describe_error,
+    is_installing,
+    parse_result,
+    request_load,
+)
+from p2pdiloco_daemon.training.rl.worker.interface import Worker, WorkerLoad
+from p2pdiloco_daemon.training.shell.interface import Expected
+
+COLLECT_S = 10.0
+"""A new dispatcher collects held turns for this long, and regenerates the rest."""
+FETCHES_AT_ONCE = 8
+"""The most held trajectories that are fetched and verified concurrently."""
+
+FirstReport = LoadReported | WorkerInstalling
+"""The event that introduces a worker to the step's placement."""
+Judge = Callable[[PeerId, Grown], Awaitable[tuple[Grown, Verdict]]]
+"""Verifies a worker's result, and returns the result to keep with its verdict."""
+_Claim = tuple[PeerId, Held]
+
+logger = logging.getLogger(__name__)
+
+
+class Takeover:
+    """The takeover of one step, which adds the verified turns to `buffer`. Call `run` once.
+
+    `note` shows a message among the node's events.
+    """
+
+    def __init__(
+        self,
+        step: Step,
+        buffer: EpisodeBuffer,
+        worker_of: Callable[[PeerId], Worker],
+        judge: Judge,
+        note: Callable[[str], None],
+    ) -> None:
+        self._step = step
+        self._buffer = buffer
+        self._worker_of = worker_of
+        self._judge = judge
+        self._note = note
+        self._fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
+        self._loads: dict[PeerId, WorkerLoad] = {}
+        """The load of each worker that has the step's weights, or is installing them."""
+        self._verified: defaultdict[PeerId, list[Held]] = defaultdict(list)
+        """For each worker, the held turns that were added to the buffer."""
+        self._unfetched: defaultdict[PeerId, list[str]] = defaultdict(list)
+        """For each worker, why trajectories that it claims to hold could not be fetched."""
+        self._invalid: defaultdict[PeerId, list[str]] = defaultdict(list)
+        """For each worker, why its fetched trajectories are invalid."""
+
+    async def run(self, workers: Sequence[PeerId]) -> list[FirstReport]:
+        """Polls these workers, and then fetches and verifies what they hold of the step.
+
+        Returns one report for each worker that has the step's weights, or is installing them.
+        """
+        try:
+            async with asyncio.timeout(COLLECT_S):
+                async with asyncio.TaskGroup() as tasks:
+                    for worker in workers:
+                        tasks.create_task(self._poll(worker))
+                async with asyncio.TaskGroup() as tasks:
+                    for trajectory, claims in self._claims().items():
+                        tasks.create_task(self._fetch(trajectory, claims))
+        except TimeoutError:
+            logger.info("step %d: not all held turns could be fetched in time", self._step.number)
+        self._log_problems()
+        return [self._report(worker, status) for worker, status in self._loads.items()]
+
+    async def _poll(self, worker: PeerId) -> None:
+        try:
+            status = await request_load(self._worker_of(worker))
+        except Expected as error:
+            logger.debug("no load of %s: %s", worker, error)
+            return
+        if status.version == self._step.number:
+            self._loads[worker] = status
+        elif is_installing(status, self._step):
+            self._loads[worker] = replace(status, load=checked_load(status.load))
+
+    def _claims(self) -> dict[int, list[_Claim]]:
+        """Lists the workers that claim to hold each trajectory, the furthest first."""
+        step = self._step
+        claims: dict[int, list[_Claim]] = {}
+        for worker, status in sorted(self._loads.items()):
+            for held in status.load.held:
+                turn = held.turn
+                if turn.step == step.number and turn.trajectory < step.num_trajectories:
+                    claims.setdefault(turn.trajectory, []).append((worker, held))
+        for holders in claims.values():
+            holders.sort(key=lambda claim: _num_completed_turns(claim[1]), reverse=True)
+        return claims
+
+    async def _fetch(self, trajectory: int, claims: Sequence[_Claim]) -> None:
+        """Tries the claims in order, and keeps the first result that passes verification."""
+        for worker, held in claims:
+            num_turns = _num_completed_turns(held)
+            if num_turns < 1:
+                return
+            last = replace(held.turn, turn=num_turns - 1)
+            try:
+                async with self._fetches:
+                    played = await self._worker_of(worker).held(self._step.number, trajectory)
+                    result = await asyncio.to_thread(parse_result, b"", played, last)
+                    result, verdict = await self._judge(worker, result)
+            except Expected as error:
+                self._unfetched[worker].append(describe_error(error))
+                continue
+            if not verdict.refusal:
+                self._buffer.found(result, worker)
+                self._verified[worker].append(_held(last, result))
+                return
+            if verdict.is_invalid:
+                self._invalid[worker].append(verdict.refusal)
+
+    def _report(self, worker: PeerId, status: WorkerLoad) -> FirstReport:
+        if is_installing(status, self._step):
+            return WorkerInstalling(worker, status.load, status.rtt_s)
+        return LoadReported(worker, checked_load(status.load, self._verified[worker]), status.rtt_s)
+
+    def _log_problems(self) -> None:
+        """Logs each kind of problem once per worker, however many trajectories it affects."""
+        for worker, reasons in self._unfetched.items():
+            logger.info(
+                "%s did not send %d of the trajectories that it claims to hold; the last: %s",
+                short_id(worker),
+                len(reasons),
+                reasons[-1],
+            )
+        for worker, reasons in self._invalid.items():
+            # Nobody is blamed: only the previous dispatcher knew who sent which turn.
+            self._note(
+                f"{short_id(worker)} holds {len(reasons)} trajectories that failed verification;"
+                f" the last: {reasons[-1]}"
+            )
+
+
+def _held(last: TurnId, result: Grown) -> Held:
+    """Describes what a worker sent, which may differ from what it claimed."""
+    if result.is_ended:
+        return Held(last, Holding.ENDED, result.num_tokens)
+    return Held(replace(last, turn=last.turn + 1), Holding.READY, result.num_tokens)
+
+
+def _num_completed_turns(held: Held) -> int:
+    return held.turn.turn + (held.holding is Holding.ENDED)

@@ -1,0 +1,120 @@
+"""Caches the replies of a task's code by dialogue history.
+
+Every turn replays its history in a new dialogue, and dialogues are abandoned without notice.
+Replies are therefore cached by the digest of their history, and the process keeps the most recently
+used attempts. A turn then costs one call. An attempt that was dropped is played again from its
+start.
+"""
+
+import json
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from hashlib import blake2b
+from itertools import count
+
+from p2pdiloco.tasks.rl.environments import REWARD_MAX
+from p2pdiloco_daemon.training.rl.user_code.code_process import CodeProcess, Reply
+
+REMEMBERED_BYTES_MAX = 32 << 20
+"""The size of the cache, which holds the replies in a thousand trajectories of 8,000 tokens."""
+_ENTRY_BYTES = 1000
+"""Python's approximate overhead for a reply, beside its text."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class History:
+    """A request to the process, and those that came before it in the same attempt."""
+
+    request: Mapping[str, object]
+    before: "History | None"
+    key: bytes
+
+    @classmethod
+    def of(cls, request: Mapping[str, object], before: "History | None" = None) -> "History":
+        text = (before.key if before else b"") + json.dumps(request).encode()
+        return cls(request, before, blake2b(text, digest_size=16).digest())
+
+
+class ReplyCache:
+    """A thread-safe cache of the process's replies. `on_call` is called before each wait for the
+    process."""
+
+    def __init__(
+        self, process: CodeProcess, attempts_max: int, on_call: Callable[[], None]
+    ) -> None:
+        self._process = process
+        self._attempts_max = attempts_max
+        self._on_call = on_call
+        self._lock = threading.Lock()
+        self._numbers = count()
+        self._attempts: OrderedDict[bytes, int] = OrderedDict()
+        """The numbers of the process's attempts, by the key of the history that each has seen."""
+        self._dropped: list[int] = []
+        self._replies: OrderedDict[bytes, tuple[Reply, int]] = OrderedDict()
+        self._num_bytes = 0
+
+    def reply_to(self, history: History) -> Reply:
+        """Returns the reply to a history, or raises `EnvironmentFailed`. A failure is not
+        remembered, since it may not recur."""
+        with self._lock:
+            if history.key in self._replies:
+                self._replies.move_to_end(history.key)
+                return self._replies[history.key][0]
+            if not self._process.is_running:
+                self._attempts.clear()
+                self._on_call()
+                self._process.start()
+            return self._play(history)
+
+    def _play(self, history: History) -> Reply:
+        """Sends the process the requests of the history that none of its attempts has seen."""
+        unseen = [history]
+        before = history.before
+        while before and before.key not in self._attempts:
+            unseen.append(before)
+            before = before.before
+        number = self._attempts.pop(before.key) if before else next(self._numbers)
+        try:
+            for each in reversed(unseen):
+                reply = self._ask(each, number)
+                if reply.reply is None and each is not history:
+                    raise self._process.failure(_NOT_DETERMINISTIC)
+        except BaseException:
+            self._dropped.append(number)
+            raise
+        if reply.reply is not None:
+            self._keep(history.key, number)
+        return reply
+
+    def _ask(self, history: History, number: int) -> Reply:
+        self._on_call()
+        dropped = self._dropped
+        self._dropped = []
+        own = {"number": number, "seed": history.key.hex(), "forget": dropped}
+        reply = self._process.ask({**history.request, **own})
+        if abs(reply.reward or 0) > REWARD_MAX:
+            raise self._process.failure(f"the reward {reply.reward:g} is beyond {REWARD_MAX:g}")
+        if history.key not in self._replies:
+            self._remember(history.key, reply)
+        elif self._replies[history.key][0] != reply:
+            raise self._process.failure(_NOT_DETERMINISTIC)
+        return reply
+
+    def _keep(self, key: bytes, number: int) -> None:
+        if key in self._attempts:
+            self._dropped.append(self._attempts.pop(key))
+        self._attempts[key] = number
+        if len(self._attempts) > self._attempts_max:
+            self._dropped.append(self._attempts.popitem(last=False)[1])
+
+    def _remember(self, key: bytes, reply: Reply) -> None:
+        num_bytes = _ENTRY_BYTES + len(str(reply.reply))
+        self._replies[key] = reply, num_bytes
+        self._num_bytes += num_bytes
+        while self._num_bytes > REMEMBERED_BYTES_MAX:
+            self._num_bytes -= self._replies.popitem(last=False)[1][1]
+
+
+_NOT_DETERMINISTIC = "it replied differently to the same answers, so no node can verify it"

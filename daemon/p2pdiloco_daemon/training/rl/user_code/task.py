@@ -1,0 +1,265 @@
+"""The `Task` of a run that has its own code, as the daemon and the rollout worker see it.
+
+A `Task` gives for each seed a prompt, and an environment that replies to the model's answers until
+it ends with a reward. `OwnTask` takes the prompts from the rows of the owner's data, unless the
+code's environment makes them. Replies and rewards come from the owner's Python file, which runs in
+a `CodeProcess` behind a `ReplyCache`.
+
+The caller must have the member's consent to run that code.
+"""
+
+import logging
+import shutil
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from copy import copy
+from functools import cached_property
+from pathlib import Path, PurePath
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.records import Message, PromptRow
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.spec import RlSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks.rl.environments import (
+    REWARD_MAX,
+    SCORES_MAX,
+    Completion,
+    Dialogue,
+    Ended,
+    EnvironmentFailed,
+    Failed,
+    Observed,
+    Replied,
+    Task,
+)
+from p2pdiloco.tasks.rl.rules import rl_of, task_of
+from p2pdiloco_daemon.training.code_facts import Contents
+from p2pdiloco_daemon.training.rl.user_code.code_process import Code, CodeProcess
+from p2pdiloco_daemon.training.rl.user_code.contents import (
+    CONTENTS_FILE,
+    HELD_OUT,
+    TRAINING,
+    read_row,
+)
+from p2pdiloco_daemon.training.rl.user_code.reply_cache import History, ReplyCache
+
+NO_REWARD = Failed("every reward is None")
+
+TOLD_AT_ONCE = 5
+TELL_EVERY_S = 60.0
+"""The first few failures are all logged, and after them at most one per interval."""
+
+logger = logging.getLogger(__name__)
+
+
+@contextmanager
+def open_rl_task(spec: RunSpec, files: RunFiles, *, held_out: bool = False) -> Iterator[Task]:
+    """Opens the task of any RL run, or raises UserError.
+
+    With `held_out`, seeds pick the rows that training never draws. In a task without rows, only the
+    seeds distinguish held-out tasks.
+    """
+    if spec.code_digest is None:
+        yield task_of(spec)
+        return
+    with closing(OwnTask(rl_of(spec), code_of(spec, files), held_out=held_out)) as task:
+        if held_out and task.contents.num_training_rows and not task.contents.num_held_out_rows:
+            raise UserError("the run has too few prompts to hold any out; add more prompts")
+        yield task
+
+
+def code_of(spec: RunSpec, files: RunFiles) -> Code:
+    assert spec.code_digest, "the run has no code"
+    return limited(rl_of(spec), files, spec.code_digest)
+
+
+def limited(rl: RlSpec, files: RunFiles, digest: str) -> Code:
+    """Returns the code among these files, with the spec's limits."""
+    return Code(
+        path=files.code,
+        digest=digest,
+        name=PurePath(rl.code or "").name[:100],
+        timeout_s=rl.code_timeout_s,
+        memory_mb=rl.code_memory_mb,
+        scratch=scratch_of(files),
+    )
+
+
+def scratch_of(files: RunFiles) -> Path:
+    return files.root.parent / "task-scratch"
+
+
+def require_loadable(code: Code) -> None:
+    """Removes the scratch files of earlier processes. Raises UserError unless the code starts."""
+    shutil.rmtree(code.scratch, ignore_errors=True)
+    try:
+        with closing(CodeProcess(code)) as process:
+            process.start()
+    except EnvironmentFailed as error:
+        raise UserError(
+            f"the run's code does not start on this machine: {error}; if it needs a package, "
+            "install the version that the owner has, and join again"
+        ) from error
+
+
+class OwnTask:
+    """A task in the owner's code. It reads no file and starts no process before its first use.
+
+    Seed s selects row s modulo the number of rows. `tell` receives the causes of failures, at a
+    limited rate. `on_call` is called before each wait for the code, as a sign of life.
+    """
+
+    def __init__(
+        self,
+        rl: RlSpec,
+        code: Code,
+        *,
+        held_out: bool = False,
+        tell: Callable[[str], None] = logger.warning,
+        on_call: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._folder = code.path.parent
+        self._part = HELD_OUT if held_out else TRAINING
+        self._process = CodeProcess(code)
+        # The process may keep a whole step's dialogues open, and one more for each group.
+        self._replies = ReplyCache(self._process, rl.num_groups * (rl.group_size + 1), on_call)
+        self._failures = _FailureLog(tell)
+        self._step = 0
+
+    @cached_property
+    def contents(self) -> Contents:
+        """What the owner's check found in the code and the rows, as the run's files record it."""
+        return Contents.model_validate_json((self._folder / CONTENTS_FILE).read_bytes())
+
+    def at_step(self, step: int) -> "OwnTask":
+        """Returns a copy on the same process, in which `trainer_state.global_step` is `step`."""
+        task = copy(self)
+        task._step = step
+        return task
+
+    def begin(self, seed: int) -> Dialogue:
+        """Starts the dialogue of a seed. Raises `EnvironmentFailed`."""
+        try:
+            row = self.row_of(seed)
+            # The process ignores the key "of". That key gives different digests to seeds that share
+            # a row, and so their own cached replies and random numbers.
+            request = {"do": "begin", "row": row, "global_step": self._step, "of": seed}
+            history = History.of(request | self._conventions)
+            prompt = self._prompt(row, history)
+        except EnvironmentFailed as error:
+            self._failures.add(str(error))
+            raise
+        return _Dialogue(self._replies, self._failures, history, prompt, self.contents.tools)
+
+    def row_of(self, seed: int) -> PromptRow:
+        """Returns a seed's row, with None in the columns that only other rows fill, as in a
+        dataset."""
+        try:
+            contents = self.contents
+            is_held_out = self._part == HELD_OUT
+            num_rows = contents.num_held_out_rows if is_held_out else contents.num_training_rows
+            row = read_row(self._folder, self._part, seed % num_rows) if num_rows else {}
+        except (OSError, TypeError, ValueError) as error:
+            cause = f"{self._folder} is damaged ({one_line(error)}); a restart fetches it again"
+            raise EnvironmentFailed(cause) from error
+        return dict.fromkeys(contents.columns) | row
+
+    def comparing(self, seed: int, group: Sequence[Completion]) -> list[str]:
+        """Returns the names of the reward functions whose scores depend on the rest of the group.
+
+        TRL gives a function a whole group of answers, whereas a run gives it one answer at a time.
+        The owner's check therefore looks for such functions. The process must be running.
+        """
+        request = {"do": "compare", "row": self.row_of(seed), "answers": list(map(_answer, group))}
+        # Each answer is played, scored alone, and scored in the group.
+        timeout_s = 3 * len(group) * self._process.code.timeout_s
+        return self._process.ask(request | self._conventions, timeout_s).rewards
+
+    def close(self) -> None:
+        self._process.close()
+
+    @property
+    def _conventions(self) -> dict[str, bool]:
+        """The request's extra key for TRL's conventions.
+
+        It says that the file's call of TRL's trainer defines the task. Other runs must not get the
+        key even as False, because a request's digest seeds the code's `random`.
+        """
+        return {"follows_script": True} if self.contents.follows_script else {}
+
+    def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
+        """Returns the prompt: from the code if it has an environment, and else from the row."""
+        has_reset = self.contents.has_environment
+        match self._replies.reply_to(history).reply if has_reset else row.get("prompt"):
+            case str() as text:
+                return text
+            case list() as messages:
+                return [message for message in messages if isinstance(message, dict)]
+        raise self._process.failure("a task has no prompt")
+
+
+class _FailureLog:
+    """Reports failures of the code, at a limited rate."""
+
+    def __init__(self, tell: Callable[[str], None]) -> None:
+        self._tell = tell
+        self._count = 0
+        self._told_at = 0.0
+
+    def add(self, cause: str) -> None:
+        self._count += 1
+        if self._count <= TOLD_AT_ONCE or time.monotonic() >= self._told_at + TELL_EVERY_S:
+            self._told_at = time.monotonic()
+            self._tell(f"the task's code lost a trajectory ({self._count:,} so far): {cause}")
+
+
+class _Dialogue:
+    """A `Dialogue` whose outcomes come from the owner's code."""
+
+    def __init__(
+        self,
+        replies: ReplyCache,
+        failures: _FailureLog,
+        history: History,
+        prompt: str | Sequence[Message],
+        tools: Sequence[JsonValue],
+    ) -> None:
+        self.prompt = prompt
+        self.tools = tools
+        self._replies = replies
+        self._failures = failures
+        self._history = history
+
+    def step(self, completion: Completion) -> Observed | Replied | Ended | Failed:
+        return self._then({"do": "step", "answer": _answer(completion)})
+
+    def truncate(self) -> Ended | Failed:
+        """Scores a trajectory that has reached a limit before the code ended it."""
+        outcome = self._then({"do": "finish"})
+        return outcome if isinstance(outcome, Ended | Failed) else NO_REWARD
+
+    def _then(self, request: dict[str, object]) -> Observed | Replied | Ended | Failed:
+        """Adds a request to the history, and returns the code's reply as an outcome."""
+        self._history = History.of(request, self._history)
+        try:
+            reply = self._replies.reply_to(self._history)
+        except EnvironmentFailed as error:
+            return self._logged(Failed(str(error)))
+        if reply.reply is not None:
+            return Observed(reply.reply) if isinstance(reply.reply, str) else Replied(reply.reply)
+        if reply.reward is None:
+            return self._logged(NO_REWARD)
+        scores = map(float, reply.rewards[:SCORES_MAX])
+        # A score that is too large or NaN becomes None.
+        return Ended(reply.reward, tuple(s if abs(s) <= REWARD_MAX else None for s in scores))
+
+    def _logged(self, outcome: Failed) -> Failed:
+        self._failures.add(outcome.reason)
+        return outcome
+
+
+def _answer(completion: Completion) -> dict[str, object]:
+    return {"text": completion.text, "message": completion.message, "tokens": completion.tokens}

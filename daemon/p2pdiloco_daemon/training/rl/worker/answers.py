@@ -1,0 +1,255 @@
+"""Answers the API's requests inside the rollout process.
+
+Each `Submit` from the daemon is tokenized, checked against the context length, and queued in the
+engine, which generates for all requests in batches. After each engine step, `Answers.take` turns
+the new tokens into text and sends them to the daemon. A request may also ask for an echo of its
+prompt with the log-probability of each token, or for an answer that fits a JSON schema. The turns
+of an RL run share the engine, but are handled in `turns.py`.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
+from p2pdiloco.rollout.sampling import Sampling
+from p2pdiloco_daemon.system.processes.channel import is_too_large
+from p2pdiloco_daemon.training.rl.worker.detokenizer import (
+    Detokenizer,
+    ModelDetokenizer,
+    OpenCompletion,
+    Prompt,
+)
+from p2pdiloco_daemon.training.rl.worker.echo import Echo, spell_alternatives
+from p2pdiloco_daemon.training.rl.worker.grammar.constraints import Grammars, JsonConstraint
+from p2pdiloco_daemon.training.rl.worker.messages import (
+    Finished,
+    Message,
+    Progressed,
+    RequestRefused,
+    Submit,
+    column_bytes,
+)
+
+SLICE_TOKENS = 1024
+"""Cache is reserved for this many answer tokens at a time, which is a chat's default limit.
+
+Shorter slices would make ordinary answers queue twice, and compute their prompts again.
+"""
+_REASON_CHARACTERS_MAX = 2000
+"""A refusal's reason is cut to this length, since it may quote the request."""
+
+
+class _Unanswerable(Exception):
+    """An answer that has begun cannot be finished."""
+
+
+def context_length(engine: Backend, trained_length: int, *, has_turns: bool) -> int:
+    """Returns the longest allowed prompt and answer together.
+
+    In an RL run, that is the training length. All rows of the cache are as long as the longest, so
+    a longer request would hold up the run's turns.
+
+    `has_turns` says that the run is an RL run.
+    """
+    return min(engine.length_max, trained_length) if has_turns else engine.length_max
+
+
+@dataclass(slots=True)
+class _Answer:
+    """A request that the engine has."""
+
+    command: Submit
+    prompt: Sequence[int]
+    completion: OpenCompletion
+    constraint: JsonConstraint | None
+    echo: Echo | None = None
+    """The prompt's echo. It is created with the first scores, since decoding a long prompt takes
+    time."""
+
+
+class Answers:
+    """Runs `Submit` commands on the engine, and sends their answers to the daemon."""
+
+    def __init__(
+        self,
+        engine: Backend,
+        detokenizer: Detokenizer,
+        post: Callable[[Message], None],
+        trained_length: int,
+        *,
+        has_turns: bool = False,
+    ) -> None:
+        """Creates the handler. `trained_length` is the sequence length of training.
+
+        `has_turns` says that the run is an RL run. In an exact run, the engine decides a near tie
+        between two tokens by a float64 pass. The worker's memory is planned for such a pass of
+        `trained_length`, so longer requests do without it.
+        """
+        self._engine = engine
+        self._detokenizer = detokenizer
+        self._post = post
+        self._trained_length = trained_length
+        self._length_max = context_length(engine, trained_length, has_turns=has_turns)
+        self._grammars: Grammars | None = None
+        self._open: dict[str, _Answer] = {}
+        """Keyed by request id."""
+
+    def __contains__(self, request_id: str) -> bool:
+        return request_id in self._open
+
+    def submit(self, command: Submit) -> None:
+        """Queues a request in the engine, or sends `RequestRefused`."""
+        try:
+            prompt = self._detokenizer.prompt(command)
+            num_tokens_max = self._limit(command, len(prompt.tokens))
+            constraint = self._constraint_of(command, prompt)
+            self._engine.submit(self._request(command, prompt.tokens, num_tokens_max, constraint))
+        except (QueueFull, ValueError) as error:
+            self._refuse(command.id, error)
+        else:
+            completion = OpenCompletion(self._detokenizer, command, prompt)
+            self._open[str(command.id)] = _Answer(command, prompt.tokens, completion, constraint)
+
+    def end(self, request_id: str) -> None:
+        """Forgets an open request, and cancels it if the engine still has it."""
+        answer = self._open.pop(request_id)
+        self._engine.cancel(request_id)
+        if answer.constraint:
+            answer.constraint.release()
+
+    def take(self, progress: Progress) -> int:
+        """Sends the progress of an open request up to a stop string, and `Finished` at the end.
+        Returns the number of generated tokens that it has sent."""
+        answer = self._open[progress.id]
+        try:
+            return self._take(answer, progress)
+        except _Unanswerable as error:
+            self.end(progress.id)
+            self._refuse(answer.command.id, error)
+            return 0
+
+    def close(self) -> None:
+        if self._grammars:
+            self._grammars.close()
+
+    def _take(self, answer: _Answer, progress: Progress) -> int:
+        completion = answer.completion
+        if answer.constraint and answer.constraint.failure:
+            raise _Unanswerable(answer.constraint.failure)
+        if answer.command.echoes:
+            self._send_echo(answer, progress.scored)
+        num_tokens = self._send_tokens(answer, progress) if progress.tokens else 0
+        finish = Finish.STOP if completion.is_stopped else progress.finish
+        if finish:
+            calls = json.dumps(completion.calls, ensure_ascii=False)
+            self._send(Finished(answer.command.id, finish.value, completion.prompt_tokens, calls))
+            self.end(progress.id)
+        return num_tokens
+
+    def _send(self, message: Message) -> None:
+        if is_too_large(message):
+            raise _Unanswerable(
+                "a part of the answer is too large to be sent; ask for fewer tokens or alternatives"
+            )
+        self._post(message)
+
+    def _refuse(self, number: int, error: Exception) -> None:
+        reason = str(error)[:_REASON_CHARACTERS_MAX]
+        self._post(RequestRefused(number, reason, is_busy=isinstance(error, QueueFull)))
+
+    def _limit(self, command: Submit, num_prompt_tokens: int) -> int:
+        """Returns the most tokens that the answer may get. Raises ValueError if they do not fit."""
+        room = self._length_max - num_prompt_tokens
+        limit = command.num_tokens_max
+        if command.fits:
+            limit = min(limit, max(1, room))
+        if limit > room:
+            raise ValueError(
+                f"the model's maximum context length is {self._length_max} tokens on this "
+                f"node; the prompt has {num_prompt_tokens} and the answer may get {limit}: shorten "
+                "one of them"
+            )
+        return limit
+
+    def _constraint_of(self, command: Submit, prompt: Prompt) -> JsonConstraint | None:
+        """Returns the constraint for a request's response format or forced tool call, if any.
+
+        A response format that cannot be enforced is refused. A tool's schema only describes its
+        arguments, so if it cannot be enforced, the model writes them freely, as in any other call.
+        """
+        if command.schema:
+            return self._constraint(command.schema)
+        if prompt.arguments_schema and self._engine.takes_constraints:
+            with suppress(ValueError):
+                return self._constraint(prompt.arguments_schema)
+        return None
+
+    def _constraint(self, schema: str) -> JsonConstraint:
+        """Returns a constraint that enforces this JSON schema. Raises ValueError if none can."""
+        if not isinstance(self._detokenizer, ModelDetokenizer):
+            raise ValueError("response_format needs a model that has a tokenizer of its own")
+        if self._grammars is None:
+            prompter = self._detokenizer.prompter
+            vocabulary: int = self._engine.model.config.get_text_config().vocab_size
+            self._grammars = Grammars(prompter.tokenizer, prompter.end_tokens, vocabulary)
+        return self._grammars.constraint(schema)
+
+    def _request(
+        self,
+        command: Submit,
+        prompt: Sequence[int],
+        num_tokens_max: int,
+        constraint: JsonConstraint | None,
+    ) -> Request:
+        sampling = Sampling(
+            seed=command.seed,
+            temperature=command.temperature,
+            top_k=command.top_k or None,
+            top_p=command.top_p,
+        )
+        return Request(
+            id=str(command.id),
+            trajectory=command.trajectory,
+            prompt=tuple(prompt),
+            num_tokens_max=num_tokens_max,
+            sampling=sampling,
+            stop_tokens=self._detokenizer.end_tokens,
+            num_alternatives=command.num_alternatives,
+            scores_prompt=command.echoes,
+            constraint=constraint,
+            breaks_ties=len(prompt) + num_tokens_max <= self._trained_length,
+            slice_tokens=SLICE_TOKENS,
+        )
+
+    def _send_echo(self, answer: _Answer, scored: Sequence[Token]) -> None:
+        if answer.echo is None:
+            command = answer.command
+            answer.echo = Echo(self._detokenizer, command.id, answer.prompt, command.prompt)
+        for message in answer.echo.messages(scored):
+            self._send(message)
+
+    def _send_tokens(self, answer: _Answer, progress: Progress) -> int:
+        """Sends the new tokens up to any stop string, and returns how many those are."""
+        ids = [token.token for token in progress.tokens]
+        num_tokens, text = answer.completion.extend(ids, is_last=progress.finish is not None)
+        tokens = progress.tokens[:num_tokens]
+        texts = answer.completion.token_texts(ids[:num_tokens])
+        alternatives = [
+            spell_alternatives(self._detokenizer, token, own)
+            for token, own in zip(tokens, texts, strict=False)  # no texts unless they are asked for
+        ]
+        self._send(
+            Progressed(
+                answer.command.id,
+                text,
+                column_bytes("i", ids[:num_tokens]),
+                column_bytes("f", [token.logprob for token in tokens]),
+                column_bytes("q", [token.version for token in tokens]),
+                json.dumps(texts),
+                json.dumps(alternatives),
+            )
+        )
+        return num_tokens

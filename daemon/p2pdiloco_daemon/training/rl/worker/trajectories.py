@@ -1,0 +1,268 @@
+"""The daemon's side of the RL work in its rollout process: playing turns and checking episodes.
+
+The dispatcher, which may be this node or a peer, hands out the turns of a step. Each turn or check
+is a numbered command to the process, whose reply carries the same number.
+
+The last result of each trajectory is held until the weights change. The dispatcher then need not
+send the history again, and a dispatcher that takes over can collect the results. Callers that ask
+for the same turn share one request, which is cancelled when the last of them leaves.
+"""
+
+import asyncio
+from abc import abstractmethod
+from array import array
+from collections.abc import Collection, Sequence
+from dataclasses import astuple, dataclass
+from itertools import count
+
+from p2pdiloco.tasks.rl.checks import Verdict
+from p2pdiloco.tasks.rl.dispatch.placement import QUEUED_PER_ROW
+from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
+from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
+from p2pdiloco_daemon.system.processes.child import Child
+from p2pdiloco_daemon.training.rl.worker import messages
+from p2pdiloco_daemon.training.rl.worker.held_turns import HeldTurns
+from p2pdiloco_daemon.training.rl.worker.interface import (
+    Played,
+    RolloutsBusy,
+    TurnRefused,
+    Worker,
+    WorkerLoad,
+)
+from p2pdiloco_daemon.training.rl.worker.messages import (
+    Cancel,
+    Check,
+    Checked,
+    Command,
+    Installed,
+    Play,
+    RequestRefused,
+    Speeds,
+)
+
+ROWS_MAX = 32
+"""Sequences that the worker runs at once."""
+TURNS_MAX = QUEUED_PER_ROW * ROWS_MAX
+"""The limit on running and queued turns, which matches the dispatcher's."""
+HISTORY_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
+"""A history, like an episode, travels to the worker in one frame."""
+UNSENT_BYTES_MAX = 8 << 20
+"""The limit on commands that the process has not read, including those of withdrawn turns."""
+CHECKS_AT_ONCE = 16
+"""More checks in flight would only wait in the socket."""
+
+
+_Reply = messages.TurnPlayed | Checked | RequestRefused
+
+
+@dataclass(eq=False, slots=True)
+class _PendingTurn:
+    """A turn in progress, shared by all callers with the same turn and history."""
+
+    number: int
+    turn: TurnId
+    history: bytes
+    reply: asyncio.Future[_Reply]
+    num_waiters: int = 0
+    is_dispatched: bool = False
+    """Whether the dispatcher is among the callers."""
+
+
+class LocalWorker(Worker):
+    """Sends turns and checks to the rollout process. The subclass `Rollouts` supervises it."""
+
+    def __init__(self) -> None:
+        self.version: int | None = None
+        """The policy version of the running process; None until it has weights."""
+        self._ids = count(1)
+        self._waiting: dict[int, asyncio.Future[_Reply]] = {}
+        self._playing: list[_PendingTurn] = []
+        self._held = HeldTurns()
+        self._held_version: int | None = None
+        """The policy version of `_held`. Both outlast a restart of the process."""
+        self._speeds: Speeds | None = None
+
+    @abstractmethod
+    def _serving_child(self) -> Child[Command]:
+        """Returns the process, or raises RolloutsBusy."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the process has weights that are still valid, and has reported its speeds."""
+        return None not in (self.version, self._held_version, self._speeds)
+
+    @property
+    def num_unsent(self) -> int:
+        """Bytes of commands that the process has not read yet."""
+        return 0 if self.version is None else self._serving_child().num_unsent
+
+    async def load(self) -> WorkerLoad:
+        if not self.is_ready:
+            raise RolloutsBusy("our own worker has no policy yet")
+        speeds = self._speeds
+        assert speeds and self.version is not None
+        load = Load(
+            num_rows=speeds.num_rows,
+            cache_tokens=speeds.cache_tokens,
+            prefill_tokens_per_s=speeds.prefill_tokens_per_s,
+            token_s=tuple(zip(array("i", speeds.batches), array("f", speeds.token_s), strict=True)),
+            held=self._held.all(),
+            row_tokens=speeds.row_tokens,
+        )
+        return WorkerLoad(self.version, load)
+
+    async def held(self, step: int, trajectory: int) -> Played:
+        if played := self._held.of(step, trajectory):
+            return played
+        raise RolloutsBusy("our own worker does not hold it any more")
+
+    async def play(self, turn: TurnId, history: bytes, *, dispatched: bool = True) -> Played:
+        """Plays a turn. `dispatched` says that the caller is the step's dispatcher.
+
+        Only `dispatched` turns read and update the held turns. Otherwise any peer could plant a
+        forged history, which the dispatcher's next turn would continue.
+        """
+        if dispatched:
+            history = history or self._held.history_of(turn)
+        playing = self._playing_of(turn, history) or self._begin(turn, history)
+        if dispatched:
+            self._held.begins(turn)
+            playing.is_dispatched = True
+        playing.num_waiters += 1
+        try:
+            # The shield keeps one caller's cancellation from reaching the other callers.
+            reply = await asyncio.shield(playing.reply)
+        finally:
+            playing.num_waiters -= 1
+            if not playing.num_waiters:
+                self._playing.remove(playing)
+                self._cancel(playing.number)
+        if isinstance(reply, messages.TurnPlayed):
+            return _played(turn, reply)
+        raise _refusal(reply)
+
+    async def check(
+        self,
+        step: int,
+        episodes: Sequence[bytes],
+        replayed: Collection[int] = (),
+        *,
+        ended: bool = True,
+    ) -> list[Verdict]:
+        """Returns the verdict on each packed episode.
+
+        With `ended` the episodes must be complete, and without it they must be partial. Episodes at
+        the indices `replayed` are also recomputed, as far as the current policy chose their tokens.
+        Raises RolloutsBusy, or TurnRefused outside RL runs.
+        """
+        found: list[Verdict] = []
+        for first in range(0, len(episodes), CHECKS_AT_ONCE):
+            part = episodes[first : first + CHECKS_AT_ONCE]
+            # Indices of other parts fall outside this one, and match nothing.
+            some = [index - first for index in replayed]
+            found += await self._check(step, part, some, ended)
+        return found
+
+    def _on_message(self, message: messages.Message) -> None:
+        """Handles a message from the process that concerns turns, checks or the policy version."""
+        match message:
+            case messages.TurnPlayed() | Checked() | RequestRefused() if (
+                message.id in self._waiting
+            ):
+                self._resolve(message)
+            case Installed():
+                if message.version != self._held_version:
+                    self._held.clear()
+                self.version = message.version
+                self._held_version = message.version
+            case Speeds():
+                self._speeds = message
+            case _:
+                pass
+
+    def _invalidate(self) -> None:
+        """Drops the held turns and reports no load until the next policy is installed."""
+        self._held_version = None
+        self._held.clear()
+
+    def _fail_pending(self, reason: str) -> None:
+        """Fails all requests after the process has exited. Held turns are kept."""
+        self.version = None
+        self._speeds = None
+        for number in list(self._waiting):
+            self._resolve(RequestRefused(number, reason, is_busy=True))
+
+    def _resolve(self, reply: _Reply) -> None:
+        if isinstance(reply, messages.TurnPlayed):
+            playing = next(p for p in self._playing if p.number == reply.id)
+            if playing.is_dispatched:
+                self._held.keep(_played(playing.turn, reply))
+        future = self._waiting.pop(reply.id)
+        if not future.done():  # The caller may just have been cancelled.
+            future.set_result(reply)
+
+    def _playing_of(self, turn: TurnId, history: bytes) -> _PendingTurn | None:
+        return next((p for p in self._playing if p.turn == turn and p.history == history), None)
+
+    def _begin(self, turn: TurnId, history: bytes) -> _PendingTurn:
+        worker = self._serving_child()
+        if len(self._playing) >= TURNS_MAX:
+            raise RolloutsBusy(f"{len(self._playing)} turns are in work; ask again later")
+        if worker.num_unsent > UNSENT_BYTES_MAX:
+            raise RolloutsBusy("the worker has not read all that it was asked; ask again later")
+        if len(history) > HISTORY_BYTES_MAX:
+            raise TurnRefused(
+                f"a history of {len(history)} bytes; at most {HISTORY_BYTES_MAX} are read"
+            )
+        number, reply = self._new_request()
+        worker.send(Play(number, turn.step, turn.trajectory, turn.turn, history))
+        playing = _PendingTurn(number, turn, history, reply)
+        self._playing.append(playing)
+        return playing
+
+    async def _check(
+        self, step: int, episodes: Sequence[bytes], replayed: Collection[int], ended: bool
+    ) -> list[Verdict]:
+        worker = self._serving_child()
+        waiting = []
+        try:
+            for index, episode in enumerate(episodes):
+                number, reply = self._new_request()
+                waiting.append((number, reply))
+                if len(episode) <= HISTORY_BYTES_MAX:
+                    worker.send(Check(number, step, episode, ended, index in replayed))
+                else:  # It cannot be sent to the process, so it is refused here.
+                    self._resolve(Checked(number, f"it has {len(episode)} bytes"))
+            return [_checked(await reply) for _number, reply in waiting]
+        finally:
+            for number, _reply in waiting:
+                self._cancel(number)
+
+    def _new_request(self) -> tuple[int, asyncio.Future[_Reply]]:
+        number = next(self._ids)
+        future: asyncio.Future[_Reply] = asyncio.get_running_loop().create_future()
+        self._waiting[number] = future
+        return number, future
+
+    def _cancel(self, number: int) -> None:
+        """Cancels a request in the process, unless it has been answered already."""
+        if self._waiting.pop(number, None):
+            self._serving_child().send(Cancel(number))
+
+
+def _played(turn: TurnId, reply: messages.TurnPlayed) -> Played:
+    holding = Holding.ENDED if reply.has_ended else Holding.READY
+    now = TurnId(turn.step, turn.trajectory, reply.turn)
+    return Played(Held(now, holding, reply.num_tokens), reply.num_reused, reply.episode)
+
+
+def _checked(reply: _Reply) -> Verdict:
+    if not isinstance(reply, Checked):
+        raise _refusal(reply)
+    # After its id, `Checked` has the fields of `Verdict` in the same order.
+    return Verdict(*astuple(reply)[1:])
+
+
+def _refusal(reply: _Reply) -> RolloutsBusy | TurnRefused:
+    assert isinstance(reply, RequestRefused)
+    return RolloutsBusy(reply.reason) if reply.is_busy else TurnRefused(reply.reason)

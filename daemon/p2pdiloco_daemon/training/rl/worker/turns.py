@@ -1,0 +1,139 @@
+"""Plays turns and checks episodes inside the rollout process.
+
+A policy change aborts the turns in progress, whose tokens would otherwise mix two policies.
+
+Verified episodes feed the drafter: the dispatcher's worker sees all episodes of a step, and every
+other worker its learner's share.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import astuple
+
+import torch
+
+from p2pdiloco.errors import P2PDilocoError, PeerError
+from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.request import Progress, QueueFull
+from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
+from p2pdiloco.tasks.rl.dispatch.turns import TurnId
+from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
+from p2pdiloco.tasks.rl.playing import Player, Turned
+from p2pdiloco.tasks.rl.replay import replay, weigh
+from p2pdiloco_daemon.training.rl.worker.messages import (
+    Check,
+    Checked,
+    Message,
+    Play,
+    RequestRefused,
+    TurnPlayed,
+)
+
+
+class Turns:
+    """Answers `Play` and `Check`. `rollout_config` gives the rules of a step."""
+
+    def __init__(
+        self,
+        engine: Backend,
+        rollout_config: Callable[[int], RolloutConfig],
+        post: Callable[[Message], None],
+    ) -> None:
+        self._engine = engine
+        self._rulebook = rollout_config
+        self._post = post
+        self._player: Player | None = None
+        """None before the first policy."""
+        self._checks: deque[Check] = deque()
+
+    @property
+    def has_checks(self) -> bool:
+        return bool(self._checks)
+
+    def submit(self, command: Play | Check) -> None:
+        """Starts a turn, or queues a check.
+
+        One check runs per engine step, so that checks do not stall generation.
+        """
+        if isinstance(command, Check):
+            self._checks.append(command)
+            return
+        if self._player is None or command.step > self._engine.version:
+            self._post(RequestRefused(command.id, _not_yet(command.step), is_busy=True))
+            return
+        turn = TurnId(command.step, command.trajectory, command.turn)
+        try:
+            self._player.begin(command.id, turn, command.history)
+        except (QueueFull, P2PDilocoError, ValueError) as error:
+            self._post(RequestRefused(command.id, str(error), is_busy=isinstance(error, QueueFull)))
+
+    def cancel(self, number: int) -> None:
+        """Cancels a request. Unknown numbers are ignored."""
+        self._checks = deque(check for check in self._checks if check.id != number)
+        if self._player is not None:
+            self._player.withdraw(number)
+
+    def policy_changed(self) -> None:
+        """Refuses the turns in progress, and adopts the rules of the new version's step."""
+        version = self._engine.version
+        if self._player is not None:
+            for number in self._player.withdraw_all():
+                reason = f"the policy has changed, it is that of step {version} now"
+                self._post(RequestRefused(number, reason, is_busy=False))
+        self._player = Player(self._engine, self._rulebook(version))
+
+    def take(self, progress: Progress) -> None:
+        """Records the engine's progress on a request, if that is a turn."""
+        completed = self._player.take(progress) if self._player else None
+        if completed is not None:
+            self._post(_played(completed))
+
+    def check_next(self) -> None:
+        """Answers the oldest check. It stays queued if memory runs out."""
+        self._check(self._checks[0])
+        self._checks.popleft()
+
+    def _check(self, command: Check) -> None:
+        if self._player is None or command.step > self._engine.version:
+            self._post(RequestRefused(command.id, _not_yet(command.step), is_busy=True))
+            return
+        try:
+            episode = unpack(command.episode)
+            verdict = self._verdict(command, episode)
+        except (PeerError, ValueError) as error:
+            self._post(Checked(command.id, str(error)))
+            return
+        self._post(Checked(command.id, *astuple(verdict)))
+        if not verdict.refusal and command.ended:
+            for answer in episode.answers:
+                self._engine.learn(episode.tokens[answer.start : answer.end])
+
+    @torch.inference_mode()
+    def _verdict(self, command: Check, episode: Episode) -> Verdict:
+        rules = self._rulebook(command.step)
+        engine = self._engine
+        check = check_transcript if command.ended else check_history
+        refusal = check(episode, rules)
+        if refusal or not command.replayed:
+            return Verdict.of(refusal)
+        if rules.is_tolerant:
+            return Verdict.of(*weigh(episode, rules, engine.version, engine.model, engine.logits))
+        models = {engine.version: engine.model}
+        return Verdict.of(replay(episode, rules, models, engine.referee.margin))
+
+
+def _not_yet(step: int) -> str:
+    return f"the worker has no policy of step {step} yet; ask again in some seconds"
+
+
+def _played(completed: Turned) -> TurnPlayed:
+    conversation = completed.conversation
+    ended = conversation.episode
+    return TurnPlayed(
+        id=completed.number,
+        turn=conversation.turn if ended is None else conversation.turn - 1,
+        has_ended=ended is not None,
+        num_tokens=len(conversation.tokens),
+        num_reused=completed.num_reused,
+        episode=pack(conversation.so_far() if ended is None else ended),
+    )

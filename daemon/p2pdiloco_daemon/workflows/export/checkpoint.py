@@ -1,0 +1,494 @@
+"""Exports the model in a node's directory as a Hugging Face checkpoint.
+
+Each fragment is stored as a snapshot and the merges since then. An export replays those merges to
+get the fragment's anchor, and checks it against the signed merge records. In this module, `anchors`
+may also hold an average of recent anchors, or the bootstrap peer's best model.
+
+The files are written to a temporary folder, which is then moved into place. The model card gets a
+held-out loss, which is either stored by the bootstrap peer or measured at the end.
+
+These functions block for a long time, so they must not run on the daemon's event loop.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from rich.filesize import decimal
+from safetensors import SafetensorError
+
+from p2pdiloco.data.chat.prompt_defaults import defaults_in
+from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
+from p2pdiloco.export.asking import private_system_message
+from p2pdiloco.export.card import CARD_FILE, Outcome, write_card
+from p2pdiloco.export.lessons import SYSTEM_FILE
+from p2pdiloco.export.origin import Origin
+from p2pdiloco.export.weights import dtype_of
+from p2pdiloco.models.attached.module_file import read_layout
+from p2pdiloco.models.hardware.accelerators import is_out_of_memory
+from p2pdiloco.models.memory.fit import Precision
+from p2pdiloco.models.run_model import set_weights
+from p2pdiloco.optim.averaging import Average, Position
+from p2pdiloco.optim.fragment_state import FragmentState
+from p2pdiloco.optim.fragments import Fragment, fragments_of
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.replica import Replica, replica_of
+from p2pdiloco.protocol.names import shown_name
+from p2pdiloco.protocol.signed.lineage import Record, unpack_record
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
+    Scale,
+    ScoredModel,
+    describe_best,
+    on_sample,
+    read_best,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
+from p2pdiloco_daemon.owner.preflight.room import NoRoom, load_to_evaluate, place_for_evaluation
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
+from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
+from p2pdiloco_daemon.storage.kept_states import KeptStates
+from p2pdiloco_daemon.storage.local_runs import run_of
+from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
+from p2pdiloco_daemon.storage.ownership import refuse_relay
+from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME
+from p2pdiloco_daemon.storage.scratch import Scratch
+from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
+from p2pdiloco_daemon.system.progress import progress_bar
+from p2pdiloco_daemon.workflows.export.conversion import export_gguf
+
+SCORED_PARAMETERS_MAX = 500_000_000
+"""The largest model that an export evaluates. A CPU takes minutes for a larger model: one thread
+needs about six for 1.7 B parameters."""
+
+_NOT_EVALUATED = "not measured"
+
+
+@dataclass(frozen=True, slots=True)
+class Exported:
+    """Describes the model that an export has written."""
+
+    versions: tuple[int, ...]
+    """The version of each fragment."""
+    scored: ScoredModel | None = None
+    """The bootstrap peer's evaluation, if its best model was exported."""
+    is_state_dict: bool = False
+    """Whether only a member's script can build the model."""
+    averages: tuple[Average, ...] = ()
+    """Each fragment's average of recent models, if that is what was written."""
+    tokens: int | None = None
+    """The tokens merged into every fragment. It is None in gossip, which has no merge records."""
+    warnings: tuple[str, ...] = ()
+    held_out: str = _NOT_EVALUATED
+    """The held-out loss in words, or the reason why there is none."""
+    scale: Scale = field(default_factory=Scale)
+    """What the run is measured by, such as a loss or a reward, and how to word it."""
+    digests: tuple[str, ...] = ()
+    """Each fragment's state digest, unless an average was written."""
+
+
+def export_checkpoint(
+    node_directory: Path,
+    directory: Path,
+    precision: Precision = "float32",
+    *,
+    adapter_only: bool = False,
+    best: bool = False,
+    newest: bool = False,
+    kept: int | None = None,
+    gguf: str | None = None,
+    evaluates: bool = True,
+    device: str = "auto",
+    tell: Callable[[str], None] = lambda _: None,
+) -> Exported:
+    """Writes the model of a node or bootstrap peer to `directory`. The node may be running.
+
+    By default this is the node's average of recent models, if it has one. `newest` selects the
+    newest anchors instead, `best` the bootstrap peer's best model, and `kept` a version that it has
+    kept. With `gguf`, a type such as "f16", a GGUF file and a Modelfile replace the checkpoint.
+
+    With `evaluates`, the model is then evaluated on `device`. That comes last, so that the export
+    survives if the evaluation crashes.
+
+    Raises UserError if the node has no model yet, or if `directory` exists and is not empty.
+    """
+    require_free_directory(directory)
+    spec = _spec_in(node_directory)
+    files = RunFiles.in_directory(node_directory)
+    if adapter_only and spec.adapter is None and not spec.model.module:
+        raise UserError("this run trains the whole model and has no adapter; leave out --adapter")
+    _require_model_files(spec, files)
+    if best:
+        exported, anchors = _best_model(spec, node_directory)
+    elif kept is not None:
+        exported, anchors = _kept_model(spec, node_directory, kept)
+    else:
+        exported, anchors = current_model(spec, node_directory, newest=newest)
+    task = open_task(spec, files)
+    exported = replace(exported, scale=Scale.of_run(spec))
+    # This is a stored result, or the reason for having none, or None if it can be measured.
+    held_out = _stored_evaluation(node_directory, exported, anchors) or _why_not_evaluated(task)
+    system, system_warnings = _system_message(task)
+    with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
+
+        def progress(done_bytes: int, total_bytes: int | None) -> None:
+            # A writer reports its total before the first byte, in time to check the space.
+            if total_bytes and not done_bytes:
+                _require_space(folder, directory, total_bytes)
+            show(done_bytes, total_bytes)
+
+        task.on_export = progress
+        # The size of a merged base is checked in `progress` instead.
+        if adapter_only or not spec.adapter:
+            num_values = sum(map(len, anchors))
+            _require_space(folder, directory, num_values * _bytes_per_value(precision, gguf))
+        if gguf:
+            file_stem = run_of(node_directory).local_name if spec.name == OWN_DATA_NAME else None
+            warnings = export_gguf(task, anchors, folder, gguf, system, file_stem)
+        else:
+            warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
+        if system:
+            (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
+        outcome = _outcome(node_directory, exported, held_out)
+        base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
+        write_card(folder, spec, Origin(spec, files), outcome, base, system)
+    if held_out is None and evaluates:
+        tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
+        held_out = _evaluate_for_card(task, anchors, directory / CARD_FILE, device)
+    all_warnings = (*(warnings or ()), *system_warnings)
+    return replace(exported, warnings=all_warnings, held_out=held_out or _NOT_EVALUATED)
+
+
+def current_model(
+    spec: RunSpec, node_directory: Path, *, newest: bool = False
+) -> tuple[Exported, list[Vector]]:
+    """Returns the description and the values of the model that a plain export writes.
+
+    That is the stored average with the newest state added. With `newest`, or if the directory has
+    no average, it is the newest anchors.
+    """
+    fragments = fragments_of(spec)
+    replica = replica_of(spec, fragments)
+    versions = []
+    digests = []
+    tokens = []
+    averaged = []
+    has_average = False
+    with Store(node_directory, len(fragments), read_only=True) as store:
+        files = AverageFiles(node_directory, store.scratch)
+        for fragment in fragments:
+            # The average is read first, or a running node could advance it beyond the state.
+            before = None if newest else files.read(fragment.index)
+            state, records = _newest_state(replica, store, fragment.index)
+            lineage = _lineage(records) if before else ()
+            position = Position(state.version, state.digest, lineage)
+            has_average |= before is not None
+            versions.append(state.version)
+            digests.append(state.digest)
+            tokens.append(unpack_record(records[-1]).tokens_total if records else 0)
+            averaged.append(with_newest(before, position, state.anchor, store.scratch))
+    averages = tuple(each.average for each in averaged) if has_average else ()
+    exported = Exported(
+        versions=tuple(versions),
+        is_state_dict=bool(spec.model.module),
+        averages=averages,
+        tokens=None if spec.sync.gossips else min(tokens),
+    )
+    # Without an average of several samples, the values are exactly the newest states.
+    if all(each.num_samples == 1 for each in averages):
+        exported = replace(exported, digests=tuple(digests))
+    return exported, [each.values for each in averaged]
+
+
+def newest_states(
+    spec: RunSpec, fragments: Sequence[Fragment], node_directory: Path
+) -> list[FragmentState]:
+    """Returns each fragment's stored snapshot with the later merges applied."""
+    replica = replica_of(spec, tuple(fragments))
+    with Store(node_directory, len(fragments), read_only=True) as store:
+        return [_newest_state(replica, store, fragment.index)[0] for fragment in fragments]
+
+
+def _best_model(spec: RunSpec, node_directory: Path) -> tuple[Exported, list[Vector]]:
+    """Returns the description and the values of the bootstrap peer's best model."""
+    sizes = [fragment.size for fragment in fragments_of(spec)]
+    evaluation, anchors = read_best(node_directory, sizes)
+    evaluation = read_scores(node_directory).fullest_score(evaluation)
+    return Exported(evaluation.versions, evaluation, tokens=evaluation.tokens), anchors
+
+
+def _kept_model(spec: RunSpec, directory: Path, version: int) -> tuple[Exported, list[Vector]]:
+    """Returns the description and the values of a state that the bootstrap peer has kept."""
+    disk = KeptStates(kept_folder(directory), Scratch(None))
+    kept = next((state for state in disk.listed() if state.version == version), None)
+    if kept is None:
+        raise UserError(
+            f"version {version} is not kept in {directory}; on the owner's machine, "
+            "`p2pdiloco rollback` lists the versions that the bootstrap peer has kept"
+        )
+    exported = Exported(
+        versions=tuple(target.version for target in kept.targets),
+        is_state_dict=bool(spec.model.module),
+        tokens=kept.tokens,
+        digests=kept.digests,
+    )
+    return exported, disk.anchors(kept)
+
+
+def _outcome(node_directory: Path, exported: Exported, held_out: str | None) -> Outcome:
+    """Returns what the model card says about the result of the run."""
+    book = read_members(node_directory)
+    tokens = exported.tokens
+    if tokens is None and book:
+        tokens = book.tokens_merged
+    return Outcome(
+        num_merges=sum(exported.versions),
+        tokens=tokens,
+        held_out=held_out or _NOT_EVALUATED,
+        members=credited_members(node_directory),
+    )
+
+
+def _spec_in(directory: Path) -> RunSpec:
+    """Returns the spec of the run in the directory of a node or a bootstrap peer."""
+    refuse_relay(directory)
+    of_bootstrap_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
+    signed = of_bootstrap_peer or open_directory(directory, None).spec()
+    if signed is None:
+        raise UserError(f"{directory} has not received its run yet; let it join first")
+    return signed.spec
+
+
+def _system_message(task: Task) -> tuple[str | None, list[str]]:
+    """Returns the export's system message, and a warning if the data has a private one."""
+    system = defaults_in(task.asking_tokenizer).system
+    private = private_system_message(task.spec, task.conventions)
+    if private is None:
+        return system, []
+    warning = (
+        f"your chats have the system message {private!r:.200}. Your data is private, so the export "
+        "lacks it; give it when you ask, as with `sample --system`"
+    )
+    return system, [warning]
+
+
+def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
+    """Raises UserError unless all of the run's files except the data match their digests.
+
+    The base may be linked to a folder that has changed since the node checked it.
+    """
+    wanted = [file for file in listed(spec) if (files.root / file.name).parent != files.data]
+    total_bytes = sum(file.num_bytes for file in wanted)
+    done_bytes = 0
+
+    def on_read(num_bytes: int) -> None:
+        nonlocal done_bytes
+        done_bytes += num_bytes
+        progress(done_bytes, total_bytes)
+
+    with progress_bar("checking the run's files") as progress:
+        for file in wanted:
+            path = files.root / file.name
+            if not (path.is_file() and sha256_of(path, on_read) == file.sha256):
+                raise UserError(
+                    f"{path} is missing or not the run's; let the node run until its page says "
+                    "that it trains"
+                )
+
+
+def _bytes_per_value(precision: Precision, gguf: str | None) -> int:
+    """Returns the disk space that one value takes in the checkpoint, and in any GGUF file."""
+    checkpoint_bytes = dtype_of(precision).itemsize
+    if gguf is None:
+        return checkpoint_bytes
+    gguf_bytes = 1 if gguf == "q8_0" else 2
+    return checkpoint_bytes + gguf_bytes
+
+
+def _require_space(folder: Path, directory: Path, needed: int) -> None:
+    free = free_disk_bytes(folder)
+    if free < needed:
+        raise UserError(
+            f"the export needs about {decimal(needed)} in {directory}, and {decimal(free)} are "
+            f"free; {advice_for_space()}, or choose another place. `p2pdiloco export` needs less "
+            "with --dtype bf16, and far less with --adapter if the run trains an adapter"
+        )
+
+
+@contextmanager
+def _atomic_directory(directory: Path) -> Iterator[Path]:
+    """Yields an empty folder that becomes `directory` if the block succeeds.
+
+    An existing `directory` is filled and not replaced, because it may be a mount point.
+    """
+    parent = directory if directory.exists() else directory.parent
+    try:
+        parent.mkdir(parents=True, exist_ok=True)
+        with unfinished_export(parent) as unfinished:
+            yield unfinished
+            # The safetensors library makes its files readable by their owner only.
+            for weights in unfinished.rglob("*.safetensors"):
+                with suppress(PermissionError):  # FAT and exFAT have no modes
+                    # The folder's mode follows the umask, and the mask drops its execute bits.
+                    weights.chmod(unfinished.stat().st_mode & 0o666)
+            if parent == directory:
+                for path in sorted(unfinished.iterdir(), key=lambda each: each.stat().st_size):
+                    # The largest file moves last, so that an interrupted export is visibly
+                    # incomplete.
+                    path.rename(directory / path.name)
+            else:
+                unfinished.rename(directory)
+    except (OSError, SafetensorError) as error:
+        raise UserError(
+            f"{directory} cannot be written: {error}; make room, or choose another place"
+        ) from error
+
+
+def _lineage(packed: Sequence[bytes]) -> list[Record]:
+    """Returns the chain of records that leads to the last one, oldest first.
+
+    Records before that chain may belong to an abandoned lineage.
+    """
+    records: list[Record] = []
+    for record in map(unpack_record, reversed(packed)):
+        if records and records[-1].parent != record.digest:
+            break
+        records.append(record)
+    return records[::-1]
+
+
+def _newest_state(
+    replica: Replica, store: Store, fragment: int
+) -> tuple[FragmentState, list[bytes]]:
+    """Returns a fragment's newest state, and the packed records up to it."""
+    # Try twice, because a running node may replace files while they are being read.
+    with suppress(UserError, StoreError):
+        return _replayed(replica, store, fragment)
+    return _replayed(replica, store, fragment)
+
+
+def _replayed(replica: Replica, store: Store, fragment: int) -> tuple[FragmentState, list[bytes]]:
+    """Loads a fragment's snapshot and applies the stored merges, checking each state's digest."""
+    stored = store.load(fragment)
+    if stored is None:
+        raise UserError(
+            f"the node has not received fragment {fragment} of the model yet; let it run until its "
+            "page says that it trains"
+        )
+    state = stored.state
+    replica.put(state)
+    for merge in stored.merges:
+        try:
+            record = unpack_record(merge.record)
+            state = replica.follow(record, merge.payload)
+        except P2PDilocoError as error:
+            raise StoreError(
+                f"merge {merge.version} of fragment {fragment} on disk is damaged: {error}; "
+                "start the node, which fetches it again"
+            ) from error
+        if state.digest != record.state_digest:
+            raise StoreError(
+                f"merge {merge.version} of fragment {fragment} on disk gives {state.digest[:8]}, "
+                f"expected {record.state_digest[:8]}; start the node, which fetches it again"
+            )
+        replica.put(state)
+    packed = (*stored.earlier, stored.record, *(merge.record for merge in stored.merges))
+    return state, [each for each in packed if each]
+
+
+def credited_members(directory: Path) -> tuple[str, ...] | None:
+    """Returns the names of the members who joined with --credit and have merged work.
+
+    Only a bootstrap peer knows them, so the result is None for any other directory.
+    """
+    book = read_members(directory)
+    if book is None:
+        return None
+    # Gossip, for example, does not count merged tokens by member.
+    counts_tokens = any(member.tokens_merged for member in book.members)
+    names = []
+    for member in book.members:
+        has_contributed = member.tokens_merged or not counts_tokens
+        if member.wants_credit and has_contributed and not member.accusation:
+            names.append(shown_name(member.peer, member.name))
+    return tuple(sorted(names))
+
+
+def _stored_evaluation(
+    directory: Path, exported: Exported, anchors: Sequence[Vector]
+) -> str | None:
+    """Describes the bootstrap peer's evaluation of exactly these weights, if there is one.
+
+    Its best model and the last model that it evaluated are considered.
+    """
+    known = exported.scored or describe_best(directory, anchors)
+    scores = read_scores(directory)
+    last = scores.newest
+    if last and not last.is_average and last.digests == exported.digests:
+        known = known or last
+    if known is None:
+        return None
+    known = scores.fullest_score(known)
+    words = _describe_evaluation(exported.scale, known.loss, known.accuracy, known.sample_words)
+    return words if known.precision == "float32" else f"{words}, in {known.precision}"
+
+
+def _why_not_evaluated(task: Task) -> str | None:
+    """Returns why the export will not evaluate the model, or None if it can."""
+    spec = task.spec
+    assert spec.genesis
+    if spec.traits.rolls_out:
+        return "not measured; `export --best` has the bootstrap peer's"
+    if not spec.shares_data:
+        return "none, since the run has no held-out data that its members share"
+    frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
+    if frozen + spec.genesis.num_parameters > SCORED_PARAMETERS_MAX:
+        return "not measured: too slow at this size; `export --best` has the bootstrap peer's"
+    if spec.manifest and not (task.files.data / HELD_OUT_SHARD).exists():
+        return "not measured, since this peer lacks the held-out data"
+    return None
+
+
+def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device: str) -> str:
+    """Evaluates the model, writes the result into its card, and returns the result in words."""
+    try:
+        held_out = describe_held_out(task, anchors, device)
+        # The card's line is "- **NAME:** VALUE", and its value is replaced.
+        placeholder = f"** {_NOT_EVALUATED}\n".encode()
+        text = card.read_bytes().replace(placeholder, f"** {held_out}\n".encode())
+        write_whole(card, text, [])
+    except (P2PDilocoError, OSError, RuntimeError) as error:
+        return f"{_NOT_EVALUATED}, since that has failed: {one_line(error)}"
+    return held_out
+
+
+def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:
+    """Evaluates the model on the smallest sample for a result, and returns that in words."""
+    try:
+        model = load_to_evaluate(task, place_for_evaluation(task.spec, device))
+        set_weights(model, task.spec, anchors)
+        evaluation = task.score_part(model, task.held_out_size().least_result_share)
+    except (NoRoom, MemoryError, RuntimeError) as error:
+        if not (isinstance(error, NoRoom) or is_out_of_memory(error)):
+            raise
+        return "not measured, since this machine lacks the memory"
+    if evaluation is None:
+        return "none, since the run's task has no evaluation"
+    accuracy = None if math.isnan(evaluation.accuracy) else evaluation.accuracy
+    sample = on_sample(evaluation.num_examples)
+    return _describe_evaluation(
+        Scale.of_run(task.spec), evaluation.nats_per_token, accuracy, sample
+    )
+
+
+def _describe_evaluation(scale: Scale, loss: float, accuracy: float | None, sample: str) -> str:
+    return f"{scale.with_unit(loss)}{scale.and_accuracy(accuracy)}{sample or ', on a fixed sample'}"

@@ -1,0 +1,293 @@
+"""Does the owner's whole job for `train`, from writing the spec to exporting the model.
+
+The work of `new` and `bootstrap` is done in this process, and `join` and `export` run as its
+children. One forkserver starts all children, so torch and transformers are imported only once.
+
+A repeated command resumes, because each step finds what an earlier start has left.
+"""
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.limits.settings import Limits
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
+from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
+from p2pdiloco_daemon.member.option_checks import fit_preferences, require_precision
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.place import reserve_for_owner
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    DEFAULT_INVITE,
+    OWNER_INVITE,
+    PLACEHOLDER_PREFIX,
+    RELAY_INVITE,
+)
+from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode, require_gguf
+from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
+from p2pdiloco_daemon.owner.start import SpecFile, opened_run, serve, settled
+from p2pdiloco_daemon.owner.tries import directory_for, owner_of
+from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.local_runs import run_of
+from p2pdiloco_daemon.system.processes.forkserver import (
+    COMMANDS,
+    GetForkserver,
+    forkserver_on_demand,
+)
+from p2pdiloco_daemon.system.sensors import this_machine
+from p2pdiloco_daemon.system.terminal import say, warn
+from p2pdiloco_daemon.training.columns.column_questions import has_keyboard
+from p2pdiloco_daemon.training.node_options import require_servable
+from p2pdiloco_daemon.workflows.export.freshness import saved_progress
+from p2pdiloco_daemon.workflows.train.export import FinalExport
+from p2pdiloco_daemon.workflows.train.options import TrainOptions
+from p2pdiloco_daemon.workflows.train.spec import changed_data, leaves_length_open, spec_file_for
+
+if TYPE_CHECKING:
+    from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+
+INVITES_MAX = 16
+"""The most invites that `train` prints, because more would scroll out of a terminal.
+
+`p2pdiloco invite` makes any number of further ones.
+"""
+
+_PEER_MODULE = "p2pdiloco_daemon.owner.bootstrap_peer.app"
+"""The module that imports torch and hivemind, which this process and its node both need."""
+
+
+def run_train(options: TrainOptions) -> int:
+    """Runs `train`, and returns the exit code of the export, or 130 if it was stopped before."""
+    _require_own_names(options.invitees)
+    if options.no_train and options.node.rollouts:
+        raise UserError("--rollouts needs the node that --no-train leaves out; choose one of them")
+    require_valid_variable()  # This checks the environment variable that names the relays.
+    if options.push is not None:
+        from p2pdiloco_daemon.workflows.export.push import require_account
+
+        require_account(options.push)
+    with forkserver_on_demand(_PEER_MODULE, COMMANDS) as get_forkserver:
+        return _train(options, get_forkserver)
+
+
+def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
+    """Finds or writes the spec file, trains and exports the model, and returns the exit code."""
+    path = spec_file_for(options, get_forkserver)
+    draft = read_spec_file(path)
+    if draft.model.module:
+        raise UserError(f"{path} is a script's run; `p2pdiloco.attach` trains it")
+    if options.node.rollouts:
+        require_servable(draft)
+    owner = owner_of(path, draft, options.peer.dir)
+    directory, changes = directory_for(draft, owner, options.peer.dir)
+    if changes:
+        say(
+            f"{path} differs from the run that has started ({'; '.join(changes[:5])}), "
+            "so this is a new run with new invites; the old one resumes with its file as it was"
+        )
+    export = FinalExport(
+        file=path,
+        directory=directory,
+        out=options.out,
+        gguf=options.gguf,
+        repository=options.push,
+        get_forkserver=get_forkserver,
+    )
+    export.require_place()
+    changed = changed_data(path, draft, directory)
+    if changed:
+        warn(
+            f"{changed} has changed since the run began, which keeps the data that it "
+            "had; for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ..."
+        )
+    # A file that differs from a run that has started was edited, so its length is the owner's.
+    chooses_length = leaves_length_open(path, options.draft) and not changes
+    node = _own_node(options, chooses_length=chooses_length)
+    with suppress(KeyboardInterrupt):
+        options = replace(options, peer=settled(replace(options.peer, dir=directory)))
+        _serve(options, SpecFile(path, draft, owner), node, export, get_forkserver)
+    if export.exit_code is None:
+        say("stopped before the export; type the same command again to resume", file=sys.stderr)
+        return 130
+    return export.exit_code
+
+
+def _serve(
+    options: TrainOptions,
+    file: SpecFile,
+    node: OwnNode | None,
+    export: FinalExport,
+    get_forkserver: GetForkserver,
+) -> None:
+    """Checks and signs a new run, then runs its bootstrap peer together with the owner's node.
+
+    The `OwnPart` runs that node, and calls `export.write` when the run has ended.
+    """
+    num_awaited = options.peer.wait_for or file.draft.sync.wait_for
+    num_own = 1 if node else 0
+    num_friends = max(1, len(options.invitees), num_awaited - num_own)
+    num_members = num_own + num_friends
+    precision = fit_preferences(options.node).precision
+    hardware = Hardware(device=_device_in(options.node), precision=precision, node=node)
+    with opened_run(file, options.peer, num_members, hardware, get_forkserver) as peer:
+        forkserver = get_forkserver()
+        if export.gguf:
+            require_gguf(peer.directory, forkserver)
+        if export.repository:
+            from p2pdiloco_daemon.workflows.export.push import require_repository
+
+            require_repository(export.repository)
+        spec = with_unsigned_keys(peer.signed.spec, peer.directory)
+        directory = _reserve_node(peer)
+        prepare_limits(peer.directory, peer.signed.run_id, options.node.limits)
+        join = _join_options(options, file.path, spec, directory)
+        resumed = _as_resumed(join)
+        export.device = _device_in(resumed)
+        peer = replace(peer, node_directory=directory, device=export.device)
+        # Imported late, because hivemind takes seconds and mistakes should be reported at once.
+        from p2pdiloco_daemon.workflows.train.own_part import OwnPart
+
+        generates_text = resumed.rollouts or spec.traits.rolls_out
+        part = OwnPart(
+            join,
+            forkserver,
+            export.write,
+            stays=options.stay,
+            must_train_here=options.must_train_here,
+            trains=node is not None,
+            node_stays=options.stay and generates_text,
+        )
+        if not (spec.end.tokens or spec.end.epochs):
+            say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
+        prints_invites = _prints_invites(options, peer.directory)
+        invitees = _invitees(options.invitees, peer, num_own) if prints_invites else ()
+        peer = replace(peer, exports=True, omits_node=node is None, invitees=invitees)
+        serve(peer, part.run)
+
+
+def _own_node(options: TrainOptions, *, chooses_length: bool) -> OwnNode | None:
+    """Returns what the check must know of the owner's node, or None if there will be none."""
+    if options.no_train:
+        return None
+    require_precision(options.node)
+    limits = Limits().changed(options.node.limits, this_machine())
+    return OwnNode(
+        preferences=fit_preferences(options.node),
+        devices=options.node.devices,
+        is_sharded=options.node.shard,
+        rollouts=options.node.rollouts,
+        rollout_backend=options.node.rollout_backend,
+        limit_bytes=limits.memory_bytes,
+        num_threads=limits.threads,
+        is_required=options.must_train_here,
+        is_unattended=not has_keyboard(),
+        chooses_length=chooses_length,
+    )
+
+
+def _join_options(options: TrainOptions, file: Path, spec: RunSpec, directory: Path) -> JoinOptions:
+    """Returns the options of the owner's node, with those that follow from the run and its peer.
+
+    The owner is not asked to agree to the run's code or to name data, since both are the owner's.
+    """
+    peer = options.peer
+    join = replace(
+        options.node,
+        dir=directory,
+        name=OWNER_INVITE,
+        listen=(peer.listen, 0),
+        no_upnp=peer.no_upnp,
+        limits={},  # They are stored, so that a restart of the node cannot undo a later `limit`.
+        forget=tuple(name for name in peer.forget if name in ("all", "no-upnp")),
+        given=options.node.given | {"listen"},  # Even the default replaces a remembered address.
+    )
+    if "device" in join.given and join.device == "auto":  # It keeps a remembered `--devices`.
+        join = replace(join, given=join.given - {"device"}, forget=(*join.forget, "device"))
+    if peer.meet_at:  # The owner has asked for tunnels, also on loopback or with --no-upnp.
+        join = replace(join, tunnel="on")
+    if peer.status_port is not None:  # The default ports may then be in use.
+        join = replace(join, port=0)
+    if spec.adapter and spec.manifest and not spec.manifest.hub:  # Avoids a third copy of the base.
+        join = replace(join, base=str(RunFiles.in_directory(peer.directory.absolute()).base))
+    if spec.task_code:
+        join = replace(join, allow_code=spec.code_digest)
+    if spec.data.source == "own":
+        base = file.absolute().parent
+        data = tuple(str(base / os.path.expanduser(path)) for path in spec.data.paths)
+        join = replace(join, data=data)
+    return join
+
+
+def _as_resumed(join: JoinOptions) -> JoinOptions:
+    """Returns the options that the node will have, once it has recalled those of its last start."""
+    with suppress(UserError):  # The node reports damaged options itself.
+        earlier, _ = JoinOptions.from_saved(remembered_options(join.directory) or ())
+        return join.merged(earlier)
+    return join
+
+
+def _device_in(join: JoinOptions) -> str:
+    """Returns the device that `--device` names, or the first of `--devices`."""
+    if join.devices is None:
+        return join.device
+    from p2pdiloco_daemon.training.learner.device import (
+        first_device,  # imported late: torch takes seconds
+    )
+
+    return first_device(join.devices)
+
+
+def _reserve_node(peer: "BootstrapPeerOptions") -> Path:
+    """Reserves a directory for the owner's node, and returns it.
+
+    This must happen before the invites are printed. Otherwise a friend's `join` on this machine
+    could take the directory first.
+    """
+    invites = peer.owner_files.read().invites
+    friends = {each.key for each in invites if each.name not in (OWNER_INVITE, DEFAULT_INVITE)}
+    return reserve_for_owner(peer.signed.run_id, friends)
+
+
+def _prints_invites(options: TrainOptions, directory: Path) -> bool:
+    """Returns whether a friend can still join, or a program may be waiting for an invite."""
+    return options.stay or not sys.stdout.isatty() or not _has_finished(directory)
+
+
+def _has_finished(directory: Path) -> bool:
+    """Returns whether the bootstrap peer has finished its run, which was not extended since."""
+    run = run_of(directory)
+    with suppress(UserError):  # The peer reports the damage in its directory when it starts.
+        return saved_progress(run.peers[0], run).has_finished
+    return False
+
+
+def _require_own_names(names: Sequence[str]) -> None:
+    """Raises UserError if `--invite` has too many names, or an empty, reserved or repeated one."""
+    folded = [name.casefold() for name in names]
+    for name, key in zip(names, folded, strict=True):
+        if key in ("", OWNER_INVITE, RELAY_INVITE) or folded.count(key) > 1:
+            raise UserError(f"--invite {name!r}: that name is empty or taken; choose another")
+    if len(names) > INVITES_MAX:
+        raise UserError(f"--invite takes {INVITES_MAX} names; `p2pdiloco invite` makes more")
+
+
+def _invitees(names: Sequence[str], peer: "BootstrapPeerOptions", num_own: int) -> tuple[str, ...]:
+    """Returns the names for which invites are printed.
+
+    These are the names given now, or else those of the last start. Names of the form friend-N are
+    added until there is at least one, and enough for the members that the run waits for, beside the
+    `num_own` nodes of the owner.
+    """
+    names = names or list(peer.owner_files.invitees())
+    num_wanted = min(INVITES_MAX, max(1, peer.signed.spec.sync.wait_for - num_own))
+    num_missing = max(0, num_wanted - len(names))
+    placeholders = [f"{PLACEHOLDER_PREFIX}{number}" for number in range(1, num_wanted + 1)]
+    unused = [name for name in placeholders if name not in names]
+    return (*names, *unused[:num_missing])

@@ -1,0 +1,53 @@
+"""The options of `train`. Their flags and help texts are in `cli/train.py`."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self
+
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
+from p2pdiloco_daemon.owner.drafting.options import DraftOptions
+
+NODE_FIELDS = (
+    *("limits", "rollouts", "rollout_backend", "pacing_target", "device", "devices", "shard"),
+    *("precision", "micro_batch", "gradient_checkpointing", "compile"),
+)
+"""The options of `train` that are for the owner's node. Others, like `port`, only share a name."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainOptions:
+    """What `train` is asked to do, with the options for the spec and for each of its two peers."""
+
+    file: Path | None
+    invitees: tuple[str, ...]
+    out: Path | None
+    gguf: str | None
+    push: str | None
+    stay: bool
+    no_train: bool
+    draft: DraftOptions
+    peer: BootstrapOptions
+    node: JoinOptions
+
+    @classmethod
+    def parsed(cls, values: Mapping[str, Any]) -> Self:
+        """Reads the values of a parser. Raises UserError for flags that contradict each other."""
+        return cls(
+            file=values["file"],
+            invitees=tuple(values["invite"]),
+            out=values["out"],
+            gguf=values["gguf"],
+            push=values["push"],
+            stay=values["stay"],
+            no_train=values["no_train"],
+            draft=DraftOptions.parsed(values),
+            peer=BootstrapOptions.parsed(values),
+            node=JoinOptions.parsed({name: values[name] for name in NODE_FIELDS}),
+        )
+
+    @property
+    def must_train_here(self) -> bool:
+        """Whether the owner gave options for the node, so that a node that fails is an error."""
+        return bool(self.node.given)

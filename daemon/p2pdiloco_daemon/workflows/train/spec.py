@@ -1,0 +1,284 @@
+"""Finds the spec file that a `p2pdiloco train` command refers to, or writes it the first time.
+
+The same options lead to the same file, and so resume the same run, even if the owner has edited the
+file's hyperparameters. Different options lead to a different file.
+
+There are two cases. Options that say what to train, such as `--model`, are turned into a draft,
+which is compared with the existing files. Options such as `--lr` only tune the run in a named file,
+and lead to a numbered copy of it. In both comparisons, `is_open` names the keys whose values may
+differ without making it another run.
+"""
+
+import os
+import re
+import shlex
+import unicodedata
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from glob import glob
+from itertools import count
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
+from p2pdiloco.recipes.sameness import run_changes
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.task import data_task_names
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
+from p2pdiloco_daemon.owner.drafting.options import END_KEYS, DraftOptions
+from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
+from p2pdiloco_daemon.owner.drafting.settings import excluded_columns, shapes_with, with_settings
+from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options, write_draft
+from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
+from p2pdiloco_daemon.owner.run_file import owner_key_path, read_owner
+from p2pdiloco_daemon.owner.tries import directory_for
+from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_from
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
+from p2pdiloco_daemon.system.terminal import say
+from p2pdiloco_daemon.workflows.train.options import TrainOptions
+
+STEM_CHARS_MAX = 40
+"""The longest file name, without number and suffix, that is derived from the name of the data."""
+
+_SUBJECT = re.compile(
+    r"task$|model\.|adapter\.start|end\.|rl\.(code|prompts)"
+    r"|data\.(source|paths|eval_paths|dataset$|max_tokens|tokenizer)"
+)
+"""Matches the spec keys that say what is trained, which must agree with the options.
+
+The owner may edit any other key in the file, unless an option sets that key.
+"""
+
+
+def spec_file_for(options: TrainOptions, get_forkserver: GetForkserver = no_forkserver) -> Path:
+    """Returns the spec file of the run that the options describe, and writes it if it is new.
+
+    The file is the first of NAME.toml, NAME-2.toml and so on that describes this run or does not
+    exist yet. NAME comes from the FILE argument, or else from the name of the data. Raises
+    UserError.
+    """
+    if options.draft.describes_a_run:
+        return _described_file(options.file, options.draft, options.peer.dir, get_forkserver)
+    if options.file is None:
+        raise UserError(
+            "say what to train: p2pdiloco train --model NAME --data FILE, or name a run's "
+            "file, as in p2pdiloco train run.toml"
+        )
+    return _tuned_file(options.file, options.draft)
+
+
+def leaves_length_open(file: Path, options: DraftOptions) -> bool:
+    """Returns whether the length in `file` is the choice of `train`, not the owner's."""
+    given = {*options.settings, *keys_set_by_options(file)}
+    return options.describes_a_run and "data.sequence_length" not in given
+
+
+def _described_file(
+    named: Path | None, options: DraftOptions, directory: Path | None, get_forkserver: GetForkserver
+) -> Path:
+    """Finds or writes the spec file for options that say what to train, such as `--model`.
+
+    `named` is the FILE argument, and `directory` is the value of `--dir`.
+    """
+    if named and named.exists() and read_spec_file(named).model.checkpoint and not options.model:
+        raise UserError(
+            f"{named} fine-tunes a model; give --model and --data for a new run, or resume "
+            f"that one: p2pdiloco train {shlex.quote(str(named))}"
+        )
+    given = list(options.settings)  # The keys that the owner has set, without the defaults below.
+    if options.epochs:
+        given.append("end.epochs")
+    options = _with_defaults_of_train(options)
+    for path in numbered(named or Path(f"{_stem(options)}.toml")):
+        if _is_free(path):
+            break
+        reason = _why_other(path, options, directory)
+        if reason is None:
+            return path
+        say(f"{path} {reason}, and is left alone")
+    draft, notes = draft_run(options, path, must_settle_columns=True, get_forkserver=get_forkserver)
+    if options.own_data and not named and "name" not in options.settings:
+        draft = draft.model_copy(update={"name": OWN_DATA_NAME})
+    return _written(path, draft, notes, given)
+
+
+def _tuned_file(file: Path, options: DraftOptions) -> Path:
+    """Returns the spec file for a FILE argument with options that only tune it, such as `--lr`.
+
+    That is `file` itself if the options change nothing. Otherwise it is a numbered copy with the
+    options' values, which is written unless it exists.
+    """
+    settings = options.tuning
+    if not settings:
+        return file
+    replaced_ends = END_KEYS if options.names_an_end else ()
+    replaced = [*replaced_ends, *excluded_columns(options.columns)]
+    given = read_spec_file(file)
+    # A value of None clears the keys that conflict with the new end or columns.
+    wanted = with_settings(given, dict.fromkeys(replaced) | settings)
+    if wanted.data.completion_column not in (None, given.data.completion_column):
+        wanted = with_settings(wanted, {"data.labelled": True} | settings)
+    open_keys = {"name"} - settings.keys()
+    for path in numbered(file):
+        if _is_free(path):
+            break
+        found = _spec_in(path)
+        if found and not run_changes(found, wanted, is_open=lambda key: key in open_keys):
+            return path
+    name = given.name if given.data.source == "own" else name_from(path)
+    draft = wanted.model_copy(update={"name": settings.get("name", name)})
+    note = f"the options change {file}, so this is a new run, and that file is left alone"
+    return _written(path, draft, [note], sorted({*settings, *keys_set_by_options(file)}))
+
+
+def _written(path: Path, draft: RunSpec, notes: list[str], options: Collection[str]) -> Path:
+    """Writes the draft and the owner's key, prints the notes, and returns `path`.
+
+    `options` lists the spec keys that were set by options.
+    """
+    write_draft(path, draft, options)
+    written = f"wrote {path}, the run's description, and {owner_key_path(path)}, the owner's key"
+    for note in notes:
+        say(note)
+    say(
+        f"{written}; keep the key to yourself",
+        brief=f"wrote {path} and the owner's key, {owner_key_path(path)}; keep the key to yourself",
+    )
+    return path
+
+
+def _is_free(path: Path) -> bool:
+    """Returns whether neither the spec file nor an owner's key for it exists."""
+    return not (os.path.lexists(path) or os.path.lexists(owner_key_path(path)))
+
+
+def numbered(path: Path) -> Iterator[Path]:
+    """Yields run.toml, run-2.toml, run-3.toml and so on."""
+    yield path
+    yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
+
+
+def _with_defaults_of_train(options: DraftOptions) -> DraftOptions:
+    """Applies the defaults in which `train` differs from `new`.
+
+    A pretrained model gets a LoRA adapter, and the run of a new model gets an end. Raises UserError
+    if the options do not say what to learn from.
+    """
+    if options.model:
+        if not (options.data or options.code or options.prompts):
+            raise UserError("--model needs --data: the files or the dataset to learn from")
+        return replace(options, adapter=options.adapter or "lora")
+    if not (options.data or options.preset):
+        raise UserError("say what to train with --model and --data, or leave out the run's options")
+    if options.names_an_end or not options.allows_default_end:
+        return options
+    return replace(options, epochs=FINE_TUNING_EPOCHS)
+
+
+def _why_other(path: Path, options: DraftOptions, named_directory: Path | None) -> str | None:
+    """Returns why the file cannot be used for these options, or None if it describes their run.
+
+    A run that was exported counts as another run if its data has changed since it was signed.
+    """
+    found = _spec_in(path)
+    if found is None:
+        return "is no run's description" if path.exists() else "has a key of that name beside it"
+    changes = _changes_by_options(path, found, options)
+    if changes:
+        return f"describes another run ({'; '.join(changes)})"
+    if not owner_key_path(path).exists():
+        return None
+    directory, _ = directory_for(found, read_owner(path), named_directory)
+    if not (directory / EXPORTED_FILE).exists():
+        return None
+    changed = changed_data(path, found, directory)
+    return f"was trained to its end before {changed} changed" if changed else None
+
+
+def _changes_by_options(path: Path, found: RunSpec, options: DraftOptions) -> list[str]:
+    """Returns how the file's spec `found` differs from the options, in the keys they decide."""
+    wanted, _ = draft_run(options, path)
+    if options.columns:  # The data decides the columns that are not named, so any name will do.
+        unnamed = dict.fromkeys(shapes_with(options.columns)[0], "any")
+        wanted = with_settings(wanted, unnamed | options.columns)
+    chosen = {*options.settings, *excluded_columns(options.columns)}
+    fitted = _fitted_to_data(found, wanted, options)
+
+    def is_open(key: str) -> bool:
+        return key not in chosen and (key in fitted or not _SUBJECT.match(key))
+
+    return run_changes(found, wanted, given_earlier=keys_set_by_options(path), is_open=is_open)
+
+
+def _fitted_to_data(found: RunSpec, wanted: RunSpec, options: DraftOptions) -> set[str]:
+    """Returns the keys of `_SUBJECT` whose values in the file may have been fitted to the data.
+
+    The draft `wanted` was not fitted, so a difference in these keys does not mean a different run.
+    """
+    fitted = set()
+    may_be_fitted = found.end.epochs in range(FINE_TUNING_EPOCHS, EPOCHS_MAX + 1)
+    if may_be_fitted and (options.model or options.own_data) and not options.names_an_end:
+        fitted.add("end.epochs")
+    has_no_end = not (found.end.tokens or found.end.epochs)
+    may_be_default = options.expects_friends and not (options.model and options.names_an_end)
+    has_default_end = may_be_default and wanted.end.epochs == FINE_TUNING_EPOCHS
+    if has_no_end and options.own_data and has_default_end:
+        fitted.add("end.epochs")  # The file is of 0.6.0, or of before friends were expected.
+    learns_rows_as_text = found.data.prompt_column and found.traits.packs_documents
+    if learns_rows_as_text and found.task in data_task_names() and not wanted.task:
+        fitted.add("task")  # Rows are learnt as text by a model without a chat template.
+    if found.traits.takes_pictures and found.data.dataset and not wanted.task:
+        fitted.add("task")  # The hub is not asked again whether the dataset has pictures.
+    return fitted
+
+
+def _spec_in(path: Path) -> RunSpec | None:
+    """Returns the spec in the file, or None if the file is missing or is not a run spec.
+
+    Raises UserError if an invalid file has an owner's key beside it.
+    """
+    try:
+        return read_spec_file(path)
+    except UserError:
+        if owner_key_path(path).exists() and path.exists():
+            raise  # A mistake in an edited spec must not start a second run.
+        return None
+
+
+def changed_data(file: Path, draft: RunSpec, bootstrap_peer: Path) -> Path | None:
+    """Returns a data file that was modified after the run was signed, or None.
+
+    `bootstrap_peer` is that peer's directory. Inside a data folder, hidden files and the specs,
+    keys and models that `train` itself writes are ignored.
+    """
+    # For NAME.toml this matches hidden files, NAME.toml, NAME.key and NAME-model, also with a
+    # number after NAME.
+    ours = re.compile(rf"\.|{re.escape(file.stem)}(-\d+)?(\.toml$|\.key$|-model)")
+    with suppress(OSError):  # The run is not signed yet, or the data is gone.
+        signed_at = (bootstrap_peer / SIGNED_SPEC_FILE).stat().st_mtime
+        for root in _data_roots(draft, file.parent):
+            paths = root.rglob("*") if root.is_dir() else [root]
+            for path in paths:
+                is_ours = any(ours.match(part) for part in path.relative_to(root).parts)
+                if path.is_file() and path.stat().st_mtime > signed_at and not is_ours:
+                    return path
+    return None
+
+
+def _data_roots(draft: RunSpec, base: Path) -> Iterator[Path]:
+    """Yields the files and folders of the draft's data, whose patterns start from `base`."""
+    for name in (*draft.data.paths, *draft.data.eval_paths):
+        matches = glob(os.path.expanduser(name), root_dir=base, recursive=True)
+        for match in matches or [name]:
+            yield base / os.path.expanduser(match)
+
+
+def _stem(options: DraftOptions) -> str:
+    """Derives the name of a spec file from the run's data, prompts or code."""
+    source = next(iter(options.data), None) or options.prompts or options.code or ""
+    name = Path(os.path.abspath(os.path.expanduser(source))).name if source else ""
+    plain = unicodedata.normalize("NFKD", name).encode("ascii", "ignore").decode()
+    words = re.findall("[a-z0-9]+", plain.lower().partition(".")[0])
+    return "-".join(words)[:STEM_CHARS_MAX].strip("-") or "run"

@@ -1,0 +1,4 @@
+"""Warns the owner of data that would not teach what it is meant to.
+
+`judgement.py` collects the warnings of `dropped_data.py` and `target_checks.py`.
+"""

@@ -1,0 +1,132 @@
+"""Reads pictures that come without a table: each beside its caption, or in its class's folder."""
+
+import os
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from p2pdiloco.data.cells import Row
+from p2pdiloco.data.classification.folders import (
+    TRAINING_SPLITS,
+    class_name,
+    is_named_like_image,
+    split_named,
+)
+from p2pdiloco.data.formats.decoding import TextDecoder
+from p2pdiloco.data.limits import CHUNK_BYTES, RowError
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.sources import Source
+from p2pdiloco.errors import UserError, one_line
+
+_CAPTION_ENDINGS = (".txt", ".caption")
+_CAPTION_FOLDERS = ("caption", "captions")
+_OTHER_SPLIT = "named like test data; hold it out with --eval-data, or rename it to train on it"
+_NESTED_CLASS = "pictures lie in folders within folders, and the innermost is learnt as their class"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PictureFolder(Source):
+    """Stands for a table that has the column `image`, and the column that `answer` names."""
+
+    answer: Literal["caption", "label"]
+    pictures: tuple[tuple[Source, Source | None], ...]
+    """Each picture, and the file of its caption."""
+    other_splits: tuple[str, ...] = ()
+    """The folders, such as `val` beside `train`, whose pictures are left out."""
+    nested_class: str | None = None
+    """A class's folder that lies within another, which could be the class instead."""
+
+    def rows(self, encoding: str | None, report: DataReport) -> Iterator[Row]:
+        for folder in self.other_splits:
+            report.skip(_OTHER_SPLIT, shown(folder))
+        if self.nested_class:
+            report.warn(_NESTED_CLASS, shown(self.nested_class))
+        for picture, caption in self.pictures:
+            path = Path(os.path.abspath(picture.name))
+            try:
+                is_label = self.answer == "label"
+                text = (
+                    class_name(path.parent.name) if is_label else _text(caption, encoding, report)
+                )
+            except (OSError, UserError) as error:
+                yield shown(picture.name), RowError(one_line(error))
+            else:
+                yield shown(picture.name), {"image": str(path), self.answer: text}
+
+
+def picture_folder(sources: Sequence[Source]) -> PictureFolder | None:
+    """Returns the table that these files imply, or None if they have neither layout.
+
+    Most pictures and most other files must pair up, or else there may be no other files.
+    """
+    files = [each for each in sources if each.kind == "file"]
+    others = [each for each in files if not is_named_like_image(each.name)]
+    texts = {_stem(each): each for each in others if each.name.lower().endswith(_CAPTION_ENDINGS)}
+    images = [each for each in files if is_named_like_image(each.name)]
+    if not images:
+        return None
+    pictures = tuple((each, _caption_of(each, texts)) for each in images)
+    root = os.path.commonpath(list(map(_folder, images)))
+    num_captions = sum(caption is not None for _, caption in pictures)
+    if 2 * num_captions > max(len(pictures), len(others)):
+        return PictureFolder("file", root, answer="caption", pictures=pictures)
+    return None if others else _of_classes(images, root)
+
+
+def _of_classes(images: Sequence[Source], root: str) -> PictureFolder | None:
+    """Returns the table of pictures whose folders are classes, or None if they are not."""
+    by_folder = defaultdict[Path, list[Source]](list)
+    for image in images:
+        by_folder[Path(_folder(image))].append(image)
+    if Path(root) in by_folder:
+        return None
+    other_splits = _other_splits(by_folder, Path(root))
+    folders = [each for each in by_folder if other_splits.isdisjoint([each, *each.parents])]
+    classes = {each.name for each in folders}
+    if len(classes) < 2 or all(map(split_named, classes)):
+        return None
+    has_one_parent = len({each.parent for each in folders}) == 1
+    return PictureFolder(
+        "file",
+        root,
+        answer="label",
+        pictures=tuple((image, None) for each in folders for image in by_folder[each]),
+        other_splits=tuple(sorted(map(str, other_splits))),
+        nested_class=None if has_one_parent else str(max(folders, key=lambda f: len(f.parts))),
+    )
+
+
+def _other_splits(folders: Collection[Path], root: Path) -> set[Path]:
+    """Returns the splits that lie beside a training split with folders of classes."""
+    paths = [folder.relative_to(root).parts for folder in folders]
+    if not any(split_named(top) in TRAINING_SPLITS and inner for top, *inner in paths):
+        return set()
+    return {root / top for top, *_ in paths if split_named(top) not in (None, *TRAINING_SPLITS)}
+
+
+def _caption_of(picture: Source, texts: dict[str, Source]) -> Source | None:
+    """Finds the text of the picture's name: beside it, or in a folder `captions` beside its own."""
+    stem = Path(_stem(picture))
+    parallel = (str(stem.parent.parent / folder / stem.name) for folder in _CAPTION_FOLDERS)
+    names = (_stem(picture), picture.name, f"{_stem(picture)}.gt", *parallel)
+    return next((texts[name] for name in names if name in texts), None)
+
+
+def _folder(source: Source) -> str:
+    return os.path.dirname(os.path.abspath(source.name))
+
+
+def _stem(source: Source) -> str:
+    return os.path.splitext(source.name)[0]
+
+
+def _text(caption: Source | None, encoding: str | None, report: DataReport) -> str:
+    if caption is None:
+        raise UserError("no text file of the picture's name has its caption")
+    if caption.num_bytes > CHUNK_BYTES:
+        raise UserError(f"its caption has more than {CHUNK_BYTES:,} bytes")
+    with open(caption.name, "rb") as file:
+        return "".join(TextDecoder(shown(caption.name), encoding, report).chunks(file)).strip()

@@ -1,0 +1,151 @@
+"""Reads a spec's data as chats with pictures, one row at a time."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import IO
+
+from p2pdiloco.data.cells import Row
+from p2pdiloco.data.classification.folders import is_named_like_image
+from p2pdiloco.data.formats.excerpts import EXCERPT_ROWS
+from p2pdiloco.data.formats.reservoir import reservoir
+from p2pdiloco.data.formats.unpacking import UnpackedSize
+from p2pdiloco.data.ignored import IGNORED
+from p2pdiloco.data.image_chat.chat import PictureChat
+from p2pdiloco.data.image_chat.folders import PictureFolder, picture_folder
+from p2pdiloco.data.image_chat.references import PictureFiles
+from p2pdiloco.data.image_chat.rows import PictureRowConverter, PictureShapes
+from p2pdiloco.data.limits import NotDataError
+from p2pdiloco.data.paths import shown, skipped_lines
+from p2pdiloco.data.reader import RecordReader
+from p2pdiloco.data.records import DataReport, Progress, Record
+from p2pdiloco.data.row_shapes.nested_rows import flat_rows
+from p2pdiloco.data.sources import Source, list_sources
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+DEFAULT_QUESTION = "Describe this picture."
+"""What the model is asked about the pictures of a table that has no questions."""
+
+ROWS_SURVEYED = 200
+"""The rows in a sample of the data. They are few, because each picture is decoded."""
+
+
+def read_picture_chats(
+    data: DataSpec,
+    base: Path,
+    report: DataReport,
+    progress: Progress | None = None,
+    *,
+    side_max: int,
+    question: str | None = None,
+) -> Iterator[PictureChat]:
+    """Yields the chats lazily, in file order. The spec's relative paths begin at `base`.
+
+    Pictures are scaled to a longest side of at most `side_max` pixels. `question` replaces
+    `DEFAULT_QUESTION`. Rows that are left out are noted in `report`. UserError is raised if most
+    rows of a file are unusable, or if there is no chat at all.
+    """
+    sources = list_picture_sources(data, base, report)
+    numbered = read_picture_sources(
+        sources, data, report, progress, side_max=side_max, question=question
+    )
+    for _, chat in numbered:
+        yield chat
+
+
+def list_picture_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
+    """Returns the data files. The pictures that lie among them are read when a row names them."""
+    sources = list_sources(data, base, report)
+    if IGNORED in report.skipped:
+        what = "a picture that a row names is trained on even if git ignores it"
+        report.warn(what, shown(data.dataset or ", ".join(data.paths)))
+    data_files = data_files_among(sources, data)
+    if sources and not data_files:
+        names = shown(data.dataset or ", ".join(data.paths))
+        raise UserError(
+            f"{names}: there are only pictures, and no table or chats that say what to learn about "
+            'them; add such a file, or classify a folder per class with task = "vision"'
+            f"{skipped_lines(report)}"
+        )
+    return data_files
+
+
+def data_files_among(sources: Sequence[Source], data: DataSpec) -> list[Source]:
+    """Returns the sources that give rows, with a `PictureFolder` if it has the spec's columns."""
+    files = [source for source in sources if not is_named_like_image(source.name)]
+    folder = picture_folder(sources) if data.has_rules_of_0_7 else None
+    if folder is None or (data.image_column, data.completion_column) != ("image", folder.answer):
+        return files
+    captions = {caption for _, caption in folder.pictures}
+    return [folder, *(source for source in files if source not in captions)]
+
+
+def read_picture_sources(
+    sources: Sequence[Source],
+    data: DataSpec,
+    report: DataReport,
+    progress: Progress | None = None,
+    start: int = 0,
+    *,
+    side_max: int,
+    question: str | None = None,
+) -> Iterator[tuple[int, PictureChat]]:
+    """Like `read_picture_chats` for `sources[start:]`, with the index of each chat's source."""
+    shapes = PictureShapes(data, question or DEFAULT_QUESTION)
+    reader = _PictureReader(data, shapes, report, progress, side_max)
+    for index, chat in reader.numbered(sources, start):
+        assert isinstance(chat, PictureChat)
+        yield index, chat
+
+
+class _PictureReader(RecordReader):
+    _shapes: PictureShapes
+
+    def __init__(
+        self,
+        data: DataSpec,
+        shapes: PictureShapes,
+        report: DataReport,
+        progress: Progress | None,
+        side_max: int,
+    ) -> None:
+        super().__init__(data, shapes, report, progress)
+        self._side_max = side_max
+        self._folder: Path | None = None
+        """The base folder of the current file's picture paths, or None if they may not be read."""
+
+    def _read(self, source: Source) -> Iterator[Record]:
+        if source.kind == "kjv":
+            raise UserError("the built-in text has no pictures; name your files in data.paths")
+        self._folder = _folder_of(source)
+        if isinstance(source, PictureFolder):
+            self._quota = source.quota
+            rows = source.rows(self._data.encoding, self._report)
+            return self._from_rows(rows, shown(source.name), "a folder of pictures")
+        return super()._read(source)
+
+    def _archive(
+        self, file: IO[bytes], place: str, size: UnpackedSize, layers: tuple[str, ...]
+    ) -> Iterator[Record]:
+        self._folder = None
+        return super()._archive(file, place, size, layers)
+
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
+        files = PictureFiles(self._folder, self._side_max, looks_above=self._data.has_rules_of_0_7)
+        rows = flat_rows(rows, self._shapes, self._report)
+        if self._quota:
+            scanned = islice(rows, EXCERPT_ROWS)
+            rows = reservoir(scanned, lambda row: (row, 1), self._quota.share * ROWS_SURVEYED)
+        return PictureRowConverter(self._shapes, files, self._report, place, how).records(rows)
+
+    def _check_plain_text(self, head: str, place: str) -> None:
+        raise NotDataError(place, "plain text, and not chats or a table with the expected columns")
+
+
+def _folder_of(source: Source) -> Path | None:
+    """Returns the folder of a local file or dataset, and None for data on the hub."""
+    path = Path(source.name)
+    if source.kind == "file":
+        return path.parent
+    return path if source.kind == "slice" and path.is_dir() else None

@@ -1,0 +1,192 @@
+"""Finds the file or the bytes that a row gives for a picture. Nothing is ever downloaded.
+
+A row refers to a picture by a path, a data URL, embedded bytes, or an object that holds one of
+these.
+"""
+
+import ast
+import base64
+import re
+from pathlib import Path
+from urllib.parse import unquote
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import Binary, NoText, abridged, column_name, is_blank, structured
+from p2pdiloco.data.classification.folders import is_named_like_image
+from p2pdiloco.data.image_chat.lookup import FileLookup
+from p2pdiloco.data.image_chat.picture import Picture, load_picture
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.paths import shown
+
+PATH_CHARACTERS_MAX = 4096
+"""The longest text that may be a path. No file system takes a longer one."""
+
+NAME_CHARACTERS_SHOWN = 120
+"""A message shows this much of a path or URL."""
+
+SUBFOLDER = "images"
+"""Data in LLaVA's format often names its pictures relative to such a folder beside the file."""
+
+LEVELS_ABOVE = 2
+"""Other trainers begin paths at the project's folder, as in project/data/set/rows.json."""
+
+_KEYS = (
+    *("bytes", "data", "image", "image_url", "url", "path"),
+    *("source", "inline_data", "inlinedata"),
+)
+"""The keys under which an object holds a reference. Embedded bytes come before their old path."""
+
+_URL = re.compile(r"(?!file:)[a-z][a-z\d+.-]{1,20}://", re.IGNORECASE)
+_FILE_URL = re.compile(r"file://(localhost)?", re.IGNORECASE)
+_WINDOWS_DRIVE = re.compile(r"[a-z]:[\\/]", re.IGNORECASE)
+_DATA_URL = re.compile(r"data:[^,]{0,200};base64,", re.IGNORECASE)
+_BARE_BASE64 = re.compile(r"iVBORw0KGgo|/9j/[24]|UklGR[\w+/]{6}XRUJQ|R0lGOD[dl]h")
+"""The beginnings of PNG, JPEG, WebP and GIF files in Base64."""
+_SIGNATURE = re.compile(rb"(?s)\x89PNG|\xff\xd8\xff|RIFF....WEBP|GIF8|BM|II\*|MM.\*|....ftypavif")
+"""The beginnings of the usual picture files."""
+_JSON_LIST = re.compile(r'\s*\[\s*["\]]')
+_PYTHON_LIST = re.compile(r"\s*\[\s*'")
+
+
+class PictureFiles:
+    """Loads the pictures of one data file.
+
+    `folder` is that file's folder. It is None for data in an archive or on the hub, whose paths do
+    not refer to this machine. With `looks_above`, a path may also begin at a folder above it.
+    """
+
+    def __init__(self, folder: Path | None, side_max: int, *, looks_above: bool) -> None:
+        self._looks_above = looks_above
+        self._folder = folder
+        self._side_max = side_max
+        self._lookup = FileLookup()
+
+    def load(self, reference: JsonValue) -> Picture:
+        """Loads a picture.
+
+        Raises RowError with the cause, and with the picture's name as the error's `subject`.
+        """
+        name = _name(reference)
+        try:
+            return load_picture(self._content(reference), self._side_max, name)
+        except RowError as cause:
+            error = RowError(f"its picture is {cause}")
+            error.subject = shown(abridged(name, NAME_CHARACTERS_SHOWN))
+            raise error from cause
+
+    def _content(self, reference: JsonValue) -> Path | bytes:
+        value = unwrapped(reference)
+        if isinstance(value, Binary):
+            return value.data
+        if not isinstance(value, str) or isinstance(value, NoText) or is_blank(value):
+            raise RowError("not given as a path, a data URL or embedded bytes")
+        text = value.strip()
+        if is_url(text):
+            raise RowError("a URL, which is never fetched; download it, and give its path")
+        if _is_inline(text):
+            return _from_base64(text)
+        return self._file(text)
+
+    def _file(self, written: str) -> Path:
+        if self._folder is None:
+            raise RowError(
+                "a path, which is not followed from an archive or the hub; unpack or download the "
+                "data first"
+            )
+        for name in _spellings(written):
+            for folder in (self._folder, self._folder / SUBFOLDER):
+                file = self._lookup.find(folder / name)
+                if file:
+                    return file
+        name = _spellings(written)[-1]
+        # A bare name could meet an unrelated picture up there.
+        if self._looks_above and len(Path(name).parts) > 1:
+            for folder in self._folder.resolve().parents[:LEVELS_ABOVE]:
+                file = self._lookup.find(folder / name)
+                if file:
+                    return file
+        if _WINDOWS_DRIVE.match(written):
+            raise RowError("on a drive of Windows; give its path from the folder of the data file")
+        raise RowError("missing; a relative path begins at the folder of the data file")
+
+
+def listed_references(cell: JsonValue) -> list[JsonValue]:
+    """Returns the references in a cell of the picture column, which has one or a list of them."""
+    if isinstance(cell, str) and _JSON_LIST.match(cell):
+        cell = structured(cell, "the list of pictures")
+    elif isinstance(cell, str) and _PYTHON_LIST.match(cell):
+        cell = _from_python_list(cell)
+    if isinstance(cell, list):
+        return cell
+    return [] if is_blank(cell) else [cell]
+
+
+def unwrapped(reference: JsonValue) -> JsonValue:
+    """Returns the path, URL or bytes inside an object, or None if the object has none."""
+    if not isinstance(reference, dict):
+        return reference
+    fields = {column_name(key): value for key, value in reference.items()}
+    embedded = fields.get("bytes")
+    if type(embedded) is str and embedded and not _is_inline(embedded.strip()):
+        # Bytes that are valid UTF-8, such as a saved error page, were read as text. They are still
+        # the picture's content, and never a path.
+        return Binary(embedded.encode(errors="replace"))
+    values = (unwrapped(fields.get(key)) for key in _KEYS)
+    return next((value for value in values if not is_blank(value)), None)
+
+
+def is_url(text: str) -> bool:
+    return bool(_URL.match(text))
+
+
+def looks_like_picture(reference: JsonValue) -> bool:
+    """Tells from the value alone whether it gives a picture. No file is opened."""
+    value = unwrapped(reference)
+    if isinstance(value, Binary):
+        return bool(_SIGNATURE.match(value.data))
+    if not isinstance(value, str):
+        return False
+    text = value.strip()
+    if _is_inline(text):
+        return not text.startswith(("data:audio", "data:video"))
+    path = text.partition("?")[0] if is_url(text) else text
+    return len(path) <= PATH_CHARACTERS_MAX and "\n" not in path and is_named_like_image(path)
+
+
+def _name(reference: JsonValue) -> str:
+    """Returns the path or URL of a picture for messages, or "" if it has only its content."""
+    value = unwrapped(reference)
+    if isinstance(value, Binary) and isinstance(reference, dict):
+        value = reference.get("path")
+    if not isinstance(value, str) or isinstance(value, NoText) or _is_inline(value.strip()):
+        return ""
+    return value.strip()
+
+
+def _is_inline(text: str) -> bool:
+    return bool(_DATA_URL.match(text) or _BARE_BASE64.match(text))
+
+
+def _from_base64(text: str) -> bytes:
+    encoded = "".join(text.rpartition(",")[2].split())
+    padding = "=" * (-len(encoded) % 4)
+    try:
+        return base64.b64decode(encoded + padding, validate=True)
+    except ValueError as error:
+        raise RowError("inline data that is not valid Base64") from error
+
+
+def _spellings(written: str) -> list[str]:
+    """Returns the path as it is written, and then as Windows would understand it."""
+    scheme = _FILE_URL.match(written)
+    path = unquote(written[scheme.end() :]) if scheme else written
+    return [path, path.replace("\\", "/")]
+
+
+def _from_python_list(text: str) -> list[JsonValue]:
+    """Parses a list of paths as pandas writes it into a CSV file."""
+    try:
+        return [str(item) for item in ast.literal_eval(text.strip())]
+    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError) as error:
+        raise RowError("the list of pictures cannot be parsed; write it as JSON") from error

@@ -1,0 +1,559 @@
+"""Turns a parsed row of any file format into a document or a conversation.
+
+`Shapes` finds the columns that make a row's record, such as ("question", "answer"). A shape of one
+column holds a text or a whole chat. In a longer one, the last column is the answer and the others
+are the prompt. `RowConverter` builds the record.
+
+A row's other columns have one of four uses. Optional ones, such as `system` and `tools`, become
+part of the conversation. One such as `weight` marks whether the row is learnt. A preference pair
+has a column for its rejected answer. The rest is unused, and gets a warning if it could matter.
+"""
+
+import json
+import re
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+from functools import lru_cache
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import (
+    Row,
+    WithOptions,
+    as_stored,
+    as_text,
+    check_value,
+    column_name,
+    is_blank,
+    structured,
+)
+from p2pdiloco.data.chat.conversations import (
+    CONTEXTS,
+    SYSTEMS,
+    TOOLS,
+    Cells,
+    holds_messages,
+    read_conversation,
+    with_other_answer,
+)
+from p2pdiloco.data.chat.exports import read_export
+from p2pdiloco.data.chat.null_fields import without_filled_nulls
+from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
+from p2pdiloco.data.marks import VERDICTS, read_marks, truth
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import (
+    NOTES_MAX,
+    Change,
+    Conversation,
+    DataReport,
+    Document,
+    Record,
+    Role,
+)
+from p2pdiloco.data.row_shapes.lost_fields import content_of, lost_fields
+from p2pdiloco.data.row_shapes.pair_rows import (
+    CHOSEN,
+    REJECTED,
+    is_a_note,
+    prompt_doubt,
+    rejected_column,
+)
+from p2pdiloco.data.row_shapes.values import value_warnings, with_class_names
+from p2pdiloco.data.unused import (
+    could_matter,
+    count_unseen,
+    is_media,
+    report_lost_fields,
+    unused_beside_text,
+    unused_in_chat,
+)
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+BAD_ROWS_MAX = 1000
+"""From this many bad rows on, a file is refused as soon as they outnumber the good ones."""
+
+EMPTY_TEXT = "the text is empty"
+
+_MESSAGES = ("messages", "conversations", "conversation", "contents")
+PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
+COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assistant")
+_WORKS = ("story", "article", "document", "transcript")
+PASSAGES = (*CONTEXTS, *_WORKS, "paragraph", "chunk", "content", "body", "abstract")
+_GROUP_ID = re.compile(r"(conv(ersation)?|chat|dialog(ue)?|thread|session|doc(ument)?|group)_?id")
+CLASS_NAME = re.compile(
+    r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
+)
+"""Matches the name of a column of classes, such as `label` or `intent_name`."""
+PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
+"""Text that stands for a picture, a video or a recording."""
+
+
+class Shapes:
+    """The shapes that a row may have, in order of preference.
+
+    If the spec names columns, their shapes (`named`) replace the usual ones.
+    """
+
+    takes_any = False
+    """Whether tables of unknown columns are parsed too."""
+
+    needs_simple_header = False
+    """Whether a text file of unknown columns is a table only below a line of one-word names."""
+
+    takes_pictures = False
+    """Whether the pictures that are embedded in a table are read."""
+
+    def __init__(self, data: DataSpec) -> None:
+        self.text = column_name(data.text_column)
+        self.messages = column_name(data.messages_column or "messages")
+        self._unnamed = DataSpec(system=data.system, class_names=data.class_names, rules=data.rules)
+        self.system = data.system
+        self.is_labelled = data.labelled
+        self.names_classes = data.class_names
+        self.has_rules_of_0_7 = data.has_rules_of_0_7
+        self.has_header = data.header
+        self.chosen = (column_name(data.chosen_column),) if data.chosen_column else CHOSEN
+        self.rejected = (column_name(data.rejected_column),) if data.rejected_column else REJECTED
+        prompt = data.prompt_column or ()
+        prompts = prompt if isinstance(prompt, tuple) else (prompt,)
+        pair_columns = {*map(column_name, prompts), *self.chosen, *self.rejected}
+        if data.chosen_column and len(pair_columns) < len(prompts) + 2:
+            raise UserError(
+                "data.prompt_column, data.chosen_column and data.rejected_column must name "
+                "different columns"
+            )
+        # The spec can name three shapes: a chat, inputs with an answer, and a text. The column
+        # "text" is the default, and so does not count as named.
+        named = [
+            (data.messages_column,),
+            (*prompts, data.completion_column or data.chosen_column),
+            (None if self.text == "text" else self.text,),
+        ]
+        complete = [names for names in named if all(names)]
+        self.named = [tuple(column_name(name) for name in names if name) for names in complete]
+        self._shapes = self.named or [
+            *((prompt, chosen) for prompt in (*_MESSAGES, *PROMPTS) for chosen in CHOSEN),
+            *((name,) for name in (*CHOSEN, *_MESSAGES)),
+            *((prompt, completion) for prompt in PROMPTS for completion in COMPLETIONS),
+            ("text",),
+        ]
+        usual = {*PROMPTS, *COMPLETIONS, *self.rejected, *CONTEXTS, *SYSTEMS, *TOOLS}
+        self.columns = usual.union(
+            *self._shapes, ["text", "choices", "options", "history", "label", "chat_messages"]
+        )
+        """The known column names. A JSON key with such a name belongs to a single row, so its value
+        is never taken for a list of rows."""
+        self._matching = lru_cache(8)(self._shapes_among)
+
+    def reads(self, name: str) -> bool:
+        """Returns whether a column could matter, so that its values need to be read."""
+        name = column_name(name)
+        is_group_id = self.has_rules_of_0_7 and bool(_GROUP_ID.fullmatch(name))
+        return self.takes_any or name in self.columns or is_group_id or could_matter(name)
+
+    def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
+        """Returns the shapes whose columns are all among `names`, in order of preference."""
+        return self._matching(tuple(names))
+
+    def matching_named(self, names: Iterable[str]) -> list[tuple[str, ...]]:
+        """Is like `matching`, but only for shapes that the spec names."""
+        return self.matching(names) if self.named else []
+
+    def without_names(self) -> "Shapes":
+        """Returns the usual shapes, for a file that lacks the named columns."""
+        return Shapes(self._unnamed)
+
+    def of_table(self, columns: tuple[str, ...]) -> "Shapes":
+        """Returns the shape of one entry of `data.other_tables`."""
+        keys = {"prompt_column": columns[:-1], "completion_column": columns[-1], "labelled": True}
+        return Shapes(self._unnamed.model_copy(update=keys))
+
+    def of_row(self, cells: Cells) -> tuple[str, ...]:
+        """Returns the first matching shape whose columns are all filled, or else the first match.
+
+        Raises RowError if no shape matches.
+        """
+        shapes = [shape for shape in self.matching(cells) if self.named or _fits(shape, cells)]
+        if not shapes:
+            raise RowError(self.mismatch(cells))
+        for shape in shapes:
+            # An empty cell in a conversation must not turn its row into a document.
+            if not self.named and self.is_document(shape, cells):
+                continue
+            if not any(is_blank(cells[name]) for name in shape):
+                return shape
+        return shapes[0]
+
+    def is_document(self, shape: tuple[str, ...], cells: Cells) -> bool:
+        """Returns whether a row of this shape is plain text rather than a conversation."""
+        may_be_text = len(shape) == 1 and shape[0] in (self.text, *self.chosen)
+        return may_be_text and not holds_messages(cells[shape[0]])
+
+    def mismatch(self, names: Collection[str]) -> str:
+        """Returns the cause for refusing a row that has these columns."""
+        got = shown(", ".join(names)[:200]) or "none"
+        if self.named:
+            expected = " or ".join(" and ".join(shape) for shape in self.named)
+            return f"the spec names the columns {expected}, but those found are: {got}; rename them"
+        if {"image", "img"}.intersection(names):
+            return (
+                f"the columns ({got}) hold no text that is recognized; to classify the images, "
+                'set task = "vision" (`new --task vision`), or else name data.text_column'
+            )
+        return (
+            f"the columns ({got}) are not recognized; name the right ones in data.text_column, "
+            "data.messages_column, or data.prompt_column and data.completion_column (as options: "
+            "--text-column, --prompt-column, --completion-column; for preference pairs, "
+            "--chosen-column and --rejected-column)"
+        )
+
+    def _shapes_among(self, names: tuple[str, ...]) -> list[tuple[str, ...]]:
+        present = {column_name(name) for name in names}
+        return [shape for shape in self._shapes if present.issuperset(shape)]
+
+
+class RowConverter:
+    """Converts the rows of one file, reports the bad rows, and refuses a file of mostly bad
+    rows.
+
+    `place` names the file for messages, and `how` describes its format for the report.
+    """
+
+    def __init__(self, shapes: Shapes, report: DataReport, place: str, how: str) -> None:
+        self._shapes = shapes
+        self._report = report
+        self._place = place
+        self._how = how
+        self._described_columns: set[tuple[str, ...]] = set()
+        """The combinations of used columns so far. It is empty until a row has had a known shape.
+        """
+        self._has_classes = False
+        """Whether the column `label` has held a number that is neither yes nor no."""
+        self._has_message_answers = False
+        """Whether an answer has been a list of messages. An empty list is then a missing answer."""
+
+    def records(self, rows: Iterable[Row]) -> Iterator[Record]:
+        """Yields the record of each usable row.
+
+        Raises NotDataError if no row has a known shape, and UserError if most rows are bad.
+        """
+        num_good = 0
+        num_bad = 0
+        first_error = ""
+        # Skipped rows are reported only once some row has had a known shape. Otherwise the file is
+        # skipped whole, and is reported once.
+        pending: list[tuple[str, str]] = []
+        for origin, row in rows:
+            try:
+                record = self._record(row, origin)
+            except NothingToLearnError as error:
+                # A row that is marked not to be learnt is skipped, but is no fault of its file.
+                pending.append((str(error), origin))
+                num_good += 1
+                continue
+            except RowError as error:
+                place = f"{origin} ({error.subject})" if error.subject else origin
+                pending.append((str(error), place))
+                num_bad += 1
+                place_in_file = place.removeprefix(f"{self._place}, ")
+                first_error = first_error or f"{place_in_file}: {error}"
+                if num_bad >= BAD_ROWS_MAX and num_bad > num_good:
+                    break
+                continue
+            finally:
+                while pending and self._described_columns:
+                    cause, skipped_place = pending.pop(0)
+                    self._report.skip(cause, skipped_place)
+            if isinstance(record, Document) and not record.text.strip():
+                self._report.skip(EMPTY_TEXT, origin)
+            else:
+                num_good += 1
+                yield record
+        if not self._described_columns:
+            raise NotDataError(self._place, first_error or "the file has no rows")
+        if num_bad > num_good:
+            raise UserError(
+                f"{self._place}: {num_bad:,} of the {num_bad + num_good:,} rows read cannot be "
+                f"used; correct or remove them. The first is {first_error}"
+            )
+
+    def _record(self, row: JsonValue | RowError, origin: str) -> Record:
+        """Converts one row and reports its warnings. Raises RowError if it cannot be learnt."""
+        cells = self._cells(row, origin)
+        shape = self._shapes.of_row(cells)
+        is_text = self._shapes.is_document(shape, cells)
+        rejected_names = [name for name in self._shapes.rejected if name not in shape]
+        has_chosen = shape[-1] in self._shapes.chosen
+        rejected = rejected_column(cells, rejected_names, has_chosen=has_chosen)
+        used = shape if is_text else (*shape, *self._optional_columns(cells, shape))
+        if rejected and rejected in cells:
+            used = (*used, rejected)
+        others = {name: value for name, value in cells.items() if name not in used}
+        # Beside a document or a column of classes, `label` is a class, and no verdict on the row.
+        has_class = self._shapes.is_labelled and bool(CLASS_NAME.fullmatch(shape[-1]))
+        marks = self._marks(others, is_classified=is_text or has_class)
+        self._describe(cells, used, marks)
+        self._note_roles(cells, shape, used, marks, rejected)
+        _require_learnt(marks)
+        others = {name: value for name, value in others.items() if name not in marks}
+        if self._shapes.names_classes:
+            cells = cells | {name: with_class_names(cells[name]) for name in used}
+        required = shape[-1:] if len(shape) > 2 else shape  # One of several inputs may be missing.
+        warnings = list(value_warnings(cells, used, required))
+        record, about_content = self._content(cells, shape, origin, is_pair=bool(rejected))
+        warnings += about_content
+        if rejected:
+            others = {name: value for name, value in others.items() if not is_a_note(name)}
+            record, about_pair = self._pair(record, cells, shape, rejected, others)
+            warnings += about_pair
+        if isinstance(record, Document):
+            warnings += unused_beside_text(others, record.text, is_named=bool(self._shapes.named))
+        else:
+            warnings += self._unused_columns(others, record)
+            record = _with_subjects(record, cells, used)
+        count_unseen(others, record, self._report.columns)
+        # A rejected side that cannot be read is reported with its cause.
+        unread = rejected if isinstance(record.rejected, str) else None
+        read = {name: cells[name] for name in used if name != unread}
+        report_lost_fields(lost_fields(read, content_of(record)), warnings, self._report, origin)
+        self._report.note(warnings, origin)
+        return record
+
+    def _content(
+        self, cells: Cells, shape: tuple[str, ...], origin: str, *, is_pair: bool
+    ) -> tuple[Record, list[str]]:
+        """Returns the record that the columns of `shape` make, and warnings about its messages."""
+        if self._shapes.is_document(shape, cells):
+            return Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin), []
+        content = {name: cells[name] for name in self._optional_columns(cells, shape)}
+        nested = [name for name in shape if _is_nested(cells[name])] if len(shape) > 1 else []
+        if shape[-1] in nested and not (self._shapes.named or is_pair):
+            kind = "a list" if isinstance(cells[shape[-1]], list) else "an object"
+            raise RowError(
+                f"column {shape[-1]} is {kind}, not text; --completion-column {shape[-1]} learns "
+                "it as JSON"
+            )
+        if self._shapes.named and len(shape) > 1:
+            content |= self._prompt_and_answer(cells, shape, is_pair=is_pair)
+            # The named inputs have been joined into one prompt, under the first one's name.
+            shape = (shape[0], shape[-1])
+        else:
+            content |= {name: cells[name] for name in shape}
+        conversation, remarks = read_conversation(
+            content,
+            shape,
+            origin,
+            self._shapes.system,
+            is_pair=is_pair,
+            joins_calls=self._shapes.has_rules_of_0_7,
+        )
+        remarks += [Change(f"column {shown(name)} is written as JSON") for name in nested]
+        return conversation, remarks
+
+    def _prompt_and_answer(self, cells: Cells, shape: tuple[str, ...], *, is_pair: bool) -> Cells:
+        """Returns the prompt and the answer, under the first and the last name of `shape`.
+
+        Several input columns are joined into one prompt, with a line "name: value" for each.
+        """
+        *inputs, answer = shape
+        values = {name: cells[name] for name in shape}
+        if self._shapes.is_labelled:
+            values = {name: _nested_as_json(value) for name, value in values.items()}
+            self._has_message_answers |= holds_messages(cells[answer])
+            if cells[answer] in ([], {}) and not (is_pair or self._has_message_answers):
+                values[answer] = json.dumps(cells[answer])  # An empty list means no label.
+        prompt = values[inputs[0]]
+        if len(inputs) > 1:
+            filled = [name for name in inputs if values[name] not in ([], {})]
+            texts = {name: as_text(values[name], f"column {name}") for name in filled}
+            prompt = "\n".join(f"{name}: {text}" for name, text in texts.items() if text.strip())
+        return {inputs[0]: prompt, answer: values[answer]}
+
+    def _pair(
+        self, chosen: Record, cells: Cells, shape: tuple[str, ...], column: str, unused: Cells
+    ) -> tuple[Record, list[str]]:
+        """Returns `chosen` with the rejected side from `column` attached, and the warnings.
+
+        Only some tasks need the rejected side. If it is faulty, the cause is therefore stored in
+        its place, and no error is raised.
+        """
+        if is_blank(cells.get(column)):
+            return replace(chosen, rejected=f"column {column} is missing or empty"), []
+        try:
+            rejected, warnings = self._rejected(chosen, cells, shape, column)
+        except RowError as error:
+            cause = f"with column {column} in place of {shape[-1]}: {error}"
+            return replace(chosen, rejected=cause), []
+        doubt = prompt_doubt(chosen, rejected, unused, self._shapes.system)
+        if doubt and doubt.is_certain:
+            return replace(chosen, rejected=doubt.text), []
+        if doubt:
+            warnings.append(doubt.text)
+        return replace(chosen, rejected=rejected), warnings
+
+    def _rejected(
+        self, chosen: Record, cells: Cells, shape: tuple[str, ...], column: str
+    ) -> tuple[Record, list[str]]:
+        """Reads the rejected side. If `chosen` is a whole chat, it may be just a last answer."""
+        is_whole_chat = len(shape) == 1
+        if is_whole_chat and isinstance(chosen, Conversation):
+            answered = with_other_answer(
+                chosen, cells[column], column, joins_calls=self._shapes.has_rules_of_0_7
+            )
+            if answered:
+                return answered
+        with_rejected = cells | {shape[-1]: cells[column]}
+        return self._content(with_rejected, shape, chosen.origin, is_pair=True)
+
+    def _unused_columns(self, cells: Cells, conversation: Conversation) -> Iterator[str]:
+        """Yields warnings about unused columns.
+
+        Raises RowError if the messages need one of them.
+        """
+        if not cells:
+            return
+        contents = [str(message["content"]) for message in conversation.messages]
+        media = [name for name, value in cells.items() if is_media(name) and not is_blank(value)]
+        if media and not self._shapes.takes_pictures and any(map(PLACEHOLDER.search, contents)):
+            name = shown(media[0][:40])
+            raise RowError(f"its messages refer to column {name}, which is not text")
+        yield from unused_in_chat(cells, "column {}", contents)
+
+    def _marks(self, cells: Cells, *, is_classified: bool) -> dict[str, bool]:
+        """Returns a row's marks, each with whether it says to learn.
+
+        `label` is not a mark if the row `is_classified`. Once a file has shown a label such as 2,
+        its labels 0 and 1 also count as classes.
+        """
+        label = as_stored(cells.get("label"))
+        is_number = str(label).isdecimal()
+        if is_number and truth(label) is None:
+            self._has_classes = True
+        if is_classified or (self._has_classes and is_number):
+            cells = {name: value for name, value in cells.items() if name != "label"}
+        return read_marks(cells)
+
+    def _cells(self, row: JsonValue | RowError, origin: str) -> Cells:
+        """Returns a row's cells by normalized column name.
+
+        A bare text or chat becomes one column.
+        """
+        if isinstance(row, RowError):
+            raise row
+        check_value(row)
+        # The row may be an object that was encoded as JSON twice.
+        if isinstance(row, str) and row.startswith('{"'):
+            row = structured(row, "the object inside a string")
+        if holds_messages(row) and not isinstance(row, dict):
+            return {self._shapes.messages: row}
+        if isinstance(row, str):
+            return {self._shapes.text: row}
+        if not isinstance(row, dict):
+            raise RowError("a row must be an object, a string or a list of messages")
+        removes_markup = self._shapes.has_rules_of_0_7
+        export = None if self._shapes.named else read_export(row, removes_markup=removes_markup)
+        if export:
+            self._report.note(export.remarks, origin)
+            self._report.note_unused(lost_fields(row, export.messages), origin)
+            return {self._shapes.messages: export.messages}
+        cells = {column_name(name): value for name, value in row.items()}
+        if len(cells) < len(row):
+            raise RowError("two columns have names that differ only in letter case or blanks")
+        if self._shapes.has_rules_of_0_7:
+            cells, remarks = without_filled_nulls(cells)
+            self._report.note(remarks, origin)
+        request = cells.get("input")
+        if isinstance(request, dict) and "messages" in request:
+            del cells["input"]  # OpenAI's preference data nests the chat under this key.
+            return {**request, **cells}
+        return cells
+
+    def _optional_columns(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
+        """Returns the columns beyond `shape` that a conversation uses, such as `system`."""
+        names = [*SYSTEMS, *TOOLS]
+        if len(shape) == 2:
+            names.append("history")
+            if not (self._shapes.named or holds_messages(cells[shape[0]])):
+                names.extend(CONTEXTS)
+        return [name for name in names if name in cells and name not in shape]
+
+    def _note_roles(
+        self,
+        cells: Cells,
+        shape: tuple[str, ...],
+        used: tuple[str, ...],
+        marks: Iterable[str],
+        rejected: str | None,
+    ) -> None:
+        """Tells the report how each column is used. Later rows may have further columns."""
+        roles: dict[str, Role] = dict.fromkeys(cells, "left out")
+        roles.update(dict.fromkeys(used, "input"))
+        roles.update(dict.fromkeys(marks, "mark"))
+        if rejected in used:
+            roles.update({shape[-1]: "chosen", str(rejected): "rejected"})
+        elif len(shape) > 1:
+            roles[shape[-1]] = "answer"
+        else:
+            roles[shape[0]] = "text" if self._shapes.is_document(shape, cells) else "chat"
+        self._report.note_roles(roles)
+
+    def _describe(self, cells: Cells, used: tuple[str, ...], marks: Iterable[str]) -> None:
+        """Notes in the report which columns are read, once for each combination of them."""
+        used = (*used, *marks)
+        if used in self._described_columns or len(self._described_columns) > NOTES_MAX:
+            return
+        self._described_columns.add(used)
+        *others, last = used
+        columns = f"columns {', '.join(others)} and {last}" if others else f"column {last}"
+        unused = ", ".join(name for name in cells if name not in used)
+        if unused:
+            columns += f" (not used: {shown(unused[:200])})"
+        self._report.note_read(f"{self._how}, {columns}", self._place)
+
+
+def _with_subjects(chat: Conversation, cells: Cells, used: Collection[str]) -> Conversation:
+    """Adds the passages that the model reads, and any id of the row's chat or document."""
+    # Alpaca's `input` is as often a filler, and so is a single word.
+    values = [cells[name] for name in used if name in PASSAGES and name != "input"]
+    texts = [each.passage if isinstance(each, WithOptions) else str(each) for each in values]
+    passages = [text for text in texts if " " in text.strip() or not text.isascii()]
+    ids = [cells[name] for name in cells if _GROUP_ID.fullmatch(name)]
+    subjects = (*passages, *(str(each) for each in ids if not is_blank(each)))
+    return replace(chat, subjects=subjects) if subjects else chat
+
+
+def _require_learnt(marks: dict[str, bool]) -> None:
+    """Raises NothingToLearnError if any of a row's marks says not to learn it."""
+    for name, is_learnt in marks.items():
+        if not is_learnt:
+            what = "its answer as undesirable" if name in VERDICTS else "it not to be learnt"
+            raise NothingToLearnError(f"column {name} marks {what} (if not, rename the column)")
+
+
+def _nested_as_json(value: JsonValue) -> JsonValue:
+    """Returns a non-empty list or object, such as several labels, as JSON, unless it is
+    messages."""
+    return json.dumps(value, ensure_ascii=False) if _is_nested(value) else value
+
+
+def _is_nested(value: JsonValue) -> bool:
+    return isinstance(value, list | dict) and bool(value) and not holds_messages(value)
+
+
+def _fits(shape: tuple[str, ...], cells: Cells) -> bool:
+    """Returns whether a row's values fit a shape whose columns it has.
+
+    The names `contents` and `chosen` have other uses too, and a pair may store its chat a second
+    time in a format of its own.
+    """
+    if "contents" in shape and not holds_messages(cells["contents"]):
+        return False
+    if shape[-1] not in CHOSEN:
+        return True
+    # Chosen messages need a prompt of messages or text. Any other chosen value needs a rejected
+    # one.
+    if holds_messages(cells[shape[-1]]):
+        first = cells[shape[0]]
+        return holds_messages(first) or not isinstance(first, list | dict)
+    return any(name in cells for name in REJECTED)

@@ -1,0 +1,554 @@
+"""Tokenizes records (documents and conversations) into examples, lazily and in file order.
+
+Each task has an `Encoder`, and this module has two of them. `ChatEncoder` makes one example of each
+conversation, cut to the sequence length, whose targets are the answers. `TextEncoder` learns every
+token, and cuts a long document into several examples. The task `chat` uses the subclass in
+`splitting_encoder.py`, which can also split a conversation.
+
+An encoder first divides the records into pieces, which is cheap, and then tokenizes those in
+batches. What it skips or cuts off is noted in the `DataReport`.
+"""
+
+import json
+import re
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, pairwise, repeat
+from operator import itemgetter
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+from tokenizers import Encoding
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat.long_chats import shortened
+from p2pdiloco.data.chat.reasoning import REASONING_KEYS, reasoning_of
+from p2pdiloco.data.chat.rendering import (
+    NO_REASONING,
+    ChatTemplate,
+    RenderedChat,
+    UnusableChatError,
+)
+from p2pdiloco.data.classes import count_answer
+from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record, Span
+from p2pdiloco.data.sharding.groups import group_keys
+from p2pdiloco.data.sharding.packing import Continued, end_of_document_id
+from p2pdiloco.data.tokenizing.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
+from p2pdiloco.errors import UserError
+from p2pdiloco.registry import DataFormat, load
+from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.traits import TRAITS
+
+BATCH_CHARACTERS = 1 << 18
+"""The characters at which a batch for the tokenizer is full. The tokenizer needs a few hundred
+bytes of memory for each character."""
+
+BATCH_ROWS = 1000
+"""The most rows in one call of the tokenizer, which matters if the rows are short."""
+
+CHUNK_CHARACTERS = 1 << 14
+"""A long document is tokenized in chunks of this size, which the tokenizer's threads share."""
+
+CONTEXT_CHARACTERS = 32
+"""The characters before a chunk that are tokenized with it, so that the tokenizer does not treat
+the chunk as the beginning of a text."""
+
+CHARACTERS_PER_TOKEN = (8, 16, 32, 64)
+"""Increasing limits on how much of a long conversation is tokenized, in characters for each token
+that is needed. The first limit that yields a full sequence is used."""
+
+SPARE_TOKENS = 64
+"""The extra tokens that are made before a cut and then discarded, because the last tokens may
+differ from those of the whole text."""
+
+_WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
+"""Patterns that match up to the last end of a word, best first: one before a blank and another
+word, or one before a line break or punctuation (also Chinese), for text without blanks."""
+_CHOSEN_ONLY = (
+    "of preference pairs, only the chosen answer is learnt "
+    '(--task dpo, or task = "dpo", learns from both)'
+)
+UNKNOWN_TEXT = "some text becomes the tokenizer's unknown token"
+
+Tokens = npt.NDArray[np.int64]
+_Item = TypeVar("_Item")
+_Piece = TypeVar("_Piece")
+
+
+def to_examples(
+    records: Iterator[Record],
+    data: DataSpec,
+    task: DataFormat | None,
+    tokenizer: PreTrainedTokenizerBase,
+    report: DataReport,
+) -> tuple[DataFormat, Iterator[Example]]:
+    """Returns the task, and an iterator over the examples of the records.
+
+    If `task` is None, the kind of record that has the most text in the first batch decides it. The
+    iterator raises UserError if no record is usable.
+    """
+    from_one_source = zip(repeat(0), records)
+    task, encoder, numbered = choose_encoder(from_one_source, data, task, tokenizer, report)
+    pieces = encoder.pieces(record for _, record in numbered)
+    return task, nonempty(encoder.examples(pieces), report)
+
+
+class Encoder(Protocol[_Piece]):
+    """Makes a task's examples from records.
+
+    The constructor takes the `DataSpec`, the tokenizer and a `DataReport`.
+    """
+
+    def pieces(self, records: Iterable[Record]) -> Iterator[_Piece]:
+        """Turns records into the pieces to tokenize. This is cheap, so a resumed job repeats it."""
+
+    def num_characters(self, piece: _Piece) -> int: ...
+
+    def examples(self, pieces: Iterable[_Piece]) -> Iterator[Example]:
+        """Tokenizes pieces into examples.
+
+        The caller may divide the pieces among calls in any way.
+        """
+
+
+def choose_encoder(
+    records: Iterator[tuple[int, Record]],
+    data: DataSpec,
+    task: DataFormat | None,
+    tokenizer: PreTrainedTokenizerBase,
+    report: DataReport,
+) -> tuple[DataFormat, Encoder[Any], Iterator[tuple[int, Record]]]:
+    """Returns the task, its encoder, and an iterator that still has all the numbered `records`.
+
+    A task of None is guessed as in `to_examples`.
+
+    The number beside each record is the index of its source, and is only passed through.
+    """
+    if task is None:
+        head = next(_batches(records, lambda item: num_characters(item[1])), [])
+        task = _guess_task([record for _, record in head])
+        records = chain(head, records)
+        if not TRAITS[task].marks_answers:
+            return task, TextEncoder(data, tokenizer, report, is_guessed=True), records
+    path = TRAITS[task].encoder
+    assert path, f"{task} is not made of text"
+    return task, load(path)(data, tokenizer, report), records
+
+
+def _guess_task(records: list[Record]) -> DataFormat:
+    """Returns "chat" if most of the records' text is in conversations, and otherwise "text"."""
+    in_chats = sum(num_characters(each) for each in records if isinstance(each, Conversation))
+    total = sum(num_characters(each) for each in records)
+    return "chat" if 2 * in_chats > total else "text"
+
+
+def nonempty(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
+    """Returns the examples, as an iterator that raises UserError if there is none."""
+    return chain(_require_first(examples, report), examples)
+
+
+def with_group_keys(example: Example, record: Record, data: DataSpec) -> Example:
+    """Returns the example with its record's group keys, if the run holds out by groups."""
+    is_grouped = data.has_rules_of_0_7
+    keys = group_keys(record) if is_grouped and isinstance(record, Conversation) else b""
+    return replace(example, group_keys=keys) if keys else example
+
+
+class ChatEncoder:
+    """Makes one example of each conversation, with the assistant's turns as targets."""
+
+    def __init__(
+        self, data: DataSpec, tokenizer: PreTrainedTokenizerBase, report: DataReport
+    ) -> None:
+        self._template = ChatTemplate(tokenizer, report)
+        if not tokenizer.is_fast:
+            raise UserError(
+                "this tokenizer does not tell where its tokens lie in the text, so answers cannot "
+                'be found; set data.tokenizer to one with a tokenizer.json, or set task = "text"'
+            )
+        self._data = data
+        self._tokenizer = tokenizer
+        self._report = report
+        self._unknown = UnknownTokens(tokenizer)
+        self._space_stripping_ids = {
+            i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip
+        }
+        """The added tokens that absorb the white space after them."""
+        self._limit = f"data.sequence_length = {data.sequence_length} tokens"
+        self._num_tokens_needed = data.sequence_length + SPARE_TOKENS
+        self._character_limits = [self._num_tokens_needed * size for size in CHARACTERS_PER_TOKEN]
+
+    def pieces(self, records: Iterable[Record]) -> Iterator[Record]:
+        return iter(records)
+
+    def num_characters(self, piece: Record) -> int:
+        return num_characters(piece)
+
+    def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
+        for batch in _batches(self._rendered(pieces), lambda pair: len(pair[1].text)):
+            encodings = self._encode([chat for _, chat in batch], self._character_limits[0])
+            for (whole, chat), encoding in zip(batch, encodings, strict=True):
+                try:
+                    examples = self._examples_of(whole, chat, self._long_enough(chat, encoding))
+                except UnusableChatError as error:
+                    self._skip(str(error), whole)
+                    continue
+                yield with_group_keys(examples[0], whole, self._data)
+                yield from examples[1:]
+            del encodings  # Encodings are large, so two batches of them must not coexist.
+        self._unknown.require_mostly_known()
+
+    def _encode(self, chats: list[RenderedChat], cut: int) -> list[Encoding]:
+        """Tokenizes the first `cut` characters of each chat."""
+        texts = [chat.text[:cut] for chat in chats]
+        return list(self._tokenizer(texts, add_special_tokens=False, verbose=False).encodings)
+
+    def _long_enough(self, chat: RenderedChat, encoding: Encoding) -> Encoding:
+        """Returns the encoding of a chat's start, or a longer one if that fills no sequence."""
+        for cut, longer in pairwise(self._character_limits):
+            if len(chat.text) > cut and len(encoding) < self._num_tokens_needed:
+                [encoding] = self._encode([chat], longer)
+        return encoding
+
+    def _rendered(self, records: Iterable[Record]) -> Iterator[tuple[Conversation, RenderedChat]]:
+        """Yields each conversation with its rendering, and reports the unusable records."""
+        for record in records:
+            self._report.num_characters += num_characters(record)
+            if record.rejected:
+                self._report.warn(_CHOSEN_ONLY, record.origin)
+            if isinstance(record, Conversation):
+                try:
+                    yield record, self._template.render(self._shortened(record))
+                except UnusableChatError as error:
+                    self._skip(str(error), record)
+            else:
+                cause = 'plain text in a chat task (task = "text" learns text and conversations)'
+                self._skip(cause, record)
+
+    def _shortened(self, whole: Conversation) -> Conversation:
+        return shortened(whole, self._num_tokens_needed, self._character_limits[-1])
+
+    def _is_long(self, chat: RenderedChat, encoding: Encoding) -> bool:
+        has_more_tokens = len(encoding) > self._data.sequence_length
+        return has_more_tokens or len(chat.text) > self._character_limits[-1]
+
+    def _skip(self, cause: str, record: Record) -> None:
+        self._report.num_characters_lost += num_characters(record)
+        # A long document arrives in several records, but is reported once.
+        if isinstance(record, Conversation) or record.is_first:
+            self._report.skip(cause, record.origin)
+
+    def _examples_of(
+        self, whole: Conversation, chat: RenderedChat, encoding: Encoding
+    ) -> Sequence[Example]:
+        """Returns a chat's one example, cut to the sequence length, or raises UnusableChatError.
+
+        `chat` and `encoding` may cover only the start of the `whole` conversation.
+
+        It also adds the chat's warnings, lost characters and answer to the report.
+        """
+        ids = encoding.ids
+        offsets = encoding.offsets
+        length = self._data.sequence_length
+        is_long = self._is_long(chat, encoding)
+        if is_long:  # Only the chat's start may have been tokenized, so its length is estimated.
+            num_tokenized = offsets[-1][1] if offsets else 0
+            num_tokens = len(ids) * len(chat.text) // max(1, num_tokenized)
+            self._report.note_long(num_tokens, num_characters(chat.conversation))
+        if is_long and self._data.long_rows == "skip":
+            raise UnusableChatError(f"longer than {self._limit}")
+        is_target = self._mask(chat, ids, offsets[:length])
+        example = self._new_example(chat, np.array(ids[:length], np.int64), is_target)
+        if not example.num_targets:
+            raise UnusableChatError(
+                f"no answer within {self._limit}" if is_long else "no answer to learn"
+            )
+        if is_long:
+            self._note_truncation(chat, offsets, num_characters(chat.conversation))
+        self._count_unknown(example, ids, whole.origin)
+        count_answer(chat.conversation, self._report.answers)
+        return [example]
+
+    def _note_truncation(self, chat: RenderedChat, offsets: list[Span], size: int) -> None:
+        """Warns that a chat is cut, and counts that share of its `size` characters as lost."""
+        self._report.warn(f"truncated to {self._limit}", chat.conversation.origin)
+        _, num_kept = offsets[: self._data.sequence_length][-1]
+        share_lost = 1 - num_kept / len(chat.text)
+        self._report.num_characters_lost += round(share_lost * size)
+
+    def _count_unknown(self, example: Example, ids: list[int], origin: str) -> None:
+        # The template's own tokens would dilute the share of unknown ones.
+        self._unknown.count(example.tokens[example.is_target][:-1], origin)
+        if self._unknown.id in ids:
+            self._report.warn(UNKNOWN_TEXT, origin)
+
+    def _new_example(
+        self, chat: RenderedChat, tokens: Tokens, is_target: npt.NDArray[np.bool_]
+    ) -> Example:
+        """Builds the example from a chat's first tokens.
+
+        An override may raise UnusableChatError.
+        """
+        return Example(tokens, is_target)
+
+    def _mask(
+        self, chat: RenderedChat, ids: list[int], offsets: list[tuple[int, int]]
+    ) -> npt.NDArray[np.bool_]:
+        """Returns the mask of the targets, which are all tokens that overlap an answer.
+
+        `offsets` holds each token's start and end in `chat.text`. The very first token is never a
+        target, since nothing precedes it.
+        """
+        is_target = np.zeros(len(offsets), np.bool_)
+        for start, end in self._template.answer_spans(chat):
+            first = bisect_right(offsets, start, key=itemgetter(1))
+            if first == len(offsets):
+                break
+            overlap = chat.text[start : offsets[first][1]]
+            if ids[first] in self._space_stripping_ids and not overlap.strip():
+                first += 1  # This role token has absorbed the white space that follows it.
+            stop = bisect_left(offsets, end, key=itemgetter(0))
+            is_target[max(first, 1) : stop] = True
+        return is_target
+
+
+@dataclass(frozen=True, slots=True)
+class _ChatText(Document):
+    """A rendered conversation that is learnt as text.
+
+    The template has written its special tokens.
+    """
+
+
+class TextEncoder:
+    """Makes one example of each document, or several of a long one. All tokens are targets.
+
+    A conversation is rendered and learnt whole. That gets a warning if the task `is_guessed`, since
+    the owner has then not asked for it.
+    """
+
+    def __init__(
+        self,
+        data: DataSpec,
+        tokenizer: PreTrainedTokenizerBase,
+        report: DataReport,
+        *,
+        is_guessed: bool = False,
+    ) -> None:
+        self._length = data.sequence_length
+        self._is_guessed = is_guessed
+        self._template = ChatTemplate(tokenizer, report) if tokenizer.chat_template else None
+        self._tokenizer = tokenizer
+        self._report = report
+        self._is_bytes = is_byte_tokenizer(tokenizer)
+        self._unknown = UnknownTokens(tokenizer)
+        self._end_id = end_of_document_id(tokenizer)
+        self._start_ids = _leading_special_ids(tokenizer)
+        self._continuation_ids = continuation_ids(tokenizer)
+        """The tokens that begin inside a UTF-8 character, before which no example should end."""
+
+    def pieces(self, records: Iterable[Record]) -> Iterator[tuple[str, Document]]:
+        """Yields the documents in chunks, each paired with the text that precedes it."""
+        documents = _as_documents(records, self._template, self._report, warn=self._is_guessed)
+        return _chunks(documents)
+
+    def num_characters(self, piece: tuple[str, Document]) -> int:
+        return len(piece[1].text)
+
+    def examples(self, pieces: Iterable[tuple[str, Document]]) -> Iterator[Example]:
+        """Yields examples of at most the sequence length, which are cut between characters."""
+        is_target = np.ones(self._length, np.bool_)
+        is_target.flags.writeable = False
+        rest: Tokens = np.empty(0, np.int64)
+        for document, new in self._encoded(pieces):
+            tokens = np.concatenate([rest, new]) if len(rest) else new
+            start = 0
+            while start + self._length < len(tokens):
+                end = start + self._length
+                if tokens.item(end) in self._continuation_ids:
+                    end = self._character_start(tokens, end)
+                yield Continued(tokens[start:end], is_target[: end - start])
+                start = end
+            rest = tokens[start:]
+            if document.is_last and len(rest):
+                yield Example(rest, is_target[: len(rest)])
+                rest = rest[:0]
+        if len(rest):
+            yield Continued(rest, is_target[: len(rest)])
+
+    def _character_start(self, tokens: Tokens, end: int) -> int:
+        """Moves a cut at `end` back to the first token of its UTF-8 character, if that is near."""
+        # A character has at most four bytes, so it begins at most three tokens earlier.
+        for index in range(end - 1, end - 4, -1):
+            if tokens.item(index) not in self._continuation_ids:
+                return index
+        return end
+
+    def _encoded(self, chunks: Iterable[tuple[str, Document]]) -> Iterator[tuple[Document, Tokens]]:
+        """Yields each chunk with its tokens, including a document's start and end tokens."""
+        if self._is_bytes:
+            for _, chunk in chunks:
+                yield chunk, np.frombuffer(chunk.text.encode(), np.uint8).astype(np.int64)
+            return
+        for batch in _batches(chunks, self.num_characters):
+            encoded = self._encode([context + chunk.text for context, chunk in batch])
+            for (context, chunk), with_context in zip(batch, encoded, strict=True):
+                ids = self._without_context(context, with_context, chunk.text)
+                num_unknown = self._unknown.count(np.array(ids, np.int64), chunk.origin)
+                if num_unknown:
+                    self._report.warn(UNKNOWN_TEXT, chunk.origin)
+                yield chunk, np.array(self._with_special_tokens(chunk, ids), np.int64)
+        self._unknown.require_mostly_known()
+
+    def _encode(self, texts: list[str]) -> list[list[int]]:
+        encoded = self._tokenizer(
+            texts, add_special_tokens=False, return_attention_mask=False, verbose=False
+        )
+        return list(encoded["input_ids"])
+
+    def _without_context(self, context: str, ids: list[int], text: str) -> list[int]:
+        """Removes the tokens of `context` from the start of `ids`.
+
+        If a token spans both the context and the text, `text` is tokenized on its own instead.
+        """
+        context_ids = self._encode([context])[0] if context else []
+        if ids[: len(context_ids)] == context_ids:
+            return ids[len(context_ids) :]
+        return self._encode([text])[0]
+
+    def _with_special_tokens(self, chunk: Document, ids: list[int]) -> list[int]:
+        """Adds the start tokens to a document's first chunk, and the end token to its last."""
+        is_chat = isinstance(chunk, _ChatText)
+        if chunk.is_first and not is_chat and ids[: len(self._start_ids)] != self._start_ids:
+            ids = self._start_ids + ids
+        last = ids[-3:] if is_chat else ids[-1:]  # Templates write white space after the end token.
+        if chunk.is_last and self._end_id is not None and self._end_id not in last:
+            ids = [*ids, self._end_id]
+        return ids
+
+
+def _leading_special_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Returns the special tokens that the tokenizer puts before every text."""
+    probe = tokenizer("a", return_special_tokens_mask=True)
+    # The added 0 ends the search if every token is special.
+    num_leading = [*probe["special_tokens_mask"], 0].index(0)
+    return list(probe["input_ids"][:num_leading])
+
+
+def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
+    """Cuts documents into chunks, if possible where no token spans the cut.
+
+    Yields pairs of a chunk's context, which is the text just before it, and the chunk.
+    """
+    context = ""
+    rest = ""
+    for document in _terminated(documents):
+        text = rest + document.text
+        start = 0
+        while len(text) - start > 2 * CHUNK_CHARACTERS:
+            end = _chunk_end(text, start)
+            # Only a document's first chunk has no context.
+            chunk = replace(document, text=text[start:end], is_first=not context, is_last=False)
+            yield context, chunk
+            context = chunk.text[-CONTEXT_CHARACTERS:]
+            start = end
+        rest = text[start:]
+        if document.is_last and rest:
+            yield context, type(document)(rest, document.origin, is_first=not context)
+            context = ""
+            rest = ""
+
+
+def _chunk_end(text: str, start: int) -> int:
+    """Returns where the chunk that begins at `start` ends, which is after a word if possible."""
+    limit = start + CHUNK_CHARACTERS
+    for pattern in _WORD_ENDS:
+        match = pattern.match(text, start, limit)
+        if match:
+            return match.end()
+    return limit
+
+
+def _terminated(documents: Iterable[Document]) -> Iterator[Document]:
+    """Adds an empty last piece to each document that breaks off, as happens in a damaged file."""
+    ending: list[Document] = []
+    for document in documents:
+        if document.is_first:
+            yield from ending
+        yield document
+        ending = [] if document.is_last else [Document("", document.origin, is_first=False)]
+    yield from ending
+
+
+def _as_documents(
+    records: Iterable[Record], template: ChatTemplate | None, report: DataReport, *, warn: bool
+) -> Iterator[Document]:
+    """Yields the records as documents, and renders conversations as text for that.
+
+    With `warn`, the report says that conversations are learnt whole.
+    """
+    for record in records:
+        if record.rejected:
+            report.warn(_CHOSEN_ONLY, record.origin)
+        if isinstance(record, Document):
+            yield record
+            continue
+        if warn:
+            what = 'a conversation among plain text is learnt whole (task = "chat" learns answers)'
+            report.warn(what, record.origin)
+        if record.context_turns or record.context_parts:
+            what = 'with task = "text", answers that are context or marked not to learn are learnt'
+            report.warn(what, record.origin)
+        count_answer(record, report.answers)
+        if template is None:
+            yield Document(_plain_text(record), record.origin)
+            continue
+        try:
+            chat = template.render(record)
+        except UnusableChatError as error:
+            report.skip(str(error), record.origin)
+            continue
+        if not all(reasoning_of(message) in chat.text for message in chat.conversation.messages):
+            report.warn(NO_REASONING, record.origin)
+        yield _ChatText(chat.text, record.origin)
+
+
+def _plain_text(conversation: Conversation) -> str:
+    """Joins the tools and the messages of a conversation with blank lines, without a template."""
+    keys = (*REASONING_KEYS, "content", "tool_calls")
+    values = (message.get(key) for message in conversation.messages for key in keys)
+    parts = filter(None, [conversation.tools, *values])
+    return "\n\n".join(
+        part if isinstance(part, str) else json.dumps(part, ensure_ascii=False) for part in parts
+    )
+
+
+def num_characters(record: Record) -> int:
+    return len(record.text if isinstance(record, Document) else _plain_text(record))
+
+
+def _batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[list[_Item]]:
+    """Groups items into batches that end at `BATCH_CHARACTERS` or `BATCH_ROWS`."""
+    batch: list[_Item] = []
+    total = 0
+    for item in items:
+        batch.append(item)
+        total += size(item)
+        if total >= BATCH_CHARACTERS or len(batch) == BATCH_ROWS:
+            yield batch
+            batch = []
+            total = 0
+    if batch:
+        yield batch
+
+
+def _require_first(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
+    """Takes and yields only the first example. If there is none, a UserError lists the causes."""
+    first = next(examples, None)
+    if first is None:
+        causes = DataReport(skipped=report.skipped).lines() or ["it is empty"]
+        lines = ["nothing in the data can be trained on:", *causes]
+        raise UserError("\n  ".join(lines))
+    yield first

@@ -1,0 +1,214 @@
+"""Turns preference pairs into examples. Each joins the chosen and the rejected sequence.
+
+As in TRL's `DPOTrainer`, every token after the shared prompt is a target, and a sequence that is
+too long loses its end.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+import numpy as np
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat.reasoning import reasoning_of
+from p2pdiloco.data.chat.rendering import NO_REASONING, ChatTemplate, UnusableChatError
+from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
+from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT, num_shared
+from p2pdiloco.data.tokenizing.examples import (
+    CHARACTERS_PER_TOKEN,
+    UNKNOWN_TEXT,
+    num_characters,
+    with_group_keys,
+)
+from p2pdiloco.data.tokenizing.tokenizer import UnknownTokens
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+
+_NO_PAIR = (
+    "not a preference pair, which has the columns chosen and rejected "
+    "(--chosen-column and --rejected-column name others)"
+)
+_OTHER_PROMPT = "chosen and rejected do not answer the same prompt"
+_EQUAL = "chosen and rejected are the same"
+_EMPTY = "the chosen answer is empty"
+_NO_SYSTEM = "a pair that is learnt without the chat template gets no system message"
+_COMPARED_WHOLE = "answers are compared whole, including the parts that are marked not to be learnt"
+_SEVERAL_TURNS = (
+    "chosen and rejected differ before their last answer, so the later messages of users and tools "
+    "are compared too"
+)
+
+
+class PairEncoder:
+    """Makes one example of each record that has a rejected side."""
+
+    def __init__(
+        self, data: DataSpec, tokenizer: PreTrainedTokenizerBase, report: DataReport
+    ) -> None:
+        self._data = data
+        self._tokenizer = tokenizer
+        self._report = report
+        self._pair_report = DataReport()
+        """The warnings about the current pair. Each is reported once, and only if the pair is
+        kept."""
+        self._template = (
+            ChatTemplate(tokenizer, self._pair_report) if tokenizer.chat_template else None
+        )
+        end_ids = self._template.end_ids() if self._template else []
+        self._turn_ends = tokenizer.convert_ids_to_tokens(end_ids)
+        self._special_ids = set(tokenizer.all_special_ids)
+        self._unknown = UnknownTokens(tokenizer)
+        self._characters_max = data.sequence_length * CHARACTERS_PER_TOKEN[-1]
+        self._num_records = 0
+        self._without_prompt = Counter[str]()
+
+    def pieces(self, records: Iterable[Record]) -> Iterator[Record]:
+        return (each for each in records if isinstance(each, Conversation) or each.is_first)
+
+    def num_characters(self, piece: Record) -> int:
+        """Returns the number of characters in both sides, each with its prompt."""
+        sides = (piece, piece.rejected)
+        return sum(num_characters(side) for side in sides if isinstance(side, Record))
+
+    def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
+        for record in pieces:
+            self._num_records += 1
+            self._report.num_characters += self.num_characters(record)
+            self._pair_report.warnings.clear()
+            try:
+                example = self._example(record)
+            except UnusableChatError as error:
+                self._skip(record, str(error))
+                continue
+            for warning in self._pair_report.warnings:
+                self._report.warn(warning, record.origin)
+            yield with_group_keys(example, record, self._data)
+        self._require_prompts()
+        self._unknown.require_mostly_known()
+
+    def _skip(self, record: Record, cause: str) -> None:
+        self._report.num_characters_lost += self.num_characters(record)
+        self._report.skip(cause, record.origin)
+        if cause.startswith(NO_PROMPT):
+            self._without_prompt[cause] += 1
+
+    def _require_prompts(self) -> None:
+        """Raises UserError if most pairs have no prompt.
+
+        The answers of the other pairs then only happen to begin alike, and have no prompt either.
+        """
+        count = self._without_prompt.total()
+        if 2 * count > self._num_records:
+            [(cause, _)] = self._without_prompt.most_common(1)
+            raise UserError(f"in {count:,} of the {self._num_records:,} rows read, {cause}")
+
+    def _example(self, record: Record) -> Example:
+        """Returns a pair's example, cut to the sequence length, or raises UnusableChatError."""
+        prompt, chosen, rejected = self._encode_pair(record)
+        length = self._data.sequence_length
+        longest = max(len(chosen), len(rejected))
+        limit = f"data.sequence_length = {length} tokens"
+        is_long = longest > length
+        if is_long:
+            self._report.note_long(longest, self.num_characters(record))
+        if is_long and self._data.long_rows == "skip":
+            raise UnusableChatError(f"longer than {limit}")
+        sides = (chosen[:length], rejected[:length])
+        if sides[0] == sides[1]:
+            raise UnusableChatError(f"{_EQUAL} within {limit}" if is_long else _EQUAL)
+        start = num_shared(prompt, *(side[:-1] for side in sides))
+        if self._special_ids.issuperset(chosen[:start]):
+            raise UnusableChatError(NO_PROMPT)
+        if is_long:
+            self._pair_report.warn(f"truncated to {limit}", record.origin)
+            share_kept = sum(map(len, sides)) / (len(chosen) + len(rejected))
+            num_lost = round(self.num_characters(record) * (1 - share_kept))
+            self._report.num_characters_lost += num_lost
+        sequences = [Example(np.array(each), np.arange(len(each)) >= start) for each in sides]
+        self._unknown.count(sequences[0].tokens[start:], record.origin)
+        if any(self._unknown.id in side for side in sides):
+            self._pair_report.warn(UNKNOWN_TEXT, record.origin)
+        return Example.joined(sequences)
+
+    def _encode_pair(self, chosen: Record) -> list[list[int]]:
+        """Returns the tokens of the prompt, and those of each side with its prompt."""
+        rejected = chosen.rejected
+        if isinstance(chosen, Document) and isinstance(rejected, Document):
+            return self._encode_documents(chosen, rejected)
+        if not (isinstance(chosen, Conversation) and isinstance(rejected, Conversation)):
+            raise UnusableChatError(rejected if isinstance(rejected, str) else _NO_PAIR)
+        if chosen.messages == rejected.messages:
+            raise UnusableChatError(_EQUAL)
+        first = num_shared(chosen.messages[:-1], rejected.messages[:-1])
+        answers = [side.messages[first] for side in (chosen, rejected)]
+        if first == 0 or any(answer["role"] != "assistant" for answer in answers):
+            raise UnusableChatError(_OTHER_PROMPT)
+        if not (str(answers[0]["content"]).strip() or answers[0].get("tool_calls")):
+            raise UnusableChatError(_EMPTY)
+        has_one_answer = len(chosen.messages) == len(rejected.messages) == first + 1
+        question = self._plain_question(chosen, first) if has_one_answer else None
+        if question:
+            sides = [f"{question}{answer['content']}" for answer in answers]
+            return self._encode_plain(question, *sides)
+        return self._encode_chats(chosen, rejected, first)
+
+    def _encode_documents(self, chosen: Document, rejected: Document) -> list[list[int]]:
+        """Encodes a pair whose prompt is the start that its two texts share."""
+        text = chosen.text.rstrip()
+        is_unanswered = text.endswith(":")  # For example, a transcript may end with "Assistant:".
+        if is_unanswered and rejected.text.startswith(text):
+            raise UnusableChatError(_EMPTY)
+        if self._data.system:
+            self._pair_report.warn(_NO_SYSTEM, chosen.origin)
+        return self._encode_plain(chosen.text, chosen.text, rejected.text)
+
+    def _plain_question(self, chat: Conversation, first: int) -> str | None:
+        """Returns the prompt if it is a single question that needs no chat template, or else None.
+
+        A question needs none if it has already been rendered, or if the model has no template.
+        """
+        *before, last = chat.messages[:first]
+        question = str(last["content"])
+        if self._template is None:
+            return None if before else question
+        is_rendered = any(end in question for end in self._turn_ends)
+        if not is_rendered or any(each["role"] != "system" for each in before):
+            return None
+        if any(str(each["content"]).strip() not in question for each in before):
+            self._pair_report.warn(_NO_SYSTEM, chat.origin)
+        return question
+
+    def _encode_chats(
+        self, chosen: Conversation, rejected: Conversation, first: int
+    ) -> list[list[int]]:
+        """Renders and tokenizes the prompt and both sides. The answers begin at message `first`."""
+        if self._template is None:
+            raise UnusableChatError("a conversation needs a template (see data.chat_template)")
+        if chosen.context_parts or rejected.context_parts:
+            self._pair_report.warn(_COMPARED_WHOLE, chosen.origin)
+        compared = [*chosen.messages[first:], *rejected.messages[first:]]
+        if any(message["role"] != "assistant" for message in compared):
+            self._pair_report.warn(_SEVERAL_TURNS, chosen.origin)
+        whole = replace(chosen, context_turns=frozenset(range(first)), context_parts={})
+        chat = self._template.render(whole)
+        other = self._template.render(rejected)
+        start, _ = next(self._template.answer_spans(chat))
+        if any(reasoning_of(each) not in other.text for each in rejected.messages[first:]):
+            self._pair_report.warn(NO_REASONING, chosen.origin)
+        return [self._encode(text) for text in (chat.text[:start], chat.text, other.text)]
+
+    def _encode_plain(self, prompt: str, *sides: str) -> list[list[int]]:
+        """Tokenizes the prompt and the sides as plain text, and adds missing start and end
+        tokens."""
+        end = self._tokenizer.eos_token or ""
+        begin = self._tokenizer.bos_token
+        ended = [side if side.rstrip().endswith(end) else side + end for side in sides]
+        has_begin = bool(begin and prompt.startswith(begin))
+        return [self._encode(text, add_special_tokens=not has_begin) for text in (prompt, *ended)]
+
+    def _encode(self, text: str, *, add_special_tokens: bool = False) -> list[int]:
+        """Tokenizes as much of a text as a sequence can use."""
+        start = text[: self._characters_max]
+        ids = self._tokenizer.encode(start, add_special_tokens=add_special_tokens, verbose=False)
+        return list(ids)

@@ -1,0 +1,188 @@
+"""Turns a spec's data into examples, and resumes after an interruption.
+
+The data is always tokenized in the same segments, so the examples do not depend on whether or where
+the work was interrupted. A later attempt loads the saved segments and skips the files that they
+cover. It rereads the start of the file in which they end, without tokenizing that part.
+"""
+
+import hashlib
+import json
+from collections import deque
+from collections.abc import Iterator
+from importlib.metadata import version
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.records import DataReport, Example, Progress, Record
+from p2pdiloco.data.sources import require_within_limit
+from p2pdiloco.data.task_reader import reader_for
+from p2pdiloco.data.tokenizing.examples import Encoder, choose_encoder, nonempty
+from p2pdiloco.data.tokenizing.segments import Position, SegmentLog
+from p2pdiloco.data.tokenizing.tokenizer import is_byte_tokenizer
+from p2pdiloco.data.tokenizing.validation import Validation
+from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec import DataSpec
+
+SEGMENT_CHARACTERS = 1 << 23
+"""The characters in a segment. An interruption loses at most one segment of work, and a segment's
+examples are held in memory."""
+
+PIECE_CHARACTERS_MIN = 100
+"""The least size with which a piece counts towards a segment, since the example of a shorter piece
+takes as much memory."""
+
+
+class Preparation:
+    """One attempt to turn a spec's data into examples.
+
+    The constructor lists the files, and raises UserError if they are too large for a run. If
+    `folder` is given, segments are saved there. The caller removes it once the shards are written.
+    """
+
+    def __init__(
+        self,
+        data: DataSpec,
+        task: DataFormat | None,
+        tokenizer: PreTrainedTokenizerBase,
+        base: Path,
+        report: DataReport,
+        folder: Path | None = None,
+    ) -> None:
+        self._data = data
+        self._task = task
+        self._tokenizer = tokenizer
+        self._report = report
+        self._reader = reader_for(task, data, tokenizer)
+        self._sources = self._reader.sources(base, report)
+        self.validation = Validation(data, base, task, tokenizer) if data.eval_paths else None
+        if self.validation:
+            self._sources = self.validation.without_its_files(self._sources, report)
+        require_within_limit(self._sources, data, are_bytes=is_byte_tokenizer(tokenizer))
+        self._log: SegmentLog | None = None
+        if folder and self._reader.saves_segments:
+            self._log = SegmentLog(folder, self._key())
+        self._position = Position()
+
+    def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
+        """Returns the task and the examples, as `to_examples` does.
+
+        `data.max_tokens` only reduces the total that `progress` gets. `write_shards` enforces it.
+        """
+        meter = _ProgressMeter(progress, self._data.max_tokens)
+        task, encoder, records = choose_encoder(
+            self._records(meter), self._data, self._task, self._tokenizer, self._report
+        )
+        examples = meter.counted(self._resumed(encoder, records, meter))
+        return task, nonempty(examples, self._report)
+
+    def _records(self, meter: "_ProgressMeter", start: int = 0) -> Iterator[tuple[int, Record]]:
+        """Yields the records from source `start` on, without copies of validation records."""
+        report = self._report
+        for index, record in self._reader.records(self._sources, report, meter.on_bytes, start):
+            if not (self.validation and self.validation.leaves_out(record, report)):
+                yield index, record
+
+    def _resumed(
+        self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]], meter: "_ProgressMeter"
+    ) -> Iterator[Example]:
+        """Yields the examples of the saved segments, and then tokenizes the rest of the data."""
+        saved_report = None
+        segments = self._log.read() if self._log else ()
+        for position, saved_report, examples in segments:
+            self._position = position
+            self._report.restore(saved_report)
+            yield from examples
+        pieces = self._pieces(encoder, records)
+        if saved_report:
+            start = self._position
+            self._report.restore(DataReport())  # The saved report covers what is reread.
+            pieces = self._pieces(encoder, self._records(meter, start.source))
+            deque(islice(pieces, start.num_pieces), maxlen=0)  # Skip the pieces that were saved.
+            self._report.restore(saved_report)
+        yield from self._tokenized(encoder, pieces)
+
+    def _pieces(
+        self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]]
+    ) -> Iterator[Any]:
+        """Yields the encoder's pieces, and keeps `_position` just after the latest piece."""
+        for source, group in groupby(records, itemgetter(0)):
+            source_records = map(itemgetter(1), group)
+            for number, piece in enumerate(encoder.pieces(source_records), 1):
+                self._position = Position(source, number)
+                yield piece
+
+    def _tokenized(self, encoder: Encoder[Any], pieces: Iterator[Any]) -> Iterator[Example]:
+        """Tokenizes segment by segment.
+
+        Only full segments are saved, so small data writes no file.
+        """
+        num_characters = 0
+
+        def segment(first: object) -> Iterator[Any]:
+            nonlocal num_characters
+            for piece in chain([first], pieces):
+                num_characters += max(encoder.num_characters(piece), PIECE_CHARACTERS_MIN)
+                yield piece
+                if num_characters >= SEGMENT_CHARACTERS:
+                    return
+
+        for first in pieces:
+            num_characters = 0
+            examples = []
+            for example in encoder.examples(segment(first)):
+                examples.append(example)
+                yield example
+            if self._log and num_characters >= SEGMENT_CHARACTERS:
+                self._log.append(self._position, self._report, examples)
+
+    def _key(self) -> str:
+        """Returns a digest of everything that the examples depend on.
+
+        That excludes `max_tokens`.
+        """
+        tokenizer = self._tokenizer
+        rules = tokenizer.backend_tokenizer.to_str() if tokenizer.is_fast else tokenizer.get_vocab()
+        inputs = [
+            [version(name) for name in ("p2pdiloco", "transformers")],
+            [self._data.model_dump(exclude={"max_tokens"}), self._task, self._sources],
+            self.validation.sources if self.validation else None,
+            [rules, tokenizer.chat_template, tokenizer.special_tokens_map],
+        ]
+        text = json.dumps(inputs, sort_keys=True, default=repr)
+        return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+class _ProgressMeter:
+    """Reports progress in bytes read.
+
+    With `max_tokens`, the total is the number of bytes that those tokens need at the rate so far.
+    """
+
+    def __init__(self, progress: Progress | None, max_tokens: int | None) -> None:
+        self._progress = progress
+        self._max_tokens = max_tokens
+        self._num_tokens = 0
+
+    def counted(self, examples: Iterator[Example]) -> Iterator[Example]:
+        for example in examples:
+            self._num_tokens += len(example.tokens)
+            yield example
+
+    def on_bytes(self, done: int, total: int | None) -> None:
+        if self._progress:
+            self._progress(done, self._bytes_to_read(done, total))
+
+    def _bytes_to_read(self, done: int, total: int | None) -> int | None:
+        """Estimates how many of the `total` bytes will be read, or returns None if unknown."""
+        if not (self._max_tokens and total):
+            return total
+        if not self._num_tokens:
+            return None
+        needed = done * self._max_tokens // self._num_tokens
+        if not needed:
+            return 0
+        return min(total, max(done, needed))

@@ -1,0 +1,208 @@
+"""Chooses a learner's fit, by descending a ladder from the fastest to the smallest.
+
+1. The fastest precision, with ever smaller micro-batches, and then with gradient checkpointing.
+2. The same with the base in 16 bits, and then in 4 bits.
+3. Checkpointed activations offloaded to RAM.
+4. More and more frozen layers streamed from RAM.
+
+`fit.py` estimates the memory of each, and `capacity.py` decides whether a machine has room for any.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from p2pdiloco.models.hardware.devices import CPU, DeviceTraits
+from p2pdiloco.models.memory.config_sizes import config_sizes
+from p2pdiloco.models.memory.fit import (
+    RL_UNCHECKPOINTED_TOKENS_MAX,
+    USABLE_SHARE,
+    Device,
+    Fit,
+    Precision,
+    Preferences,
+    learner_bytes,
+    leaves_spare,
+    offloaded_bytes,
+    pass_memory,
+)
+from p2pdiloco.models.memory.pass_sizes import size_max, useful_size, with_budgets
+from p2pdiloco.spec import RunSpec
+
+
+def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
+    """Returns the fastest fit that the device has room for, or else the smallest fit.
+
+    The result is one size smaller for each of the `num_failures` times that memory has run out.
+    """
+    wanted = _for_rl(spec, wanted)
+    fit = _fastest_fit(spec, device, wanted)
+    for _ in range(num_failures):
+        fit = _after_failure(fit.at_most(spec.inner.batch_size), spec, device, wanted)
+    return fit
+
+
+def smallest_fit(spec: RunSpec, wanted: Preferences, traits: DeviceTraits = CPU) -> Fit:
+    """Returns the smallest fit that the owner allows, among those that move nothing to RAM."""
+    wanted = _for_rl(spec, wanted)
+    precision = _fallbacks(spec, wanted, traits)[-1]
+    return _as_wanted(Fit(precision, 1, gradient_checkpointing=True), spec, wanted)
+
+
+def offloaded_fits(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Fit]:
+    """Returns the fits below `smallest_fit`, each of which moves more from the GPU to RAM."""
+    if objection_to_offloading(spec, wanted, traits):
+        return []
+    offloaded = replace(smallest_fit(spec, wanted, traits), offloads_activations=True)
+    if objection_to_streaming(spec, wanted, traits):
+        return [offloaded]
+    counts = range(config_sizes(spec).num_layers + 1)
+    return [replace(offloaded, num_streamed_layers=count) for count in counts]
+
+
+def objection_to_offloading(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> str | None:
+    """Returns why the learner cannot move anything from its device to RAM, if it cannot."""
+    if traits.shares_host_memory:
+        return "this device has no memory of its own"
+    if spec.traits.rolls_out:
+        return "RL generates text, which needs the whole model for each token"
+    if not spec.traits.has_sequences:
+        return "that is built for language models only"
+    memory = pass_memory(spec, smallest_fit(spec, wanted, traits).precision, traits)
+    if memory is None or not config_sizes(spec).num_layers:
+        return "the run's spec does not say how much memory its layers take"
+    if memory.checkpointed_kept == memory.kept:
+        return "this architecture has no gradient checkpointing"
+    if wanted.gradient_checkpointing is False:
+        return "--gradient-checkpointing is off"
+    if wanted.compiles:
+        return "--compile is on"
+    return None
+
+
+def objection_to_streaming(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> str | None:
+    """Returns why a learner that can offload activations cannot stream layers, if it cannot."""
+    if not wanted.may_stream:
+        return "--rollouts generates text, which needs the whole model for each token"
+    if not spec.adapter:
+        return "the run trains all weights"
+    if smallest_fit(spec, wanted, traits).precision != "4bit":
+        return "the base is not held in 4 bits"
+    return None
+
+
+def skips_16_bits(spec: RunSpec, traits: DeviceTraits) -> bool:
+    """Returns whether a GPU prefers 4 bits, as it would emulate bf16 without fused attention."""
+    is_emulated = "fp16" in traits.fuses_attention and traits.half not in traits.fuses_attention
+    return is_emulated and spec.features.avoids_emulated_bf16
+
+
+def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+    """Returns the first fit that has room, trying all sizes of a precision before a lower one."""
+    preferred_size = wanted.micro_batch_size or useful_size(spec, device)
+    size = min(preferred_size, size_max(spec, device))
+    preferred_precision = wanted.precision or device.fastest
+    for precision in (preferred_precision, *_fallbacks(spec, wanted, device.traits)):
+        fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
+        while fit:
+            allowed = _as_wanted(fit, spec, wanted)
+            if leaves_spare(learner_bytes(spec, allowed, device.traits), device.free_bytes):
+                return with_budgets(allowed, spec, device, wanted)
+            fit = fit.smaller()
+    return with_budgets(_fit_with_ram(spec, device, wanted), spec, device, wanted)
+
+
+def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+    """Returns the fit for a device on which even `smallest_fit` leaves no memory spare.
+
+    The node was admitted for the first fit that its GPU holds, so that one needs no spare RAM.
+    Streaming slows every pass, so it never begins just to leave memory spare.
+    """
+    traits = device.traits
+    fits = [smallest_fit(spec, wanted, traits), *offloaded_fits(spec, wanted, traits)]
+    held = [each for each in fits if learner_bytes(spec, each, traits) <= device.free_bytes]
+    unstreamed = [each for each in held if not each.num_streamed_layers]
+    candidates = unstreamed or held or fits
+    affordable = [each for each in candidates[1:] if _fits_host(each, spec, device)]
+    return _first_with_spare([candidates[0], *affordable], spec, device)
+
+
+def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+    """Returns the fit for a new learner, after one has run out of memory with this fit."""
+    if fit.offloads_activations:
+        return _with_more_in_ram(fit, spec, device, wanted) or fit
+    fit = replace(fit, checkpointed_budget=None)  # That alone is not worth a restart.
+    fallbacks = _fallbacks(spec, wanted, device.traits)
+    if fit.precision != fallbacks[-1]:
+        next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
+        return fit.smaller() or replace(fit, precision=next_precision)
+    smallest = smallest_fit(spec, wanted, device.traits)
+    if fit.micro_batch_size > smallest.micro_batch_size or not fit.gradient_checkpointing:
+        return fit.smaller() or fit
+    return _with_more_in_ram(fit, spec, device, wanted) or fit.smaller() or fit
+
+
+def _with_more_in_ram(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit | None:
+    """Returns a fit that needs less VRAM than this failed one, if the RAM allows any."""
+    # A learner drops its budgets before it gives up, so even one row at a time was too much.
+    failed = replace(fit, budget=None, checkpointed_budget=None)
+    device = replace(device, free_bytes=learner_bytes(spec, failed, device.traits))
+    lower = [
+        each
+        for each in offloaded_fits(spec, wanted, device.traits)
+        if _fits_host(each, spec, device)
+        and learner_bytes(spec, each, device.traits) < device.free_bytes
+    ]
+    if not lower:
+        return None
+    return with_budgets(_first_with_spare(lower, spec, device), spec, device, wanted)
+
+
+def _fits_host(fit: Fit, spec: RunSpec, device: Device) -> bool:
+    return leaves_spare(offloaded_bytes(spec, fit, device.traits), device.host_bytes)
+
+
+def _first_with_spare(fits: Sequence[Fit], spec: RunSpec, device: Device) -> Fit:
+    """Returns the first fit that leaves memory spare on the device, or else the smallest."""
+    for fit in fits:
+        if leaves_spare(learner_bytes(spec, fit, device.traits), device.free_bytes):
+            return fit
+    return min(fits, key=lambda fit: learner_bytes(spec, fit, device.traits))
+
+
+def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Precision]:
+    """Returns the one or two precisions that a node tries in turn if its fastest does not fit.
+
+    A language model is quantized if that frees a good part of the memory. That never happens in an
+    RL run, where other members would then refuse the node's rollouts.
+    """
+    if wanted.precision or not spec.adapter:
+        return [wanted.precision or "float32"]
+    if spec.footprint and spec.footprint.base_is_4bit:
+        return ["4bit"]
+    is_suitable = spec.traits.has_sequences and not (spec.rl or config_sizes(spec).reads_weights)
+    if wanted.may_quantize and spec.footprint and is_suitable:
+        half_bytes = learner_bytes(spec, Fit(traits.half, 1, gradient_checkpointing=True), traits)
+        packed_bytes = learner_bytes(spec, Fit("4bit", 1, gradient_checkpointing=True), traits)
+        if packed_bytes < USABLE_SHARE * half_bytes:
+            return ["4bit"] if skips_16_bits(spec, traits) else [traits.half, "4bit"]
+    return [traits.half]
+
+
+def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
+    """Overrides the preferences in RL: exact rollouts need float32, and long ones need
+    checkpointing."""
+    if spec.rolls_out_exactly:
+        wanted = wanted.model_copy(update={"precision": "float32"})
+    if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
+        wanted = wanted.model_copy(update={"gradient_checkpointing": True})
+    return wanted
+
+
+def _as_wanted(fit: Fit, spec: RunSpec, wanted: Preferences) -> Fit:
+    """Applies the preferences. A micro-batch beyond the spec's batch is taken only if it fits."""
+    wanted_size = min(wanted.micro_batch_size or 1, spec.inner.batch_size)
+    size = max(fit.micro_batch_size, wanted_size)
+    checkpointing = wanted.gradient_checkpointing
+    if checkpointing is None:
+        checkpointing = fit.gradient_checkpointing
+    return Fit(wanted.precision or fit.precision, size, checkpointing)

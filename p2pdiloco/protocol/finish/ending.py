@@ -1,0 +1,307 @@
+"""Ends a run: stops the learner, lets the last work be merged, and waits until the nodes agree.
+
+A run is at its end once enough tokens are merged, or once the owner has signed the order `finish`.
+Without that order, the owner can resume the run by amending its length or by rolling it back.
+`end_stages.py` lists the stages. Once a node has drained its merges and fetches, it compares the
+heads of its fragments with those of the other nodes.
+
+A model is *agreed* once any other node was seen to end with it, and *confirmed* once a node on
+another machine was. `finality.py` says when that makes it final. The bootstrap peer then seals the
+model, so that members that return later adopt it; see `seal.py`. In the code, `is_observer`
+identifies the bootstrap peer, and `sealed_by == node.me` means that this node has sealed its model.
+
+A node remembers its partners on other machines however long they are silent; see `partners.py`.
+"""
+
+from typing import Protocol
+
+from p2pdiloco.protocol.actions import PauseLearner
+from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
+from p2pdiloco.protocol.finish import seal
+from p2pdiloco.protocol.finish.finality import is_final_model
+from p2pdiloco.protocol.finish.partners import Partners
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import Member
+from p2pdiloco.protocol.names import name_and_id
+from p2pdiloco.protocol.presence.common_start import name_list
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.wire import Heartbeat
+
+RECENT_PEERS_MAX = 16
+"""A node compares its final model with those of this many members, the most recently heard."""
+LINGER_HEARTBEATS = 3
+"""Agreement must last for this many heartbeats, so that the other nodes see it too."""
+ABSENT_S = 30.0
+"""How long a silent member is still waited for, so that a short outage leaves nobody behind."""
+STRAGGLERS_S = 120.0
+"""How long a node keeps serving the final model to members that do not have it yet."""
+ALONE_S = 45.0
+"""How long a node whose model is not final keeps looking for a node with a newer one."""
+MISSING_S = 3600.0
+"""How long the owner's machine waits for missing partners: enough to ask a friend to come back."""
+
+_EXPLANATIONS = {
+    EndStage.TRAINING: "",
+    EndStage.MERGING: "merging the last work",
+    EndStage.FETCHING: "fetching the newest model",
+}
+
+
+class Progress(Protocol):
+    """The part of `Strategy` that reports the run's progress. Its members are documented there."""
+
+    @property
+    def tokens_merged(self) -> int: ...
+    @property
+    def is_drained(self) -> bool: ...
+    @property
+    def is_behind(self) -> bool: ...
+    @property
+    def merges_when_resting(self) -> bool: ...
+
+    def share_left(self, tokens: float) -> float: ...
+
+
+class Ending:
+    """Moves a node through the stages of the end of a run.
+
+    `explanation` tells the user what the end is waiting for, or how it went.
+    """
+
+    def __init__(self, node: CoreState, progress: Progress) -> None:
+        self.node = node
+        self._progress = progress
+        self.explanation = ""
+        self.partners = Partners(node)
+        self.awaited: list[PeerId] = []
+        """The missing partners for which the owner's machine is waiting."""
+        self._drained_at = self._awaited_at = self._beat_at = node.now
+        """When the node became drained, last waited for a missing partner, and last ran `beat`."""
+        self._agreed_at: float | None = None
+        """Since when the node has had no reason to wait, or None while it has one."""
+
+    @property
+    def is_finished(self) -> bool:
+        return self.node.end.stage is EndStage.FINISHED
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self.node.is_confirmed
+
+    @property
+    def missing(self) -> list[PeerId]:
+        """The silent partners that may hold the final model in place of ours."""
+        return [] if self.is_confirmed or self.node.end.sealed_by else self.partners.missing
+
+    @property
+    def is_final(self) -> bool:
+        """Whether another node ends with our model, and nobody is missing who may hold another."""
+        return is_final_model(
+            is_agreed=self.node.is_agreed,
+            is_confirmed=self.is_confirmed,
+            is_partner_missing=bool(self.missing),
+        )
+
+    def partners_to_save(self) -> list[list[str | int]]:
+        """Returns the partners for which the node must wait after a restart.
+
+        If the model has become final without its partners, none are saved. Otherwise a member that
+        returned late could make the model provisional again.
+        """
+        is_settled = self.is_final and (self.is_finished or self.node.end.sealed_by)
+        return [] if is_settled and not self.is_confirmed else self.partners.save()
+
+    def update(self) -> None:
+        """Stops the learner when the end is reached, and resumes it if the end has moved."""
+        node = self.node
+        is_reached = self._is_reached()
+        if is_reached == node.is_ending:
+            return
+        node.do(PauseLearner(is_reached))
+        if is_reached:
+            node.note("the run has reached its end")
+            node.end.since = node.now
+            self._move(EndCause.REACHED)
+            self._seal_if_final()  # The agreement may be from before a restart.
+        else:
+            node.note("the run resumes")
+            node.end.since = None
+            self._move(EndCause.REOPENED)
+            node.end.forget_agreement()
+
+    def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Accepts the bootstrap peer's seal, or breaks our own for a heavier confirmed model."""
+        node = self.node
+        if not node.is_ending:
+            return
+        had_sealed = node.end.sealed_by == node.me
+        node.end.sealed_by = seal.sealer_after(node, sender, heartbeat)
+        if had_sealed and node.end.sealed_by is None:
+            self._move(EndCause.BEHIND)
+
+    def beat(self) -> None:
+        """Advances the end of the run by one heartbeat period."""
+        node = self.node
+        self.partners.beat()
+        has_slept = node.now - self._beat_at > ABSENT_S * node.membership.slowness
+        if has_slept and not self.is_finished:  # Nobody could be heard, so the waits start again.
+            self._drained_at = node.now
+        self._beat_at = node.now
+        if not node.is_ending:
+            return
+        if seal.has_lapsed(node):
+            node.end.sealed_by = None
+        obstacle = self._obstacle()
+        if obstacle:
+            self._move(obstacle)
+            return
+        if not node.end.is_drained:
+            self._move(EndCause.DRAINED)
+            self._drained_at = node.now
+        if node.end.sealed_by == node.me:
+            self._finish()
+        else:
+            self._await_agreement()
+
+    def _obstacle(self) -> EndCause | None:
+        """Returns what keeps the node from ending with its current model, if anything does."""
+        node = self.node
+        if not node.has_whole_model:
+            return EndCause.BEHIND
+        if node.end.sealed_by == node.me:
+            return None
+        if not self._progress.is_drained:
+            return EndCause.WORK_LEFT
+        return EndCause.BEHIND if self._progress.is_behind else None
+
+    def _move(self, cause: EndCause) -> None:
+        """Makes a transition. Nothing else changes the stage."""
+        end = self.node.end
+        end.stage = TRANSITIONS[end.stage][cause]
+        if not end.is_drained:
+            self.explanation = _EXPLANATIONS[end.stage]
+            self.awaited = []
+            self._agreed_at = None
+
+    def _is_reached(self) -> bool:
+        orders = self.node.orders
+        end = self.node.end_tokens
+        if orders and orders.has_finish:
+            return True
+        return end is not None and self._progress.tokens_merged >= end
+
+    def _await_agreement(self) -> None:
+        """Compares our model with the other nodes', and finishes when no reason to wait is left.
+
+        In this order, the node waits for members that do not hold our model yet, for missing
+        partners, for any node that could make the model final, and then for `LINGER_HEARTBEATS`.
+        Each wait has a time limit.
+        """
+        node = self.node
+        heads = self.node.heads
+        compared = self._heartbeats_to_compare()
+        waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
+        agreeing = {m.peer: h for m, h in compared if h.is_drained and h.heads == heads}
+        if agreeing:
+            node.end.agreed = [head.digest for head in heads]
+        # The model is confirmed if at least one of the agreeing nodes is on another machine.
+        if not all(map(node.shares_machine, agreeing.values())):
+            node.end.confirmed = node.end.agreed
+        self.awaited = []
+        if node.config.is_observer:
+            # A member that has no learner to check our model is itself waiting for our seal.
+            compared = [(m, h) for m, h in compared if h.ready or h.is_drained or not h.is_checking]
+        behind = [member for member, _ in compared if member.peer not in agreeing]
+        if not node.end.sealed_by:
+            behind += self._unheard()
+        if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
+            self._agreed_at = None
+            names = name_list([self._name_of(member) for member in behind])
+            self.explanation = f"waiting for {names} to confirm this model"
+        elif self._may_await_partners() and self.missing:
+            self._await_partners()
+        elif not self.is_final and node.now < self._drained_at + ALONE_S * node.membership.slowness:
+            self._agreed_at = None
+            self.explanation = "looking for other nodes that may hold a newer model"
+        elif self._agreed_at is None:
+            self._agreed_at = node.now
+            self.explanation = "confirming the final model"
+        elif node.now >= self._agreed_at + LINGER_HEARTBEATS * node.membership.heartbeat_s:
+            self._finish()
+
+    def _may_await_partners(self) -> bool:
+        """Returns whether this node waits for missing partners.
+
+        Only the owner's machine waits, and it stops when the owner orders the end.
+        """
+        node = self.node
+        if self.is_finished or (node.orders and node.orders.has_finish):
+            return False
+        is_owners = node.config.is_observer or node.is_beside_bootstrap_peer
+        return is_owners and node.now < self._drained_at + MISSING_S
+
+    def _await_partners(self) -> None:
+        """Keeps waiting for the missing partners, and tells the user how to end the wait."""
+        self.awaited = self.missing
+        self._awaited_at = self.node.now
+        self._agreed_at = None
+        sentence = (
+            f"waiting up to {MISSING_S / 60:.0f} min for {self._missing_names()}, who may have "
+            "finished the run without this machine. `p2pdiloco join` there serves that model, and "
+            "`p2pdiloco finish` here continues without it"
+        )
+        if sentence != self.explanation:
+            self.node.note(sentence)
+        self.explanation = sentence
+
+    def _name_of(self, member: Member) -> str:
+        if member.peer == self.node.config.bootstrap_peer:
+            return "the bootstrap peer"
+        return name_and_id(member.peer, member.name)
+
+    def _missing_names(self) -> str:
+        return name_list(self.partners.names(self.missing))
+
+    def _outcome(self) -> str:
+        """Tells the user who has confirmed the model with which this node has finished."""
+        if self.is_confirmed:
+            return "other nodes have confirmed the final model"
+        if self.is_final:
+            return "only nodes on this machine are known to hold the final model"
+        doubt = f", and {self._missing_names()} may hold another" if self.missing else ""
+        others = "machine" if self.node.is_agreed else "node"
+        return f"no other {others} could confirm that this is the final model{doubt}"
+
+    def _finish(self) -> None:
+        node = self.node
+        self.explanation = self._outcome()
+        if not self.is_finished:
+            node.note(f"the run is finished; {self.explanation}")
+            self._move(EndCause.SETTLED)
+        self._seal_if_final()
+
+    def _seal_if_final(self) -> None:
+        if self.node.config.is_observer and self.is_final:
+            self.node.end.sealed_by = self.node.me
+
+    def _heartbeats_to_compare(self) -> list[tuple[Member, Heartbeat]]:
+        """Returns the recently heard members with which we compare our model, and their heartbeats.
+
+        A member that leaves is not replaced by another, because in a large swarm the older
+        heartbeats are stale.
+        """
+        node = self.node
+        return [
+            (member, member.heartbeat)
+            for member in node.membership.last_heard(RECENT_PEERS_MAX)
+            if member.heartbeat
+            and member.alive(node.now - ABSENT_S)
+            and member.peer not in node.faulty
+        ]
+
+    def _unheard(self) -> list[Member]:
+        """Returns the members that were just discovered, which may hold a newer model."""
+        node = self.node
+        # A member's incarnation is 0 until the first news of it arrives.
+        unheard = (m for m in node.membership.members.values() if not m.incarnation)
+        return [m for m in unheard if node.now < m.since + ABSENT_S and not m.left]

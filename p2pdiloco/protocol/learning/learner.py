@@ -1,0 +1,165 @@
+"""Tracks what the learner holds and has trained, and hands it new versions.
+
+The learner is the process that takes the inner steps. These functions serve every strategy.
+"""
+
+from copy import deepcopy
+from math import inf, isfinite
+
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.accounting.ledger import AFTER_END, Totals
+from p2pdiloco.protocol.actions import (
+    AmendLearner,
+    InstallFragment,
+    PauseLearner,
+    SkipInstall,
+    SteerLearner,
+)
+from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.orders import Amendment, amendment_of
+from p2pdiloco.protocol.state import CoreState
+
+LEARNER_DIED = "the learner died before they were merged"
+STEP_SMOOTHING = 0.25
+"""The weight of a new step time in its average, so that one long batch does not change the plan."""
+LOSS_SMOOTHING = 0.1
+"""The weight of a new loss in the average that pacing uses. Single batches are too noisy."""
+
+
+def steps_done(node: CoreState, event: events.StepsDone) -> None:
+    """Counts the new steps and tokens for every fragment that the learner holds."""
+    for register in node.registers:
+        if register.installed is not None:
+            register.steps += event.steps
+            node.ledger.step(register.index, event.tokens)
+
+
+def learner_started(node: CoreState) -> None:
+    """Gives a new learner its settings, and every fragment that is ready."""
+    node.learner_alive = True
+    node.learner.steering = SteerLearner(1.0, node.config.batch_steps)
+    if node.pauses_learner:
+        node.do(PauseLearner(True))
+    if node.learner.amendment != Amendment():
+        node.do(AmendLearner(node.learner.amendment))
+    for register in node.registers:
+        if register.chain and not register.pursuit:
+            hand_over(node, register)
+
+
+def hand_over(node: CoreState, register: FragmentProgress) -> None:
+    """Gives the learner our newest state of the fragment, unless it was given that already.
+
+    Installing the same state twice would discard the steps that the learner has taken since.
+    """
+    assert register.chain
+    if register.distrusted or node.going_back:
+        return
+    if not node.learner_alive or register.handed == register.chain.digest:
+        return
+    keep = node.share_to_keep(register)
+    register.has_skipped_install = keep > 0 and node.should_skip_install(register)
+    register.handed = register.chain.digest
+    register.offered_for = 0
+    if register.has_skipped_install:
+        register.installed = register.version
+        node.do(SkipInstall(register.index))
+    else:
+        node.do(InstallFragment(register.index, register.version, keep, _progress(node, register)))
+
+
+def follow_amendments(node: CoreState) -> None:
+    """Changes the inner rates once the first fragment reaches an amendment's version."""
+    if node.orders and node.orders.orders:
+        version = max(register.version for register in node.registers)
+        amendment = amendment_of(node.orders.amendment_for(version))
+        if amendment != node.learner.amendment:
+            node.learner.amendment = amendment
+            node.do(AmendLearner(amendment))
+
+
+def _progress(node: CoreState, register: FragmentProgress) -> int | None:
+    """Returns the run's step count as of the fragment's head, if the rates follow that count."""
+    if not node.config.follows_progress:
+        return None
+    head = register.chain.head if register.chain else None
+    return head.progress if head else register.version * node.config.times.inner_steps
+
+
+def update_speed_and_loss(node: CoreState, event: events.StepsDone) -> None:
+    """Updates the learner's step time, speed and smoothed loss from its latest steps."""
+    if (node.config.adaptive or node.plan) and node.step_s:
+        node.step_s += STEP_SMOOTHING * (event.step_s - node.step_s)
+    else:
+        node.step_s = event.step_s
+    learner = node.learner
+    learner.stepped_at = node.now
+    overhead_s = learner.overhead_s / learner.steering.batch_factor
+    learner.net_step_s.add(max(0.0, event.step_s - overhead_s))
+    node.tokens_per_s = event.tokens / (event.steps * event.step_s) if event.step_s else 0.0
+    if event.tokens_per_s is not None:
+        node.tokens_per_s = event.tokens_per_s
+    if event.loss is not None and isfinite(event.loss):
+        before = event.loss if node.loss is None else node.loss
+        node.loss = before + LOSS_SMOOTHING * (event.loss - before)
+
+
+def evaluating_changed(node: CoreState, is_evaluating: bool) -> None:
+    """Tracks the learner's evaluations, during which our heartbeats ask the others to wait.
+
+    If the others merged without us, that merge would be unwitnessed and cause even more
+    evaluations. After an evaluation they wait for as long again, so that the learner can join the
+    overdue rounds.
+    """
+    learner = node.learner
+    config = node.config
+    if not (config.features.allows_for_scores and config.by_invite) or config.gossip:
+        return
+    if is_evaluating and learner.evaluating_since is None:
+        learner.evaluating_since = node.now
+        learner.excused_until = inf
+    elif not is_evaluating and learner.evaluating_since is not None:
+        learner.excused_until = node.now + (node.now - learner.evaluating_since)
+        learner.evaluating_since = None
+        node.standstill.active_at = node.now
+
+
+def mark_stopped(node: CoreState, reason: str) -> None:
+    """Resets what the node knows about its learner, after that process has ended."""
+    node.learner_alive = False
+    node.step_s = 0.0
+    node.tokens_per_s = 0.0
+    node.learner.batches_tag = 0
+    node.learner.at_loop_end = None
+    node.learner.evaluating_since = None
+    node.learner.excused_until = -inf
+    node.note(f"the learner stopped: {reason}")
+
+
+def final_totals(node: CoreState) -> Totals:
+    """Returns the ledger's totals for a finished run.
+
+    They include merges that the learner has not received yet, because it is in a long step. Those
+    are booked in a copy of the ledger, since an amendment may resume the run.
+    """
+    ledger = node.ledger
+    for register in node.registers:
+        chain = register.chain
+        installed = register.installed
+        record = chain.record(installed + 1) if chain and installed is not None else None
+        if not record or node.config.gossip:
+            continue
+        merged = record.counted_tokens_of(node.me)
+        if merged:
+            if ledger is node.ledger:
+                ledger = deepcopy(ledger)
+            p = register.index
+            ledger.settle(p, record.version, merged=0, offered=0, kind="lost", reason=AFTER_END)
+            ledger.revise(p, record.version, merged)
+    return ledger.totals([r.index for r in node.registers if r.installed == r.version])
+
+
+def lose_pending(node: CoreState, fragment: int, installed: int | None, reason: str) -> None:
+    """Counts the tokens that were trained on version `installed` as lost."""
+    if installed is not None:
+        node.ledger.settle(fragment, installed + 1, merged=0, offered=0, kind="lost", reason=reason)

@@ -1,0 +1,192 @@
+"""Waits for the absent members of a run in which each has its own data.
+
+A model soon forgets the data of a member that no longer trains. The learners therefore rest (see
+`allowance.py`) while a member of the owner's roster is absent. Other runs have no roster.
+
+Each node keeps the time itself, so a wait begins and ends without the owner's machine. Heartbeats
+carry the time that is left, and the shortest wins. A faulty member can thus end a wait early, but
+cannot prolong it.
+"""
+
+import math
+from collections.abc import Collection, Mapping
+from itertools import takewhile
+
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.presence.common_start import name_list
+from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.signed.orders import RosterEntry
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.wire import Heartbeat, tag_of_peer
+
+WAIT_MAX_S = 3600.0
+"""The longest wait for a member: enough to ask a friend back, but a small part of a night."""
+DOWNLOAD_STRETCH = 4
+"""A wait lasts this many times as long while a newcomer downloads: 16 GB then need 9 Mbit/s."""
+REGAINED_SHARE = 0.1
+"""A member regains this share of the time for which it is present, up to `WAIT_MAX_S`.
+
+One that keeps coming and going therefore slows the run by at most this share.
+"""
+GAP_MAX_S = 30.0
+"""A longer gap between two updates means that this machine has slept, and counts as this."""
+
+
+class Attendance:
+    """Tracks who is absent, and maintains `node.wait`. Members are identified by their invites."""
+
+    def __init__(self, node: CoreState) -> None:
+        self._node = node
+        self.absent: list[RosterEntry] = []
+        """The expected members that cannot train now, whether or not they are waited for."""
+        self.awaited: list[RosterEntry] = []
+        """Those of them for whom the learners rest."""
+        self.invite_names: Mapping[str, str] = {}
+        """At the bootstrap peer: the name that the owner gave to each invite."""
+        self._left_s: dict[str, float] = {}
+        self._joined: set[str] = set()
+        self._merged: set[str] = set()
+        self._updated_at = node.now
+
+    @property
+    def left_behind(self) -> list[RosterEntry]:
+        """The absent members that the run has stopped waiting for."""
+        has_end = self._node.end_tokens is not None
+        return [
+            each
+            for each in self.absent
+            if self._is_excused(each)
+            or not self._left_s[each.invite]
+            or (each.size and not has_end)
+        ]
+
+    def update(self) -> None:
+        """Advances the waits to the present. At the run's end, members may leave unnoticed."""
+        node = self._node
+        elapsed_s = min(node.now - self._updated_at, GAP_MAX_S)
+        self._updated_at = node.now
+        if not (node.orders and (node.orders.roster.entries or self._left_s)):
+            return
+        if not node.is_ending:
+            expected = [each for each in node.orders.roster.entries if each.peer not in node.faulty]
+            self._count_time(expected, elapsed_s)
+            self._find_absent(expected)
+        self._decide()
+
+    def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Adopts a peer's earlier deadlines, for the members that both of us miss."""
+        if sender in self._node.faulty:
+            return
+        theirs = dict(heartbeat.waits)
+        for entry in self.absent:
+            left_s = theirs.get(tag_of_peer(entry.invite), math.inf)
+            # A smaller difference may be mere delay, and would add up from node to node.
+            if left_s == 0 or left_s < self._left_s[entry.invite] - GAP_MAX_S:
+                self._left_s[entry.invite] = left_s
+
+    def have_all_merged_since(self, state_digests: Collection[str]) -> bool:
+        """Returns whether all who have joined are in the merges after these fragment states."""
+        node = self._node
+        records: list[Record] = []
+        for register in node.registers:
+            newest_first = reversed(register.chain.records if register.chain else [])
+            records += takewhile(lambda r: r.state_digest not in state_digests, newest_first)
+        merged = {
+            node.invite_of(peer)
+            for peer in (node.me, *node.ready_peers)
+            if any(record.tokens_of(peer) for record in records)
+        }
+        return bool(self._joined) and self._joined <= merged
+
+    def names(self, entries: Collection[RosterEntry]) -> str:
+        """Lists the members by name, and counts those whose names this node does not know."""
+        names = [name for name in map(self._name, entries) if name]
+        num_unnamed = len(entries) - len(names)
+        if num_unnamed:
+            names.append(f"{num_unnamed} invited member{'s' if num_unnamed > 1 else ''}")
+        return name_list(names)
+
+    def save(self) -> dict[str, float]:
+        return {invite: left_s for invite, left_s in self._left_s.items() if left_s < WAIT_MAX_S}
+
+    def resume(self, saved: Mapping[str, float]) -> None:
+        self._left_s = {str(invite): float(left_s) for invite, left_s in saved.items()}
+
+    def _count_time(self, expected: Collection[RosterEntry], elapsed_s: float) -> None:
+        left_s = {each.invite: self._left_s.get(each.invite, WAIT_MAX_S) for each in expected}
+        for entry in self.awaited:
+            if entry.invite in left_s:
+                left_s[entry.invite] = max(0.0, left_s[entry.invite] - elapsed_s / _stretch(entry))
+        for invite in left_s.keys() & self._merged:
+            left_s[invite] = min(WAIT_MAX_S, left_s[invite] + REGAINED_SHARE * elapsed_s)
+        if left_s and not self._node.config.by_invite:
+            # Anybody can make new keys, so all keys share one wait.
+            left_s = dict.fromkeys(left_s, min(left_s.values()))
+        self._left_s = left_s
+
+    def _find_absent(self, expected: Collection[RosterEntry]) -> None:
+        node = self._node
+        present = present_invites(node)
+        self.absent = [each for each in expected if each.invite not in present]
+        heads = [r.chain.head for r in node.registers if r.chain and r.chain.head]
+        for peer in (node.me, *node.ready_peers):
+            # Gossip has no merge records, so there it is enough to be present.
+            if node.config.gossip or any(head.tokens_of(peer) for head in heads):
+                self._merged.add(node.invite_of(peer))
+        self._merged &= present
+        self._joined = {each.invite for each in expected if each.size}
+
+    def _decide(self) -> None:
+        """Decides whom to wait for, and tells the user when that changes."""
+        node = self._node
+        could_train = bool(present_invites(node)) and not node.pauses_learner
+        may_wait = could_train and node.end_tokens is not None
+        missed = [each for each in self.absent if may_wait and not self._is_excused(each)]
+        node.wait.left_s = self._announced_waits(missed)
+        before = self.awaited
+        self.awaited = [each for each in missed if self._left_s[each.invite] > 0]
+        node.wait.reason = self._reason() if self.awaited else ""
+        if self.awaited != before and could_train:
+            outcome = f"without {self.names(self.absent)}" if self.absent else "with all members"
+            node.note(node.wait.reason or f"the run continues {outcome}")
+
+    def _announced_waits(self, missed: Collection[RosterEntry]) -> tuple[tuple[int, int], ...]:
+        """Returns our heartbeat's `waits`. A node with too slow an uplink ends the wait for it."""
+        node = self._node
+        left_s = {each.invite: math.ceil(self._left_s[each.invite]) for each in missed}
+        own_invite = node.invite_of(node.me)
+        # Where all keys share one wait, this would end it for every absent member.
+        if node.cannot_help and node.config.by_invite and own_invite in self._left_s:
+            left_s[own_invite] = 0
+        return tuple((tag_of_peer(invite), seconds) for invite, seconds in left_s.items())
+
+    def _is_excused(self, entry: RosterEntry) -> bool:
+        """Returns whether the owner has ended this wait. Until the next roster, all are ended."""
+        log = self._node.orders
+        assert log
+        return entry.is_excused or log.last_start > log.roster.last_start
+
+    def _reason(self) -> str:
+        longest_s = max(self._left_s[each.invite] * _stretch(each) for each in self.awaited)
+        minutes = math.ceil(longest_s / 60)
+        whose = "" if self._node.config.is_observer else "The owner's "
+        return (
+            f"Waiting up to {minutes} min for {self.names(self.awaited)}, whose data the model "
+            f"would lack. {whose}`p2pdiloco start` continues without them."
+        )
+
+    def _name(self, entry: RosterEntry) -> str | None:
+        member = self._node.membership.members.get(entry.peer) if entry.peer else None
+        return self.invite_names.get(entry.invite) or (member.name if member else None)
+
+
+def present_invites(node: CoreState) -> set[str]:
+    """Returns our own invite, and those with a live node whose learner holds the model."""
+    alive = node.membership.alive(node.now)
+    loaded = [member.peer for member in alive if member.heartbeat and member.heartbeat.is_loaded]
+    own = [] if node.config.is_observer else [node.me]
+    return {node.invite_of(peer) for peer in (*own, *loaded)}
+
+
+def _stretch(entry: RosterEntry) -> int:
+    return DOWNLOAD_STRETCH if entry.is_downloading else 1

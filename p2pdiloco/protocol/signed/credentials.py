@@ -1,0 +1,88 @@
+"""Ties a node's key to the invite with which it joined.
+
+    the owner signs    a grant:        run, the invite's public key, expiry
+    the invite signs   a credential:   run, the joiner's peer id
+
+Both are public, and anybody can check their signatures. Expiry and revocation are checked by the
+gate, which admits peers before their requests reach the core.
+"""
+
+from collections.abc import Callable
+from typing import Annotated, NamedTuple
+
+import msgpack
+from pydantic import Field
+
+from p2pdiloco.protocol.ids import PeerText
+from p2pdiloco.protocol.signed.orders import InviteKey, OrderLog
+
+NEVER = 2**36 - 1
+"""An expiry in the year 4147. Only the grants for the owner's own nodes have it."""
+
+Time = Annotated[int, Field(ge=0, le=NEVER)]
+"""Seconds since 1970."""
+Signature = Annotated[bytes, Field(min_length=64, max_length=64)]
+VerifyWithKey = Callable[[str, bytes, bytes], bool]
+"""Takes a public key in hex, the data and the signature."""
+
+
+class Grant(NamedTuple):
+    """The owner's permission for whoever holds the private half of `invite` to join."""
+
+    invite: InviteKey
+    expires_at: Time
+    signature: Signature
+
+
+class Credential(NamedTuple):
+    """Ties a peer id to an invite."""
+
+    peer: PeerText
+    grant: Grant
+    signature: Signature
+
+    @property
+    def invite(self) -> str:
+        return self.grant.invite
+
+    @property
+    def is_owners(self) -> bool:
+        """Whether this belongs to the bootstrap peer, or to the node that `train` starts."""
+        return self.grant.expires_at == NEVER
+
+
+def is_signed(credential: Credential, run_id: str, owner: str, verify: VerifyWithKey) -> bool:
+    """Returns whether the owner has signed the grant, and the invite has signed the credential.
+
+    `owner` is the owner's public key in hex.
+    """
+    peer, grant, signature = credential
+    granted = grant_bytes(run_id, grant.invite, grant.expires_at)
+    if not verify(owner, granted, grant.signature):
+        return False
+    return verify(grant.invite, credential_bytes(run_id, peer, grant), signature)
+
+
+def supersedes(new: Credential, known: Credential, orders: OrderLog | None) -> bool:
+    """Returns whether peers that know a key's credential accept `new` in its place.
+
+    A key keeps its invite until the owner revokes that invite, or the key shows one that expires
+    later. A key therefore cannot switch back and forth, and all nodes end up with the same invite
+    for it.
+    """
+    if orders and orders.revocation_of(known.peer, known.invite):
+        return True
+    return new.grant.expires_at > known.grant.expires_at
+
+
+def grant_bytes(run_id: str, invite: str, expires_at: int) -> bytes:
+    return signed_bytes("grant", run_id, invite, expires_at)
+
+
+def credential_bytes(run_id: str, peer: str, grant: Grant) -> bytes:
+    return signed_bytes("credential", run_id, peer, grant.invite, grant.expires_at)
+
+
+def signed_bytes(domain: str, *fields: object) -> bytes:
+    """Returns the bytes to sign. The domain makes a signature invalid for any other purpose."""
+    return f"p2pdiloco {domain}\0".encode() + bytes(msgpack.packb(fields))

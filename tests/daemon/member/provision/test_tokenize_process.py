@@ -1,0 +1,67 @@
+"""A member's own data becomes shards."""
+
+import json
+from pathlib import Path
+
+import pytest
+from tiny_checkpoint import write_checkpoint
+
+from p2pdiloco.data.tokenizing import preparation
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.member.provision.tokenize_process import RECEIPT_FILE, update_shards
+
+
+@pytest.mark.parametrize("is_of_earlier_release", [False, True])
+def test_new_ignore_rules_change_the_shards_unless_an_earlier_release_made_them(
+    tmp_path: Path, is_of_earlier_release: bool
+) -> None:
+    folder = tmp_path / "mine"
+    folder.mkdir()
+    for name in ("notes.txt", "diary.txt"):
+        (folder / name).write_text(name * 200)
+    data = DataSpec(source="own", paths=(str(folder),))
+    files = RunFiles.in_directory(tmp_path)
+    counts = update_shards(data, "text", files, lambda *_: None)[-1]
+    if is_of_earlier_release:
+        receipt = json.loads((files.root / RECEIPT_FILE).read_text())
+        del receipt["kept"]
+        (files.root / RECEIPT_FILE).write_text(json.dumps(receipt))
+    (folder / ".gitignore").write_text("diary.txt")
+    assert (counts in update_shards(data, "text", files, lambda *_: None)) == is_of_earlier_release
+
+
+def test_max_tokens_limits_own_data_and_no_segment_stays(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 20_000)
+    (text := tmp_path / "mine.txt").write_text(" ".join(map(str, range(100_000))))
+    data = DataSpec(source="own", paths=(str(text),), max_tokens=129 * 1000)
+    files = RunFiles.in_directory(tmp_path)
+    lines = update_shards(data, "text", files, lambda *_: None)
+    assert lines[-1] == "950 examples with 122,550 tokens, 50 held out"
+    assert {path.name for path in files.root.iterdir()} == {"data", RECEIPT_FILE}
+
+
+def test_a_member_whose_rows_are_all_too_long_learns_the_length_that_fits(tmp_path: Path) -> None:
+    chats = tmp_path / "mine.jsonl"
+    chats.write_text(json.dumps({"prompt": "jqxz" * 100, "completion": "Yes."}))
+    base = write_checkpoint(tmp_path / "base")
+    data = DataSpec(source="own", paths=(str(chats),), tokenizer=str(base))
+    with pytest.raises(UserError, match="--max-length 512 "):
+        update_shards(data, "chat", RunFiles.in_directory(tmp_path), lambda *_: None)
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "words"),
+    [(60, "all of it is trained on"), (300, ", 30 held out"), (4000, ", 80 held out")],
+)
+def test_a_small_file_holds_out_a_tenth_or_says_that_it_cannot(
+    tmp_path: Path, num_rows: int, words: str
+) -> None:
+    text = tmp_path / "mine.txt"
+    text.write_text(" ".join(map(str, range(30_000))))
+    data = DataSpec(source="own", paths=(str(text),), sequence_length=32, max_tokens=33 * num_rows)
+    lines = update_shards(data, "text", RunFiles.in_directory(tmp_path), lambda *_: None)
+    assert words in lines[-1]

@@ -1,0 +1,51 @@
+"""What the commands say when they stop a node whose disk is full."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+import pytest
+from yarl import URL
+
+from p2pdiloco.limits.settings import Machine
+from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.member.unsaved_merges import act_and_warn
+from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.system.disk_space import SaveFailure
+from tests.daemon.training.reporting.test_run_status import Reported
+
+FULL = SaveFailure("No space left on device", is_disk_full=True)
+SLOW = SaveFailure("the disk is too slow")
+
+
+@pytest.mark.parametrize(
+    ("command", "failure", "is_warned"),
+    [
+        ("pause", FULL, True),
+        ("resume", FULL, False),
+        ("pause", SLOW, False),
+        ("pause", None, False),
+    ],
+)
+def test_a_command_that_stops_a_node_on_a_full_disk_says_that_merges_are_dropped(
+    command: str,
+    failure: SaveFailure | None,
+    is_warned: bool,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    reporter = Reported().reporter
+    reporter.storage.disk.failure = failure
+    controller = Controller(tmp_path, load_kept(tmp_path), Machine(1 << 34, 8))
+    controller.begin()
+
+    async def run_command() -> int:
+        page = build_app(reporter.status, act=partial(act_and_warn, controller, reporter.status))
+        async with controller.watching(), serving_page(page, 0) as url:
+            arguments = build_parser([command]).parse_args([command, f"--port={URL(url).port}"])
+            return int(await asyncio.to_thread(arguments.run, arguments))
+
+    assert asyncio.run(run_command()) == (1 if is_warned else 0)
+    assert ("drops any merges that it could not save" in capsys.readouterr().err) is is_warned

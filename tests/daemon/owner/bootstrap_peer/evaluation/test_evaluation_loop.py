@@ -1,0 +1,516 @@
+"""A short run gets a curve within its budget, and a check of unwitnessed work never waits."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import closing
+from itertools import product
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.learn.paired_losses import ExampleLoss
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.answers import ANSWERS_S_MIN
+from p2pdiloco.planning.evaluation import (
+    FORWARD_SHARE,
+    RESULT_S_MAX,
+    UNKNOWN_SIZE,
+    Costs,
+    HeldOutSize,
+    TimeAccount,
+)
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
+    EvaluationHangs,
+    EvaluationOptions,
+    Findings,
+    NotEnoughMemory,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import EvaluationLoop
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path, read_best
+from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
+from p2pdiloco_daemon.status.progress_line import losses_of
+from p2pdiloco_daemon.training.learner.messages import HeldOutScore
+from tests.daemon.owner.bootstrap_peer.evaluation.test_evaluator import BASE_LOSS, SAMPLES, Run
+
+STEP_S = 2.0
+STEP_TOKENS = 100
+STANDARD_SAMPLE_S = 13.0
+"""About what SmolLM2-135M takes on one core."""
+PART_BIAS = 0.5
+"""A part of the sample has a higher loss, so that a comparison across samples would show."""
+URGENT_S = 10.0
+BACKGROUND_S = 100.0
+MODEL = [np.ones(1, np.float32)]
+
+
+class TrainingRun(Run):
+    """A learner that stops its steps while it evaluates. Each step is merged."""
+
+    def __init__(self, directory: Path, curves: CurveWriter) -> None:
+        super().__init__(directory, curves)
+        self.uses_child = False
+        self.standard_sample_s = STANDARD_SAMPLE_S
+        self.misjudged_by = 1.0
+        """The time that the steps predict for an evaluation, over its true time."""
+        self.loss_on_part: Callable[[float], float] = lambda loss: loss + PART_BIAS
+        self.account = TimeAccount()
+        self.asked: list[EvaluationOptions] = []
+        self.shares_of_time: list[tuple[float, float]] = []
+        """After each evaluation in training: the time since the first step, and their share."""
+        self.base_at: float | None = None
+        self.ended_at = 0.0
+        self._random = Random(0)
+
+    def train(self, losses: Sequence[float], num_planned: int = 0, ends: bool = True) -> Evaluator:
+        predicted_s = self.misjudged_by * self.standard_sample_s
+        self.account = TimeAccount()
+        self.account.sample_tokens = round(predicted_s / FORWARD_SHARE / STEP_S * STEP_TOKENS)
+        self.node.condition = Condition.FOLLOWING
+        merged = self.progress.tokens_merged
+        self.progress.end_tokens = merged + STEP_TOKENS * (num_planned or len(losses))
+        self._learner = asyncio.Lock()
+
+        async def scene(evaluator: Evaluator, _: EvaluationLoop) -> None:
+            for loss in losses:
+                await self._step(loss)
+            self.ended_at = asyncio.get_running_loop().time()
+            async with self._learner:
+                self.node.condition = Condition.FINISHED if ends else Condition.FOLLOWING
+            await asyncio.sleep(
+                20 * self.held_out.whole_share * self.standard_sample_s + 60 if ends else 0
+            )
+
+        return self.play(scene)
+
+    async def _step(self, loss: float) -> None:
+        async with self._learner:
+            await asyncio.sleep(STEP_S)
+        self.account.add_steps(asyncio.get_running_loop().time(), STEP_S, STEP_TOKENS)
+        speed = STEP_TOKENS / STEP_S * self._random.uniform(0.5, 1.5)  # examples differ in length
+        self.members = [(None, SimpleNamespace(step_s=STEP_S, tokens_per_s=speed))]
+        self.merge(loss)
+
+    async def learner_costs(self) -> Costs:
+        return self.account.costs(asyncio.get_running_loop().time())
+
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        self.asked.append(wanted)
+        return Findings(
+            merged=await self._evaluate_loss(float(anchors[0][0]), wanted) if anchors else None,
+            base=await self._evaluate_loss(BASE_LOSS, wanted) if wanted.base else None,
+            samples=SAMPLES if wanted.samples else (),
+            sample_share=wanted.sample_share,
+        )
+
+    async def _evaluate_loss(self, loss: float, wanted: EvaluationOptions) -> HeldOutScore:
+        seconds = wanted.sample_share * self.standard_sample_s * self._random.uniform(0.9, 1.1)
+        async with self._learner:
+            await asyncio.sleep(seconds)
+        self.account.charge(seconds, wanted.sample_share)
+        costs = await self.learner_costs()
+        if not wanted.is_final:
+            self.shares_of_time.append((costs.elapsed_s, costs.spent_s / costs.elapsed_s))
+            self.base_at = self.base_at or costs.elapsed_s
+        return HeldOutScore(loss if wanted.sample_share == 1 else self.loss_on_part(loss))
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Iterator[TrainingRun]:
+    best_path(tmp_path).parent.mkdir()
+    with closing(CurveWriter(tmp_path)) as curves:
+        yield TrainingRun(tmp_path, curves)
+
+
+def falling(num_steps: int) -> list[float]:
+    return list(np.linspace(8, 2, num_steps))
+
+
+def overfitting(num_steps: int) -> list[float]:
+    """The loss falls to 2 in the first third of the run, and then rises to 6."""
+    return list(np.interp(np.linspace(0, 3, num_steps), [0, 1, 3], [8, 2, 6]))
+
+
+@pytest.mark.parametrize(
+    ("standard_sample_s", "misjudged_by"),
+    [*product([0.5, 5, STANDARD_SAMPLE_S], [0.8, 1, 3]), (22, 1)],
+)
+@pytest.mark.parametrize("run_s", [120, 300, 480, 540, 620, 1800])
+def test_a_run_of_two_minutes_or_more_gets_the_base_early_and_four_points_within_its_budget(
+    run: TrainingRun, run_s: float, standard_sample_s: float, misjudged_by: float
+) -> None:
+    run.standard_sample_s = standard_sample_s
+    run.misjudged_by = misjudged_by
+    curve = run.train(falling(round(run_s / STEP_S)), ends=False).status().curve
+    assert curve[0][0] == 0 and len(curve) >= 1 + 4
+    assert curve[-1][0] > 0.7 * run.progress.end_tokens, "it is not spent in the first half"
+    assert run.base_at and run.base_at < run_s / 3
+    for elapsed_s, share in run.shares_of_time:
+        assert share <= (0.10 if elapsed_s < 600 else 0.05)
+    costs = run.account.costs(run.ended_at)
+    assert costs.spent_s <= (0.10 if costs.elapsed_s < 600 else 0.05) * costs.elapsed_s
+
+
+@pytest.mark.parametrize("misjudged_by", [0.5, 1, 3])
+def test_the_owner_reads_one_starting_loss(
+    run: TrainingRun, misjudged_by: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    run.misjudged_by = misjudged_by
+    status = run.train(falling(150)).status()
+    assert caplog.text.count("the curve starts at") == 1
+    assert 0.15 < status.curve_sample_share < 0.35
+
+
+@pytest.mark.parametrize(("lead", "num_models"), [(0.002, 1), (0.02, 2)])
+def test_a_negligible_lead_on_the_curve_does_not_lengthen_the_end(
+    run: TrainingRun, lead: float, num_models: int
+) -> None:
+    run.train([2.0] * 50 + [2.0 + lead] * 10)
+    assert sum(wanted.sample_share == 1 for wanted in run.asked) == num_models
+
+
+def test_a_long_run_has_the_full_sample_and_its_result_reuses_the_base(run: TrainingRun) -> None:
+    status = run.train(falling(1800)).status()
+    assert {wanted.sample_share for wanted in run.asked} == {1}
+    assert sum(wanted.base for wanted in run.asked) == 1
+    assert status.comparison == "held-out loss: 9.0000 before training, 2.0000 after"
+
+
+def test_a_run_without_time_for_a_curve_evaluates_only_its_result(run: TrainingRun) -> None:
+    status = run.train(falling(4)).status()
+    assert [wanted.sample_share for wanted in run.asked] == [1]
+    assert status.curve == ((0, BASE_LOSS), (400, 2)) and status.samples == SAMPLES
+
+
+def test_the_curve_keeps_to_its_part_of_the_sample_and_the_result_has_all_of_it(
+    run: TrainingRun,
+) -> None:
+    run.train(falling(60))
+    num_asked = len(run.asked)
+    status = run.follow([None]).status()  # as after a restart
+    assert status.curve_sample_share < 1 and len(run.asked) == num_asked
+    assert (status.curve[0], status.curve[-1]) == ((0, 9 + PART_BIAS), (6000, 2 + PART_BIAS))
+    assert (status.base_loss, status.loss, status.best_loss) == (9, 2, 2)
+    assert status.comparison == "held-out loss: 9.0000 before training, 2.0000 after"
+    assert status.samples == SAMPLES and not status.earlier_model
+    assert sum(wanted.sample_share == 1 for wanted in run.asked) == 1, "the best is the final one"
+
+
+def test_a_short_run_that_overfits_uses_up_its_patience_and_exports_its_best_model(
+    run: TrainingRun,
+) -> None:
+    evaluator = run.train(overfitting(60)[:50], num_planned=60, ends=False)
+    assert evaluator.num_evaluations_since_best >= 2
+    status = run.train([5.5]).status()
+    _, [best] = read_best(run.directory, [1])
+    assert best[0] < 3.5 and status.best_loss == best[0]
+    assert f"clearly better (held-out loss {best[0]:.4f})," in status.earlier_model
+    assert read_scores(run.directory).beaten == (0, 51)
+
+
+def test_a_model_that_is_better_only_on_a_part_of_the_sample_replaces_nothing(
+    run: TrainingRun,
+) -> None:
+    run.loss_on_part = lambda loss: 10 - loss
+    status = run.train(falling(60)).status()
+    assert not status.earlier_model and read_scores(run.directory).beaten is None
+    assert read_best(run.directory, [1])[1][0][0] == status.best_loss == 2
+
+
+def test_a_result_that_lacks_the_standard_sample_says_so(
+    run: TrainingRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def evaluate(anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        if wanted.sample_share == 1:
+            raise UserError("no memory")
+        return await TrainingRun.evaluate(run, anchors, wanted)
+
+    monkeypatch.setattr(run, "evaluate", evaluate)
+    evaluator = run.train(overfitting(60))
+    status = evaluator.status()
+    assert "9.5000 before training, 6.5000 after, on 9% of the sample" in status.comparison
+    assert "no memory" in status.comparison_problem
+    assert evaluator.is_up_to_date and not status.earlier_model
+
+
+def test_a_short_run_that_is_extended_to_hours_begins_a_curve_on_the_full_sample(
+    run: TrainingRun,
+) -> None:
+    run.train(overfitting(60))
+    _, [best] = read_best(run.directory, [1])
+    status = run.train([best[0] + PART_BIAS / 2] * 600, num_planned=5000, ends=False).status()
+    assert status.curve_sample_share == 1 and status.curve[0] == (0, BASE_LOSS)
+    assert len(status.curve) > 1 and all(tokens > 6000 for tokens, _ in status.curve[1:])
+    assert status.best_loss == best[0], "the earlier best model was evaluated again, and has won"
+
+
+@pytest.mark.parametrize(("rise", "has_jumped"), [(1.15, False), (1.5, True)])
+def test_only_a_larger_rise_counts_as_a_jump_on_a_part_of_the_sample(
+    run: TrainingRun, rise: float, has_jumped: bool
+) -> None:
+    evaluator = run.train([2] * 60, ends=False)
+    kept = SimpleNamespace(version=1, loss=(2 + PART_BIAS) / rise)
+    evaluator._retention = SimpleNamespace(best=kept)
+    assert bool(evaluator.status().jump) == has_jumped
+
+
+@pytest.mark.parametrize(("num_examples", "has_jumped"), [(4, False), (100, True)])
+def test_a_single_mistake_among_few_examples_is_no_jump(
+    run: TrainingRun, num_examples: int, has_jumped: bool
+) -> None:
+    evaluator = run.train([2] * 60, ends=False)
+    newest = evaluator._scores.newest.model_copy(update={"loss": 0.5, "num_examples": num_examples})
+    evaluator._scores = evaluator._scores.model_copy(update={"newest": newest})
+    evaluator._retention = SimpleNamespace(best=SimpleNamespace(version=1, loss=0.15))
+    assert bool(evaluator.status().jump) == has_jumped
+
+
+class LongChats(TrainingRun):
+    """Has 100 held-out chats, of which two are the standard sample."""
+
+    SIZE = HeldOutSize(2, 100)
+    spread = 0.1
+    """A loss above 1 is this much higher on half of the chats, and lower on the rest."""
+
+    async def _evaluate_loss(self, loss: float, wanted: EvaluationOptions) -> HeldOutScore:
+        await super()._evaluate_loss(loss, wanted)
+        self.held_out = self.SIZE
+        count = self.SIZE.count(wanted.sample_share)
+        spread = self.spread if loss > 1 else 0
+        examples = tuple(ExampleLoss(loss + spread * (-1) ** n, 1500) for n in range(count))
+        return HeldOutScore(loss, num_examples=count, examples=examples)
+
+
+@pytest.fixture
+def chats(run: TrainingRun) -> LongChats:
+    chats = LongChats(run.directory, run.curves)
+    chats.held_out = chats.SIZE
+    chats.standard_sample_s = 4.0
+    return chats
+
+
+@pytest.mark.parametrize(("run_s", "num_examples"), [(300, 16), (3600, 100)])
+def test_long_chats_are_judged_on_as_many_as_the_run_affords(
+    chats: LongChats, run_s: int, num_examples: int
+) -> None:
+    half = round(run_s / STEP_S / 2)
+    chats.train([1.0] * half + [1.3] * half)
+    status = chats.follow([None]).status()  # as after a restart
+    assert status.curve_num_examples < status.num_examples == num_examples
+    assert status.comparison.endswith(f"1.3000 after, on {num_examples} examples")
+    assert f"(held-out loss 1.0000, on {num_examples} examples)" in status.earlier_model
+    assert chats.shares_of_time[-1][1] <= (0.10 if run_s < 600 else 0.05)
+
+
+def test_a_peer_whose_first_evaluation_is_the_last_still_uses_enough_examples(
+    chats: LongChats,
+) -> None:
+    chats.held_out = UNKNOWN_SIZE
+    assert chats.train([1.0]).status().num_examples == 16
+
+
+@pytest.mark.parametrize(("spread", "is_counted"), [(0.01, True), (1.0, False)])
+def test_a_rise_within_the_noise_uses_up_no_patience(
+    chats: LongChats, spread: float, is_counted: bool
+) -> None:
+    chats.standard_sample_s = 0.1
+    chats.spread = spread
+    chats.train([*np.linspace(1.0, 0.99, 50), *[1.05] * 100], ends=False)
+    assert bool(chats.follow([]).num_evaluations_since_best) == is_counted
+
+
+def finish(run: TrainingRun, within_s: float) -> Evaluator:
+    """Restarts the peer and its learner after the last merge, when the members have gone."""
+    run.node.condition = Condition.FINISHED
+    run.members = []
+    run.account = TimeAccount()
+    run.held_out = UNKNOWN_SIZE
+    return run.play(lambda *_: asyncio.sleep(within_s))
+
+
+def test_only_a_complete_result_has_an_earlier_model_exported(chats: LongChats) -> None:
+    chats.train([1.0] * 150 + [5.0] * 150, ends=False)
+    interrupted = finish(chats, within_s=20)
+    assert interrupted.scores.newest.tokens == chats.progress.tokens_merged
+    assert interrupted.scores.sample_share >= 1
+    assert read_scores(chats.directory).beaten is None
+    assert "on 16 examples" in finish(chats, within_s=200).status().earlier_model
+
+
+def test_a_restart_at_the_end_does_not_shrink_the_result(chats: LongChats) -> None:
+    chats.train(falling(1800), ends=False)
+    assert finish(chats, within_s=600).status().num_examples == 100
+
+
+def test_the_tokens_of_a_friend_who_has_left_do_not_lengthen_the_result(chats: LongChats) -> None:
+    chats.progress.tokens_merged = 10**7
+    assert chats.train(falling(150)).status().num_examples == 16
+
+
+def test_the_bar_the_page_and_the_summary_end_with_the_same_figures(chats: LongChats) -> None:
+    page = chats.train(falling(150)).status()
+    assert (page.base_loss, page.loss, page.num_examples) == (9, 2, 16)
+    assert page.comparison.endswith("9.0000 before training, 2.0000 after, on 16 examples")
+    status = SimpleNamespace(
+        overview=SimpleNamespace(evaluation=page), run=SimpleNamespace(scored_on="held-out")
+    )
+    assert list(losses_of(status)) == ["held-out loss 2.000 on 16 examples"]
+
+
+@pytest.mark.parametrize("leaves_after_s", [0, 1.5], ids=["before the result", "during it"])
+def test_a_slow_child_does_not_inherit_the_sample_of_a_fast_learner(
+    chats: LongChats, leaves_after_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def evaluate(anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        await asyncio.sleep(3)
+        chats.standard_sample_s = 100.0
+        findings = await LongChats.evaluate(chats, anchors, wanted._replace(is_final=True))
+        chats.child_sample_s = chats.standard_sample_s
+        return findings
+
+    async def leave(*_: object) -> None:
+        await asyncio.sleep(leaves_after_s)
+        chats.uses_child = True
+        await asyncio.sleep(3 * RESULT_S_MAX)
+
+    chats.standard_sample_s = 0.01
+    assert chats.train([1.0] * 75 + [5.0] * 75, ends=False).status().curve_num_examples == 100
+    monkeypatch.setattr(chats, "evaluate", evaluate)
+    chats.node.condition = Condition.FINISHED
+    status = chats.play(leave).status()
+    assert status.comparison.endswith("5.0000 after, on 16 examples") and status.earlier_model
+
+
+def test_the_start_does_not_wait_for_the_base_on_long_chats(chats: LongChats) -> None:
+    chats.progress.awaits_start = True
+    chats.play(lambda *_: asyncio.sleep(60))
+    assert not chats.asked
+
+
+@pytest.mark.parametrize(("run_s", "answers_s"), [(60, 3), (1000, 10), (5000, 45)])
+def test_the_answers_get_a_share_of_the_run_even_after_a_restart(
+    run: TrainingRun, run_s: float, answers_s: float
+) -> None:
+    run.train(falling(round(run_s / STEP_S)), ends=False)
+    finish(run, within_s=100)
+    [wanted] = [each for each in run.asked if each.samples]
+    assert wanted.answers_s == pytest.approx(answers_s, rel=0.2)
+
+
+def test_scores_of_0_6_open() -> None:
+    stored = """{"base": [9.0, null, "float32", 4], "curve": [[100, 2.0]], "sample_share": 0.5,
+        "newest": {"versions": [1], "digests": ["a"], "tokens": 100, "loss": 2.0}}"""
+    scores = Scores.model_validate_json(stored)
+    assert scores.base == HeldOutScore(9.0, num_examples=4) and scores.newest.examples == ()
+
+
+class Children(Run):
+    """Takes ten times as long at low priority, and counts those that run."""
+
+    num_running = 0
+    error: Exception | None = None
+
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        self.num_running += 1
+        try:
+            assert self.num_running == 1
+            await asyncio.sleep(URGENT_S if wanted.is_urgent else BACKGROUND_S)
+            if self.error:
+                raise self.error
+            return Findings(
+                HeldOutScore(1.0) if anchors else None, HeldOutScore(2.0) if wanted.base else None
+            )
+        finally:
+            self.num_running -= 1
+
+
+@pytest.fixture
+def children(run: TrainingRun) -> Children:
+    children = Children(run.directory, run.curves)
+    children.members = [(None, SimpleNamespace(step_s=1, tokens_per_s=1))]
+    return children
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 2.5, 99.5])
+def test_checks_go_first_and_the_score_that_gave_way_still_ends(
+    children: Children, delay_s: float
+) -> None:
+    async def scene(evaluator: Evaluator, loop: EvaluationLoop) -> None:
+        now = asyncio.get_running_loop().time
+        await asyncio.sleep(delay_s)
+        asked_at = now()
+        assert await loop.check(MODEL) == HeldOutScore(1.0)
+        assert now() - asked_at == pytest.approx(URGENT_S)
+        for _ in range(2):
+            await asyncio.sleep(5)
+            await loop.check(MODEL)
+        assert evaluator.status().base_loss == 2
+
+    children.play(scene)
+
+
+def checking(outcome: list[object]) -> Callable[[Evaluator, EvaluationLoop], Awaitable[None]]:
+    async def scene(_: Evaluator, loop: EvaluationLoop) -> None:
+        outcome.extend(await asyncio.gather(loop.check(MODEL), return_exceptions=True))
+
+    return scene
+
+
+def test_without_room_a_check_gets_no_loss_and_not_twelve_failures(children: Children) -> None:
+    children.error = NotEnoughMemory("the model needs 20 GB")
+    outcome: list[object] = []
+    children.play(checking(outcome))
+    assert outcome == [None]
+
+
+@pytest.mark.parametrize("kind", [NotEnoughMemory, EvaluationHangs])
+def test_the_log_says_why_a_check_gets_no_loss(
+    children: Children, caplog: pytest.LogCaptureFixture, kind: type[UserError]
+) -> None:
+    children.error = kind("the cause")
+    children.play(checking([]))
+    assert "the loss of unwitnessed work cannot be checked: the cause" in caplog.messages
+
+
+def test_any_other_failure_of_a_check_goes_to_its_caller(children: Children) -> None:
+    children.error = UserError("the child has died")
+    outcome: list[object] = []
+    children.play(checking(outcome))
+    assert outcome == [children.error]
+
+
+def test_a_loop_that_is_cancelled_leaves_no_child(children: Children) -> None:
+    async def scene(*_: object) -> None:
+        await asyncio.sleep(5)
+        assert children.num_running == 1
+
+    children.play(scene)
+    assert children.num_running == 0
+
+
+@pytest.mark.parametrize("waits_for", ["the start", "the end", "nothing"])
+@pytest.mark.parametrize("uses_child", [False, True])
+def test_only_an_idle_learner_prepares_the_result_and_only_once(
+    run: TrainingRun, waits_for: str, uses_child: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(_anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        run.asked.append(wanted)
+        raise UserError("no memory")
+
+    monkeypatch.setattr(run, "evaluate", fail)
+    run.uses_child = uses_child
+    run.progress.awaits_start = waits_for == "the start"
+    run.progress.is_drained = waits_for == "the end"
+    evaluator = run.play(lambda *_: asyncio.sleep(60))
+    answers = EvaluationOptions(samples=True, answers_s=ANSWERS_S_MIN)
+    score = EvaluationOptions(base=True)
+    expected = {"the start": [score], "the end": [answers, score], "nothing": []}[waits_for]
+    assert run.asked == ([] if uses_child else expected)
+    assert evaluator.status().comparison_problem is None

@@ -1,0 +1,466 @@
+"""The bootstrap peer scores sparingly, always scores the final model, and never loses the best."""
+
+import asyncio
+import errno
+import os
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import closing
+from copy import copy
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from inline_disk import InlineDisk
+
+from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.features import features_of
+from p2pdiloco.optim.averaging import Average
+from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import (
+    LONG_RUN_SHARE,
+    POINT_PERIOD_S,
+    UNKNOWN_SIZE,
+    Costs,
+    TimeAccount,
+)
+from p2pdiloco.protocol.signed.lineage import Chain
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
+    EvaluationOptions,
+    Findings,
+    GaveWay,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import EvaluationLoop
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.files import scores
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, best_path, read_best
+from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, curves_path
+from p2pdiloco_daemon.status.whole_run import Answer, Sample
+from p2pdiloco_daemon.storage import write_budget
+from p2pdiloco_daemon.storage.average_files import Averaged
+from p2pdiloco_daemon.training.learner.messages import HeldOutScore
+
+SCORE_S = 10.0
+BASE_LOSS = 9
+SAMPLES = (Sample("2+2?", Answer("5", is_cut=True), Answer("4", is_cut=False)),)
+
+
+class Run:
+    """A model of one value, which is its loss."""
+
+    def __init__(self, directory: Path, curves: CurveWriter) -> None:
+        self.directory, self.curves = directory, curves
+        self.progress = SimpleNamespace(
+            tokens_merged=0,
+            end_tokens=None,
+            awaits_start=False,
+            is_changing_lineage=False,
+            is_drained=False,
+            epoch=0,
+        )
+        self.flagged: dict[str, Accusation] = {}
+        fragment = SimpleNamespace(index=0, chain=Chain(0, ""), is_catching_up=False)
+        self.node: Any = SimpleNamespace(
+            condition=Condition.FOLLOWING,
+            config=SimpleNamespace(features=features_of(9, "0.5")),
+            read=SimpleNamespace(
+                progress=lambda: copy(self.progress),
+                defences=lambda: SimpleNamespace(flagged=self.flagged),
+                fragments=lambda: [fragment],
+                ready_heartbeats=lambda: dict(self.members),
+            ),
+        )
+        self.state = make_state(0, 0, np.full(1, BASE_LOSS, np.float32), NO_MOMENTUM)
+        self.scale = Scale()
+        self.average: Any = None
+        self.disk = InlineDisk()
+        self.num_scores = 0
+        self.finishes_meanwhile = False
+        self.members: list[tuple[None, SimpleNamespace]] = []
+        self.num_base_scores = 0
+        self.uses_child = True
+        self.held_out = UNKNOWN_SIZE
+        self.child_sample_s = 0.0
+        self.fails_at: str | None = None
+        self.precision, self.is_learner_starting = "float32", False
+        self.account = TimeAccount()
+
+    def merge(self, loss: float) -> None:
+        version = self.state.version + 1
+        self.state = make_state(0, version, np.full(1, loss, np.float32), NO_MOMENTUM)
+        self.progress.tokens_merged += 100
+
+    def follow(self, losses: Sequence[float | None], every_s: float = 300) -> Evaluator:
+        """Makes a merge for each loss."""
+
+        async def scene(*_: object) -> None:
+            self.account.add_steps(asyncio.get_running_loop().time() + 1, 1.0, tokens=1)
+            for loss in losses:
+                if loss is not None:
+                    self.merge(loss)
+                await asyncio.sleep(every_s)
+
+        return self.play(scene)
+
+    def play(self, scene: Callable[[Evaluator, EvaluationLoop], Awaitable[None]]) -> Evaluator:
+        """Starts an evaluator as after a restart, and runs it during the scene."""
+        replica = SimpleNamespace(
+            fragments=[SimpleNamespace(index=0, size=1)], state=lambda _: self.state
+        )
+        storage: Any = SimpleNamespace(replica=replica, disk=self.disk)
+        evaluator = Evaluator(
+            self.directory, self.node, storage, self.curves, self.scale, self.average
+        )
+
+        async def main() -> None:
+            async with asyncio.TaskGroup() as tasks:
+                loop = EvaluationLoop(self.node, evaluator, self)
+                running = tasks.create_task(loop.run())
+                await scene(evaluator, loop)
+                running.cancel()
+
+        run_virtual(main())
+        return evaluator
+
+    def lend_learner(self) -> None:
+        """Scores go to a learner that trains, and that foresees their time."""
+        self.members = [(None, SimpleNamespace(step_s=1, tokens_per_s=0))]
+        self.uses_child = False
+        self.account.sample_tokens = round(2 * SCORE_S)
+
+    async def learner_costs(self) -> Costs | None:
+        now = asyncio.get_running_loop().time()
+        return None if self.is_learner_starting else self.account.costs(now)
+
+    def _score_of(self, loss: float) -> HeldOutScore:
+        return HeldOutScore(loss + 2 * (self.precision == "4bit"), precision=self.precision)
+
+    async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        self.num_scores += 1
+        self.num_base_scores += wanted.base
+        if self.finishes_meanwhile and not wanted.is_urgent:
+            self.merge(2)
+            self.node.condition = Condition.FINISHED
+        await asyncio.sleep(SCORE_S)
+        for _ in range(bool(anchors) + wanted.base):
+            self.account.charge(SCORE_S, sample_share=1.0)
+        if self.fails_at == "start" or (anchors and anchors[0][0] < 0):
+            raise UserError("no memory")
+        if self.fails_at == "node":
+            raise GaveWay("the node has started")
+        found = Findings(
+            merged=self._score_of(float(anchors[0][0])) if anchors else None,
+            base=self._score_of(BASE_LOSS) if wanted.base else None,
+        )
+        if self.fails_at == "samples":
+            return found._replace(problem="no cache")
+        return found._replace(samples=SAMPLES if wanted.samples else ())
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Iterator[Run]:
+    best_path(tmp_path).parent.mkdir()
+    with closing(CurveWriter(tmp_path)) as curves:
+        yield Run(tmp_path, curves)
+
+
+def test_nothing_is_scored_before_a_merge_or_in_the_first_minute(run: Run) -> None:
+    run.follow([None])
+    run.follow([3], every_s=POINT_PERIOD_S - 2)
+    assert run.num_scores == 0
+
+
+def test_a_child_keeps_to_the_budget_and_pays_for_each_score_afterwards(run: Run) -> None:
+    run.follow([3] * 210, every_s=10)
+    assert run.num_scores == 1 + LONG_RUN_SHARE * 2100 // SCORE_S
+
+
+def test_the_final_model_is_scored_at_once_and_only_once(run: Run) -> None:
+    run.node.condition = Condition.FINISHED
+    assert run.follow([3], every_s=SCORE_S + 2).status().loss == 3
+    assert run.follow([None]).is_up_to_date and run.num_scores == 1
+
+
+def test_a_best_model_waits_for_the_budget_or_the_end(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "BYTES_PER_DAY", 1)
+    assert run.follow([3, 2, 4]).status().best_loss == 2
+    assert not best_path(run.directory).exists()
+    run.node.condition = Condition.FINISHED
+    run.follow([None], every_s=2)
+    assert read_best(run.directory, [1])[0].loss == 2 and not run.disk.deferred_writes
+
+
+def test_the_final_model_does_not_wait_for_an_earlier_one(run: Run) -> None:
+    run.finishes_meanwhile = True
+    assert run.follow([3]).status().curve == ((0, BASE_LOSS), (200, 2))
+
+
+def test_the_best_model_and_the_curve_outlive_worse_models_and_restarts(run: Run) -> None:
+    run.follow([3, 2])
+    assert run.follow([4]).status().curve == ((0, BASE_LOSS), (100, 3), (200, 2), (300, 4))
+    scored, [anchor] = read_best(run.directory, [1])
+    assert (scored.versions, scored.tokens, scored.loss, anchor[0]) == ((2,), 200, 2, 2)
+
+
+def test_the_average_is_scored_and_kept_in_place_of_the_newest_model(run: Run) -> None:
+    async def up_to(states: object) -> list[Averaged]:
+        return [Averaged(Average(1, "", 100, num_samples=2), np.full(1, 2, np.float32))]
+
+    run.average = SimpleNamespace(can_add=lambda states: True, up_to=up_to)
+    assert run.follow([3]).status().loss == 2
+    scored, [anchor] = read_best(run.directory, [1])
+    assert scored.is_average and anchor[0] == 2
+
+
+def test_an_rl_run_keeps_the_highest_reward_and_shows_no_loss(run: Run) -> None:
+    run.scale = Scale(is_reward=True)
+    status = run.follow([0.75, 0.25, 0.5]).status()
+    assert (status.reward, status.best_reward) == (-0.5, -0.25)
+    assert [reward for _, reward in status.reward_curve[1:]] == [-0.75, -0.25, -0.5]
+    assert status.loss is status.best_loss is status.base_loss is None and not status.curve
+
+
+def test_a_full_disk_keeps_the_earlier_best(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left")
+
+    run.follow([3])
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", refuse)
+        assert run.follow([2]).problem
+    assert read_best(run.directory, [1])[0].loss == 3
+    assert run.follow([None]).status().best_loss == 2
+
+
+def test_a_failure_is_shown_and_does_not_hold_up_the_end(run: Run) -> None:
+    run.node.condition = Condition.FINISHED
+    evaluator = run.follow([-1], every_s=POINT_PERIOD_S)
+    assert evaluator.problem == "the evaluation failed: no memory"
+    assert evaluator.is_up_to_date and run.num_scores == 1
+
+
+def test_a_score_that_gives_way_to_the_node_is_a_failure_only_at_the_end(run: Run) -> None:
+    run.fails_at = "node"
+    assert run.follow([3]).problem is None and run.num_scores
+    run.node.condition = Condition.FINISHED
+    evaluator = run.follow([None])
+    assert evaluator.problem and evaluator.is_up_to_date
+
+
+def test_a_best_model_with_a_false_merge_is_dropped(run: Run) -> None:
+    run.follow([3])
+    run.flagged["liar"] = Accusation("a false merge", proof="ab")
+    assert run.follow([None], every_s=2).best is None
+    assert not best_path(run.directory).exists()
+
+
+def test_a_damaged_best_model_is_not_exported(run: Run) -> None:
+    run.follow([3])
+    best_path(run.directory).write_bytes(best_path(run.directory).read_bytes()[:-1] + b"x")
+    with pytest.raises(StoreError, match="is damaged"):
+        read_best(run.directory, [1])
+
+
+def test_tensorboard_reads_one_curve_across_restarts(run: Run) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    run.follow([3, 2])
+    with closing(CurveWriter(run.directory)) as run.curves:
+        run.follow([1])
+        events = EventAccumulator(str(curves_path(run.directory))).Reload()
+    points = [(event.step, event.value) for event in events.Scalars("loss/held_out")]
+    assert points == [(0, BASE_LOSS), (100, 3), (200, 2), (300, 1)]
+
+
+@pytest.mark.parametrize("step_s", [1, 0], ids=["train", "wait for the start"])
+def test_the_base_is_scored_once_when_members_are_ready_and_is_never_the_best(
+    run: Run, step_s: float
+) -> None:
+    run.members = [(None, SimpleNamespace(step_s=0, is_loaded=False, tokens_per_s=0))]
+    assert run.follow([None]).status().curve == ()
+    run.members = [(None, SimpleNamespace(step_s=step_s, is_loaded=not step_s, tokens_per_s=0))]
+    status = run.follow([None], every_s=SCORE_S + 2).status()
+    assert (status.curve, status.base_loss) == (((0, BASE_LOSS),), BASE_LOSS)
+    assert status.loss is status.best_loss is None
+    assert run.follow([12, 11]).status().best_loss == 11 and run.num_base_scores == 1
+
+
+def test_a_base_that_could_not_be_scored_goes_with_the_next_model(run: Run) -> None:
+    run.members, run.fails_at = [(None, SimpleNamespace(step_s=1, tokens_per_s=0))], "start"
+    assert "no memory" in run.follow([None]).status().comparison_problem
+    assert run.num_scores == 1
+    run.members, run.fails_at = [], None
+    status = run.follow([3]).status()
+    assert status.curve == ((0, BASE_LOSS), (100, 3)) and not status.comparison_problem
+
+
+def test_neither_thinning_nor_a_rollback_drops_the_start(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scores, "CURVE_POINTS_MAX", 4)
+    curve = run.follow([8, 7, 6, 5, 4]).status().curve
+    assert (len(curve), curve[0], curve[-1]) == (4, (0, BASE_LOSS), (500, 4))
+    run.progress.tokens_merged = -50
+    assert run.follow([3]).status().curve == ((0, BASE_LOSS), (50, 3))
+
+
+def test_the_comparison_comes_at_the_end_and_outlives_a_restart(run: Run) -> None:
+    assert run.follow([3]).status().comparison is None
+    run.node.condition = Condition.FINISHED
+    for _ in range(2):
+        status = run.follow([None]).status()
+        assert status.comparison == "held-out loss: 9.0000 before training, 3.0000 after"
+        assert status.samples == SAMPLES and run.num_scores == 2
+    run.node.condition = Condition.FOLLOWING  # an amendment has moved the end
+    assert not run.follow([None]).status().samples
+
+
+def test_a_run_that_has_done_harm_says_so(run: Run) -> None:
+    run.node.condition = Condition.FINISHED
+    assert run.follow([10]).status().comparison.endswith("training has made the loss worse")
+
+
+@pytest.mark.parametrize("stage", ["start", "samples"])
+def test_samples_that_fail_lose_no_score_and_are_made_after_a_restart(run: Run, stage: str) -> None:
+    run.follow([3])
+    run.node.condition, run.fails_at = Condition.FINISHED, stage
+    evaluator = run.follow([None])
+    status = evaluator.status()
+    assert status.comparison.endswith("3.0000 after") and not status.problem
+    assert status.comparison_problem and evaluator.is_up_to_date and run.num_scores == 2
+    run.fails_at = None
+    assert run.follow([None]).status().samples == SAMPLES
+
+
+@pytest.mark.parametrize("bytes_per_day", [1, 10**9], ids=["in memory", "on disk"])
+def test_the_best_model_and_the_base_follow_a_change_of_precision(
+    run: Run, monkeypatch: pytest.MonkeyPatch, bytes_per_day: int
+) -> None:
+    def merge(loss: float) -> None:
+        run.precision = "4bit" if loss in (3, 2.5) else "float32"
+        Run.merge(run, loss)
+
+    monkeypatch.setattr(write_budget, "BYTES_PER_DAY", bytes_per_day)
+    monkeypatch.setattr(run, "merge", merge)
+    status = run.follow([3, 4], every_s=700).status()  # 4 is below the 5 that 4 bits made of 3
+    assert (status.best_loss, status.best_tokens, status.base_loss) == (3, 100, BASE_LOSS)
+    run.node.condition = Condition.FINISHED
+    status = run.follow([2.5]).status()
+    assert (status.best_loss, status.best_tokens) == (4.5, 300)
+    assert status.precisions == ["float32", "4bit"]
+    assert status.comparison == "held-out loss in 4bit: 11.0000 before training, 4.5000 after"
+
+
+def test_nothing_is_scored_while_the_owners_learner_starts(run: Run) -> None:
+    run.lend_learner()
+    run.is_learner_starting = True
+    assert not run.follow([3]).problem and run.num_scores == 0
+
+
+def test_a_learner_that_starts_does_not_pay_for_the_scores_of_the_child(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def learner_costs() -> Costs:
+        return Costs(elapsed_s=1000, spent_s=0, standard_sample_s=SCORE_S)
+
+    def merge(loss: float) -> None:
+        run.uses_child = loss == 4
+        Run.merge(run, loss)
+
+    monkeypatch.setitem(globals(), "SCORE_S", 20.0)
+    monkeypatch.setattr(run, "merge", merge)
+    monkeypatch.setattr(run, "learner_costs", learner_costs)
+    assert run.follow([4, 2], every_s=POINT_PERIOD_S + 30).status().loss == 2
+
+
+def test_a_diverged_model_is_not_compared(run: Run) -> None:
+    run.follow([3])
+    run.node.condition = Condition.FINISHED
+    status = run.follow([float("inf")]).status()
+    assert status.problem == "the evaluation failed: its loss is inf"
+    assert not status.comparison and not status.samples
+
+
+def test_the_owners_learner_trains_first_and_the_result_still_has_the_base(run: Run) -> None:
+    run.lend_learner()
+    run.follow([None, 3], every_s=POINT_PERIOD_S - 5)
+    assert run.num_scores == 0
+    run.node.condition = Condition.FINISHED
+    status = run.follow([2]).status()
+    assert status.comparison == "held-out loss: 9.0000 before training, 2.0000 after"
+    assert status.samples == SAMPLES
+
+
+@pytest.mark.parametrize(
+    ("last", "kind", "is_beaten"),
+    [
+        *((last, "new", True) for last in (2.25, float("nan"), float("inf"))),
+        *((last, "new", False) for last in (1.5, 2.03)),
+        *((3, kind, False) for kind in ("of 0.4", "rl", "rolled back")),
+    ],
+)
+def test_a_clearly_better_earlier_model_replaces_the_final_one_of_a_new_run(
+    run: Run, last: float, kind: str, is_beaten: bool
+) -> None:
+    run.scale = Scale(is_reward=kind == "rl")
+    if kind == "of 0.4":
+        run.node.config.features = features_of(8, "0.4")
+    assert run.follow([3, 2, 4], every_s=400).status().earlier_model is None
+    run.node.condition, run.progress.epoch = Condition.FINISHED, int(kind == "rolled back")
+    run.follow([last])
+    words = run.follow([None]).status().earlier_model or ""
+    assert ("at 50% of the run was clearly better (held-out loss 2.0000)" in words) == is_beaten
+    assert scores.read_scores(run.directory).beaten == ((0, 4) if is_beaten else None)
+
+
+def test_the_choice_of_an_earlier_model_is_written_once_the_disk_works_again(run: Run) -> None:
+    run.follow([2])
+    run.node.condition = Condition.FINISHED
+    evaluator, path = run.follow([4]), best_path(run.directory).with_name("scores.json")
+    path.unlink()
+    path.mkdir()
+
+    async def end() -> None:
+        asyncio.get_running_loop().call_later(100, path.rmdir)
+        await evaluator.save_choice()
+
+    run_virtual(end())
+    assert scores.read_scores(run.directory).beaten == (0, 2)
+
+
+def test_scores_without_a_new_best_are_counted_across_restarts(run: Run) -> None:
+    assert [run.follow([loss]).num_evaluations_since_best for loss in (3, 4, 3, 2)] == [0, 1, 2, 0]
+
+
+@pytest.mark.parametrize(("score_s", "num_scores"), [(0.01, 1 + 10), (2, 1), (4, 0)])
+def test_a_learner_scores_the_base_and_each_tenth_of_a_short_run_within_its_budget(
+    run: Run, monkeypatch: pytest.MonkeyPatch, score_s: float, num_scores: int
+) -> None:
+    monkeypatch.setitem(globals(), "SCORE_S", score_s)
+    run.lend_learner()
+    run.progress.end_tokens = 2000
+    run.follow([None, *[3] * 20], every_s=2)
+    assert run.num_scores == num_scores
+
+
+@pytest.mark.parametrize(("run_s", "num_paid"), [(115, 0), (475, 1), (725, 2), (1475, 5)])
+def test_a_learner_gets_only_the_scores_that_are_paid_for_and_the_base_first(
+    run: Run, run_s: float, num_paid: int
+) -> None:
+    run.lend_learner()
+    curve = run.follow([3] * 50, every_s=run_s / 50).status().curve
+    assert len(curve) == run.num_scores == num_paid and run.num_base_scores == min(1, num_paid)
+
+
+def test_the_result_names_the_accuracy_and_counts_its_examples(run: Run) -> None:
+    run.node.condition, run.scale = Condition.FINISHED, Scale(accuracy_name="exact match")
+    run._score_of = lambda loss: HeldOutScore(loss, 1 - loss / 10, num_examples=50)
+    words = run.follow([2]).status().comparison
+    assert words.endswith("; exact match: 10.0% before, 80.0% after, on 50 examples")

@@ -1,0 +1,87 @@
+"""The bootstrap peer tells its owner the result, and then its command."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace as Stub
+
+import pytest
+
+from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco.protocol.signed.orders import Finish
+from p2pdiloco_daemon.owner.bootstrap_peer import observer as observers
+from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
+from p2pdiloco_daemon.status.whole_run import Evaluation
+from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
+
+
+@pytest.mark.parametrize("why_not_evaluated", [None, "no room"])
+def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_not_evaluated: str | None
+) -> None:
+    said, finished = list[str](), asyncio.Event()
+    node = Stub(read=Stub(progress=lambda: Stub(tokens_merged=100, end_explanation="confirmed")))
+    observer = Observer.__new__(Observer)
+    observer.shell = Stub(node=node, finished=finished)
+    observer.why_not_evaluated = why_not_evaluated
+    observer.concluded, woken = asyncio.Event(), asyncio.Event()
+    observer._evaluations = Stub(wake_up=woken.set)
+    observer.results = None
+    observer._absences = None
+    options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
+    observer._peer = Stub(options=options, status=Stub(results=list))
+    observer._evaluator = evaluator = Stub(
+        save_choice=lambda: asyncio.sleep(0), is_up_to_date=False, status=Evaluation
+    )
+
+    async def concludes() -> bool:
+        await asyncio.sleep(5)
+        return observer.concluded.is_set()
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            telling = tasks.create_task(observer._tell_of_end())
+            assert not await concludes()
+            finished.set()
+            assert await concludes() == bool(why_not_evaluated)
+            assert woken.is_set() != bool(why_not_evaluated), "the final evaluation starts at once"
+            evaluator.is_up_to_date = True
+            assert await concludes() and said[-1].startswith("the run is finished after 100 ")
+            finished.clear()
+            assert not await concludes()
+            finished.set()
+            assert await concludes()
+            telling.cancel()
+
+    monkeypatch.setattr(observers, "final_model_saved", lambda _: asyncio.sleep(0))
+    run_virtual(main())
+    assert sum(words.startswith("the run is finished") for words in said) == 1
+
+
+@pytest.mark.parametrize(
+    ("counts", "is_ending", "orders"),
+    [
+        ([0, 1, 2, 3], False, [Finish()]),
+        ([0, 1, 0, 1], False, []),
+        ([0, 1, 2], True, []),
+        ([5, 5, 0], False, []),
+    ],
+)
+def test_patience_ends_a_running_run_once_and_only_at_a_new_score(
+    monkeypatch: pytest.MonkeyPatch, counts: list[int], is_ending: bool, orders: list[Finish]
+) -> None:
+    issued, observer = list[Finish](), Observer.__new__(Observer)
+    observer.shell = Stub(node=Stub(read=Stub(progress=lambda: Stub(is_ending=is_ending))))
+    observer._peer, observer._evaluator = Stub(options=Stub(issue=issued.append)), Stub()
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            stopping = tasks.create_task(observer._stop_early(2))
+            for count in counts:
+                observer._evaluator.num_evaluations_since_best = count
+                await asyncio.sleep(5)
+            stopping.cancel()
+
+    monkeypatch.setattr(asyncio, "to_thread", lambda call, order: asyncio.sleep(0, call(order)))
+    run_virtual(main())
+    assert issued == orders

@@ -1,0 +1,98 @@
+"""Before a run is signed, its length and the members' speed say which uplinks it needs."""
+
+import pytest
+
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import (
+    DEFAULTS,
+    AdapterSpec,
+    EndSpec,
+    GenesisSpec,
+    ModelSpec,
+    RunSpec,
+    TensorLayout,
+)
+from p2pdiloco_daemon.owner.preflight.merge_costs import merge_costs
+from p2pdiloco_daemon.owner.preflight.pace import pace_of
+from p2pdiloco_daemon.owner.preflight.prospects import card_step_s, prospect_of
+
+NUM, STEP_TOKENS = 135_000_000, 4096
+CARD_S = card_step_s(NUM, STEP_TOKENS)
+
+
+def run_of(tokens: int) -> RunSpec:
+    tensors = tuple(TensorLayout(name=name, shape=(NUM // 3,)) for name in "abc")
+    genesis = GenesisSpec(num_parameters=NUM, tensors=tensors, state_digests=("0" * 64,) * 3)
+    return with_defaults(RunSpec(name="a", end=EndSpec(tokens=tokens))).with_genesis(genesis)
+
+
+def test_shorter_runs_and_faster_members_need_faster_links() -> None:
+    def least(tokens: int, step_s: float) -> int | None:
+        return prospect_of(run_of(tokens), "cards", step_s, STEP_TOKENS).uplink_mbit_min
+
+    assert [least(tokens, CARD_S) for tokens in (20 * NUM, NUM, 10**6)] == [2, 50, None]
+    assert least(NUM, 100 * CARD_S) == 1
+
+
+def test_only_a_short_run_falls_short_on_a_typical_uplink() -> None:
+    long, short = (
+        prospect_of(run, "cards", CARD_S, STEP_TOKENS).shortfall
+        for run in (run_of(20 * NUM), run_of(NUM))
+    )
+    assert long is None and short and "17 bits" in short
+
+
+def test_a_prospect_can_be_of_any_group() -> None:
+    pair = prospect_of(run_of(NUM), "cards", CARD_S, STEP_TOKENS, num_members=2)
+    assert pair.run_s == pair.alone_s / 2
+
+
+def test_the_costs_are_those_of_a_plan_that_fills_the_link_and_scales_the_batch() -> None:
+    for cost in merge_costs(run_of(20 * NUM), CARD_S, run_s=9000):
+        share = 8 * cost.payload_bytes / (cost.inner_steps_min * CARD_S * cost.uplink_mbit * 1e6)
+        assert 0.1 < share < 0.3
+    assert merge_costs(run_of(20 * NUM), CARD_S, run_s=9000)[0].batch_factor > 1
+
+
+def adapter_run(steps: int, defaults: str = DEFAULTS) -> RunSpec:
+    """Rank 8 on a model of 8 B, for so many steps of each of four members."""
+    model, end = ModelSpec(checkpoint="base"), EndSpec(tokens=4 * steps * STEP_TOKENS)
+    draft = RunSpec(name="a", defaults=defaults, model=model, adapter=AdapterSpec(), end=end)
+    spec = with_defaults(draft)
+    tensors = tuple(TensorLayout(name=f"t{i}", shape=(1_750_000,)) for i in range(12))
+    digests = ("0" * 64,) * spec.sync.num_fragments
+    return spec.with_genesis(
+        GenesisSpec(num_parameters=21 * 10**6, tensors=tensors, state_digests=digests)
+    )
+
+
+def test_the_forecast_grows_with_members_and_uplinks_and_stays_below_their_number() -> None:
+    prospect = prospect_of(adapter_run(600), "cards", 1.0, STEP_TOKENS)
+    assert prospect.alone_s == 2400 and [f.run_s for f in prospect.forecasts] == [1200, 600, 300]
+    for each in prospect.forecasts:
+        assert 1 < each.speed_ups[5] < each.speed_ups[20] <= each.speed_ups[100] < each.num_members
+    at_20 = [each.speed_ups[20] for each in prospect.forecasts]
+    assert at_20 == sorted(at_20) and prospect.shortfall is None
+
+
+def test_the_forecast_takes_the_batch_that_the_overhead_calls_for() -> None:
+    run, step_s, overhead_s = adapter_run(600), 1.0, 0.9
+    prospect = prospect_of(run, "cards", step_s, STEP_TOKENS, overhead_s=overhead_s)
+    assert prospect.alone_s == pytest.approx(2400 * (0.1 + 0.9 * 4 / 32))
+    pace = pace_of(run, step_s, overhead_s, STEP_TOKENS, num_members=4)
+    [cost] = merge_costs(run, pace.step_s, pace.run_s, [100], pace.least_steps)
+    assert cost.batch_factor == 16 and prospect.run_s == pace.run_s > prospect.alone_s / 4
+    earlier = prospect_of(adapter_run(600, "0.5"), "cards", 1.0, STEP_TOKENS, overhead_s=overhead_s)
+    assert earlier.alone_s == 2400
+
+
+def test_a_run_that_is_too_short_for_slow_links_names_faster_ones() -> None:
+    run = adapter_run(40)
+    prospect = prospect_of(run, "cards", 1.0, STEP_TOKENS)
+    assert "0.8 times the fastest machine's speed" in str(prospect.shortfall)
+    assert prospect.uplink_mbit_min and prospect.uplink_mbit_min > 5
+
+
+def test_other_runs_get_no_forecast_that_was_not_fitted_to_them() -> None:
+    for run in (run_of(20 * NUM), adapter_run(600, "0.3")):
+        assert prospect_of(run, "cards", 1.0, STEP_TOKENS).forecasts == []

@@ -1,0 +1,277 @@
+"""What a member and the bootstrap peer say about the whole run."""
+
+import random
+from dataclasses import replace
+from types import SimpleNamespace as Stub
+from typing import Any
+
+import pytest
+from protocol_builders import (
+    BOOT,
+    RUN,
+    A,
+    B,
+    C,
+    FakeSigner,
+    Script,
+    make_chain,
+    make_node,
+    make_records,
+)
+
+from p2pdiloco.node import Node
+from p2pdiloco.planning.adaptive import Payloads
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.end_stages import EndStage
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.signed.orders import Amendment, Finish, OrderLog, Revocation
+from p2pdiloco.protocol.suspicion import Suspicion
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.cli.status import summary
+from p2pdiloco_daemon.status import view, whole_run
+from p2pdiloco_daemon.status.metrics import metrics_text
+from p2pdiloco_daemon.status.own_training import OwnTraining
+from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
+from tests.daemon.status.test_merge_rate import measured
+from tests.daemon.status.test_view import samples
+from tests.daemon.training.reporting.test_status import FakeNetwork, Shown
+
+
+class Reported(Script):
+    """The core of A, at version 5 and 1,000 tokens of a robust run, and its reporter."""
+
+    def __init__(self, **changes: Any) -> None:
+        config = replace(make_node().state.config, is_robust=True, **changes)
+        chains = [make_chain(make_records(5, fragment=p), p) for p in range(2)]
+        self.log = OrderLog(RUN, BOOT, FakeSigner(A).verify)
+        super().__init__(
+            Node(config, FakeSigner(A), random.Random(1), 0.0, chains, orders=self.log)
+        )
+        replica = Stub(state=lambda _: None, fragments=[Stub(size=1)] * 2)
+        self.network = FakeNetwork(lambda: None)
+        self.reporter = Shown(
+            spec=RunSpec.model_validate({"name": "first", "security": {"members_only": True}}),
+            shell=Stub(
+                node=self.node,
+                storage=Stub(
+                    replica=replica,
+                    disk=Stub(
+                        saved_at=None, error=None, failure=None, keeps_budget=True, write_limit=None
+                    ),
+                    bytes_on_disk=0,
+                    member_names={},
+                    log=Stub(num_unsaved=0),
+                ),
+                notes=[],
+                first_merge_at=None,
+                strategy=Stub(disagreement=lambda: None),
+            ),
+            lag=LagMonitor(),
+            now=lambda: self.now,
+            export_command="p2pdiloco export",
+            learner=None if config.is_observer else LearnerReport(state=view.LearnerState.TRAINING),
+        ).attach(self.network)
+        self.node.state.learner_alive = not config.is_observer
+
+    def order(self, body: Amendment | Finish | Revocation) -> None:
+        self.log.issue(body, 1_700_000_000, FakeSigner(BOOT).sign)
+        self.do(events.Woke())
+
+    def text(self) -> str:
+        return "\n".join(summary(self.reporter.status().to_json()))
+
+    def metrics(self) -> dict[str, float]:
+        return samples(metrics_text(self.reporter.status()))
+
+
+def bootstrap_peer(name: str = "someone") -> Reported:
+    """Every text that others choose is `name`."""
+    run = Reported(is_observer=True, end_tokens=4000)
+    run.beat(B, C, name=name)
+    curve = [(0, 4.0), (600, 2.0), (1000, 2.5)]
+    account = whole_run.Account(peer=B, name=name, invite_name=name, tokens_merged=500)
+    run.reporter.owner_view = Stub(
+        evaluation=lambda: whole_run.Evaluation(
+            loss=2.5, best_loss=2, best_tokens=600, curve=curve
+        ),
+        accounts=lambda: [account],
+        refused_newcomers=tuple,
+        own=OwnTraining(),
+        invite_name_of=lambda _: name,
+    )
+    run.network.refusals, run.network.addresses = lambda: {name: 3}, lambda: [name]
+    run.network.join_command = lambda: (f"p2pdiloco join INVITE --via {name}", name)
+    return run
+
+
+def test_each_address_has_its_row_beside_the_line_for_newcomers() -> None:
+    run = bootstrap_peer()
+    run.network.addresses = lambda: ["a", "b"]
+    assert "join --via    a\njoin --via    b\nfor newcomers p2pdiloco join" in run.text()
+
+
+def test_the_time_left_is_given_only_while_it_is_known() -> None:
+    run = Reported(end_tokens=4000)
+    assert "25 %, 1,000 of 4,000 tokens merged; time left is unknown until" in run.text()
+    run.reporter._token_rate, run.now = measured(50), 50
+    assert "about 30 s left to train" in run.text() and run.metrics()["run_left_seconds"] == 30
+    run.order(Amendment(end_tokens=12_900))
+    assert "7.7 %, 1,000 of 12,900 tokens merged; about 2 min left" in run.text()
+    run.now = 500
+    assert "merges have stalled" in run.text() and "run_left_seconds" not in run.metrics()
+    run.order(Amendment(end_tokens=0))
+    assert "1,000 tokens merged; no end is set" in run.text()
+
+
+def test_the_end_says_what_it_waits_for_and_then_how_to_export() -> None:
+    run = Reported(end_tokens=4000)
+    run.order(Finish())
+    assert run.text().startswith(f"The run is ending: {run.node.ending.explanation}.")
+    assert "ended by the owner" in run.text() and "export" not in run.text()
+    run.node.state.end.stage = EndStage.FINISHED
+    assert run.metrics()['state{state="finished"}'] and "p2pdiloco export" in run.text()
+    assert "To get the final model" in run.text()
+    run.node.state.end.agreed = [head.digest for head in run.node.state.heads]
+    assert "To get the final model" not in run.text()
+
+
+def test_the_command_shows_the_synchronizer_by_name() -> None:
+    run = Reported()
+    run.beat(B, name="kitchen")
+    led_by_b = replace(run.reporter.status(), synchronizer=view.Synchronizer(peer=B, is_self=False))
+    assert "synchronizer  kitchen (bert) (term " in "\n".join(summary(led_by_b.to_json()))
+    unlisted = replace(led_by_b, members=[])
+    assert "synchronizer  bert (term " in "\n".join(summary(unlisted.to_json()))
+
+
+def test_the_command_has_a_line_on_pacing_only_in_a_paced_run() -> None:
+    assert "pacing" not in Reported().text()
+    times = replace(make_node().state.config.times, slack_steps=4)
+    paced = Reported(times=times, pacing="calibrated")
+    assert "\npacing        calibrated: sync of fragment " in paced.text()
+
+
+def test_a_node_that_only_serves_does_not_claim_that_nothing_was_merged() -> None:
+    run = Reported(end_tokens=4000)
+    run.order(Finish())
+    assert "\nmerges              0" in run.text()
+    run.reporter.learner = None
+    assert "\nmerges  " not in run.text() and "none yet" not in run.text()
+    assert "1,000 of 4,000 tokens merged" in run.text()
+
+
+def test_a_serving_node_names_an_awaited_member_that_it_has_not_heard_since_its_restart() -> None:
+    peer = PeerId("3fKq9xZa")
+    run = Reported(end_tokens=4000)
+    run.reporter.learner = None
+    run.reporter.storage.member_names = {peer: "kitchen"}
+    run.do(events.PeersFound((peer,)))
+    run.order(Finish())
+    run.wait(5.0)
+    run.reporter.measure()
+    assert "kitchen (3fKq9xZa)" in run.reporter.status().sentence
+
+
+def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:
+    """The status after so long among `peers`, which make a step of 100 tokens per second."""
+    for _ in range(seconds):
+        run.now += 1
+        run.beat(*peers, heads=run.node.state.heads, **heartbeat)
+        run.do(events.Woke())
+        run.reporter.measure()
+    return run.text()
+
+
+@pytest.mark.parametrize("is_observer", [False, True])
+def test_a_short_run_is_told_until_it_is_made_longer(is_observer: bool) -> None:
+    run = Reported(end_tokens=13_000, is_observer=is_observer)
+    slow = {"step_s": 4.0, "tokens_per_s": 25.0}
+    assert "unlikely" not in watched(run, 40, B, **slow)
+    assert "unlikely" not in watched(run, 20, B, C, **slow)
+    told = watched(run, 20, B, C, **slow)
+    assert (
+        "has about 10 merges per fragment;" in told
+        and "could make the run longer, use faster" in told
+    )
+    assert run.metrics()['cause{cause="little_gain"}'] == 1
+    run.order(Amendment(end_tokens=10**6))
+    assert "unlikely" not in watched(run, 40, B, C)
+
+
+@pytest.mark.parametrize(
+    ("end_tokens", "uplink_mb_s", "is_told"),
+    [(10**6, 0.01, True), (10**6, 1.0, False), (10**6, 0.0, False), (None, 0.01, False)],
+    ids=["slow", "fast", "not measured", "no end"],
+)
+def test_slow_links_are_told(end_tokens: int | None, uplink_mb_s: float, is_told: bool) -> None:
+    run = Reported(end_tokens=end_tokens, adaptive=Payloads(num_values=10**7, density=None))
+    run.reporter.storage.replica.fragments = [Stub(size=5 * 10**6)] * 2
+    assert ("40 bits of uplink" in watched(run, 40, B, C, uplink_mb_s=uplink_mb_s)) == is_told
+    assert run.metrics()['cause{cause="little_gain"}'] == is_told
+
+
+def test_the_plan_shows_only_the_factors_that_the_run_has() -> None:
+    payloads = Payloads(num_values=2, density=None)
+    plain = Reported(adaptive=payloads, end_tokens=1250)
+    assert "steps per merge" in watched(plain, 2, B) and "factor" not in plain.text()
+    scaled = Reported(adaptive=payloads, end_tokens=2000, autoscales=True, decays=True)
+    assert "rate after decay    62.5 %" in watched(scaled, 2, B)
+    assert scaled.metrics()["plan_batch_factor"] == 1 and scaled.metrics()["plan_rate_factor"] >= 1
+
+
+def test_an_open_run_says_so() -> None:
+    run = Reported()
+    assert "Members only" in run.text()
+    run.reporter.builder.spec = RunSpec(name="older")
+    assert "open to anybody who knows an address" in run.text()
+    assert run.metrics()["members_only"] == 0
+
+
+def test_a_learning_rate_is_in_force_only_from_its_version() -> None:
+    run = Reported()
+    run.order(Amendment(outer_learning_rate=0.25, from_version=5))
+    run.order(Amendment(outer_learning_rate=0.1, from_version=9))
+    assert run.metrics()["outer_learning_rate"] == 0.25
+    assert "until version 9" in run.text() and "from version 9: outer 0.1." in run.text()
+
+
+def test_a_node_that_is_named_says_so_first() -> None:
+    run = Reported()
+    run.beat(B, C, suspicions=(Suspicion(A, "harmful"),))
+    run.wait(2)
+    sentence, verdict, *_ = run.text().splitlines()
+    assert "leave this node's work out" in sentence
+    assert "This node" in verdict and "do not help the model. 2 members accuse it" in verdict
+    assert run.metrics()['member_named{peer="anna"}'] == 1
+
+
+def test_an_observer_is_not_counted() -> None:
+    run = Reported()
+    run.beat(B)
+    run.beat(C, is_observer=True, ready=False)
+    assert run.metrics()["members"] == run.metrics()["members_alive"] == 2
+    assert "with 1 other node;" in run.text() and C not in run.text().split("member ", 1)[1]
+
+
+def test_the_bootstrap_peer_shows_the_whole_run_and_no_learner() -> None:
+    run = bootstrap_peer()
+    text, metrics = run.text(), run.metrics()
+    assert text.startswith("Following the run, with 2 members") and "learner" not in text
+    assert "invite someone, 500 tokens merged" in text and "at 600 tokens" in text
+    assert (metrics["members"], metrics["run_tokens_per_second"]) == (2, 200)
+    assert not metrics.keys() & {"inner_steps_total", "tokens_pending", "tokens_add_up"}
+
+
+def test_no_text_controls_the_terminal() -> None:
+    text = bootstrap_peer("\x1b[2J\nFAULTY\u202e\ud800").text()
+    assert "\nFAULTY" not in text and text.replace("\n", "").isprintable()
+
+
+def test_what_a_crash_can_lose_grows_while_saves_fail() -> None:
+    run = Reported()
+    disk = run.reporter.storage.disk
+    run.reporter.save_period_s, disk.saved_at = 12.0, run.now - 600
+    assert run.reporter.status().checkpoint.save_period_s == 12
+    disk.error = "No space left on device"
+    assert run.reporter.status().checkpoint.save_period_s == pytest.approx(612)

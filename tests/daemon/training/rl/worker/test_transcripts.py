@@ -1,0 +1,58 @@
+"""What the status shows of the episodes that a worker ends."""
+
+from dataclasses import replace
+
+from p2pdiloco.learn.text import ByteTokenizer
+from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack
+from p2pdiloco_daemon.status import workers as shown
+from p2pdiloco_daemon.training.rl.worker.messages import Installed, Transcribed, TurnPlayed
+from p2pdiloco_daemon.training.rl.worker.report import RecentEpisodes
+from p2pdiloco_daemon.training.rl.worker.transcripts import PART_CHARACTERS_MAX, Transcriber
+
+
+def episode_of(*texts: str) -> Episode:
+    """Every second text is an answer."""
+    answers = [
+        Answer(len("".join(texts[:i])), (-1.0,) * len(texts[i]), (0,) * len(texts[i]))
+        for i in range(1, len(texts), 2)
+    ]
+    tokens = tuple("".join(texts).encode())
+    return Episode(step=3, trajectory=5, tokens=tokens, answers=tuple(answers), reward=-2.5)
+
+
+def after(*episodes: Episode, apart_s: float = 1.0) -> list[shown.Episode]:
+    recent, now = RecentEpisodes(), [0.0]
+    transcriber = Transcriber(recent.take, ByteTokenizer().decode, lambda: now[0])
+    for episode in episodes:
+        transcriber.post(TurnPlayed(1, 0, True, len(episode.tokens), 0, pack(episode)))
+        now[0] += apart_s
+    return list(recent.newest_first)
+
+
+def test_prompt_and_answer_are_apart_and_a_failed_episode_has_no_reward() -> None:
+    good = episode_of("1+1=", "2")
+    newest, oldest = after(good, replace(good, reward=0.0, has_failed=True))
+    assert (newest.reward, oldest.reward) == (None, -2.5)
+    assert oldest.turns == [shown.Turn(number=0, prompt="1+1=", answer="2")]
+
+
+def test_a_long_episode_loses_its_middle() -> None:
+    [episode] = after(episode_of("<" + "x" * 9000 + ">", "0", *"a1b2c3d4e5"))
+    assert [(t.number, t.answer) for t in episode.turns] == [(n, str(n)) for n in (0, 3, 4, 5)]
+    prompt = episode.turns[0].prompt
+    assert (prompt[0], prompt[-1], len(prompt)) == ("<", ">", PART_CHARACTERS_MAX)
+
+
+def test_few_episodes_are_decoded_and_kept() -> None:
+    many = [episode_of("a", "b")] * 20
+    assert len(after(*many)) == shown.EPISODES_MAX
+    assert len(after(*many, apart_s=0.0)) == 1
+
+
+def test_the_episodes_that_a_rollback_has_undone_are_no_longer_shown() -> None:
+    recent = RecentEpisodes()
+    for step in (2, 3, 4, 5):
+        recent.take(Installed(step, 0.1))
+        recent.take(Transcribed(step, 0, 1.0, False, False, 1, '["1+1=", "2"]'))
+    recent.take(Installed(3, 0.1))
+    assert [episode.step for episode in recent.newest_first] == [3, 2]

@@ -1,0 +1,130 @@
+"""Whole nodes on a virtual clock reach the end of their run, and leave with its model on disk."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from full_disk import FullDisk
+from protocol_builders import A, B
+from tiny_run import Swarm, new_run, old_run, play_swarm
+
+from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.protocol.accounting.ledger import AFTER_END
+from p2pdiloco.protocol.learning.allowance import Allowance
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.network.client import Refused, Unreachable
+from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.training.shell.finish import deliver, final_model_saved, leave_when_finished
+
+END_TOKENS = 100 * TOKENS_PER_STEP
+
+
+@pytest.mark.parametrize("draft", [new_run(end={"tokens": END_TOKENS}), old_run(END_TOKENS)])
+def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path, draft: RunSpec) -> None:
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(1)
+        said, left = list[str](), asyncio.Event()
+        await leave_when_finished(swarm.nodes[A].shell, said.append, left.set)
+        assert left.is_set()
+        assert said[0].endswith(f"model: p2pdiloco export model --from {tmp_path / A}")
+        assert swarm.nodes[A].digests == swarm.nodes[B].digests
+        for living in swarm.nodes.values():
+            assert living.learner.is_paused and not living.node.state.ledger.totals().pending
+
+    play_swarm(tmp_path, scenario, draft)
+
+
+def test_a_step_that_is_too_late_for_a_fragment_is_lost_and_not_pending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Allowance, "update", lambda self: False)  # both step on, as scripts do
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(1)
+        for living in swarm.nodes.values():
+            await living.shell.finished.wait()
+            tokens = living.node.tokens
+            assert tokens.adds_up and not tokens.pending
+            assert tokens.lost == {AFTER_END: tokens.processed - tokens.merged}
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": 30 * TOKENS_PER_STEP}))
+
+
+@pytest.mark.parametrize("bootstrap_peer", ["online", "offline", "keeps no model"])
+def test_a_node_owes_the_final_model_until_the_bootstrap_peer_has_it(
+    tmp_path: Path, bootstrap_peer: str
+) -> None:
+    async def answer(peer: str, *_: object) -> None:
+        raise Refused(peer, 404, "") if bootstrap_peer == "keeps no model" else Unreachable()
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A)
+        owner, said = Member("first", None), list[str]()
+        if bootstrap_peer == "online":
+            VirtualSwarm.start(swarm, owner)
+        await swarm.train(1)
+        shell, state = swarm.nodes[A].shell, swarm.nodes[A].node.state
+        state.config = replace(state.config, genesis_donors=(swarm.peer("first"),))
+        shell.exchange.get = answer
+        await leave_when_finished(shell, said.append, lambda: None)
+        assert (
+            is_undelivered(tmp_path / A) == ("may lack" in said[0]) == (bootstrap_peer == "offline")
+        )
+        if bootstrap_peer == "offline":
+            delivering = asyncio.create_task(deliver(shell))
+            await swarm.train(600)
+            assert not delivering.done()
+            VirtualSwarm.start(swarm, owner)
+            await delivering
+            assert swarm.digests("first") == swarm.digests(A) and not is_undelivered(tmp_path / A)
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
+
+
+def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    disk = FullDisk(monkeypatch)
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(10)
+        disk.is_full, living, left = True, swarm.nodes[A], asyncio.Event()
+        leaving = asyncio.create_task(leave_when_finished(living.shell, lambda _: None, left.set))
+        await living.shell.finished.wait()
+        await swarm.train(60)
+        assert not left.is_set() and "the final model is only in memory" in caplog.text
+        disk.is_full = False
+        await leaving
+        saved = [living.storage.store.load(fragment.index) for fragment in swarm.fragments]
+        assert [each.state.digest for each in saved] == living.digests
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
+
+
+@pytest.mark.parametrize("disk_is", ["fine", "full", "mended"])
+def test_a_node_that_stops_says_so_if_it_drops_its_model(
+    disk_is: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    disk = FullDisk(monkeypatch)
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(10)
+        disk.is_full = disk_is != "fine"
+        living = swarm.nodes[A]
+        await living.shell.finished.wait()
+        if disk_is == "mended":
+            disk.is_full = False
+            await final_model_saved(living.shell)
+        living.storage.flush_at_exit()
+        await living.storage.disk.run(lambda: None)
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
+    assert ("is dropped now that this node stops" in caplog.text) == (disk_is == "full")

@@ -1,0 +1,34 @@
+from pathlib import Path
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec import RunSpec, SyncSpec
+from p2pdiloco_daemon.training.node_options import NodeOptions
+
+CALIBRATED = SyncSpec(pacing="calibrated", slack_steps=4)
+
+
+def require(target_s: float, sync: SyncSpec = CALIBRATED, *, rollouts: bool = True) -> None:
+    options = NodeOptions(
+        directory=Path(),
+        listen=("127.0.0.1", 0),
+        device="cpu",
+        rollouts=rollouts,
+        pacing_target_s=target_s,
+    )
+    options.require_suitable(RunSpec(name="run", sync=sync))
+
+
+@pytest.mark.parametrize("target_s", [0.0, -1.0, float("nan"), float("inf")])
+def test_a_target_is_a_positive_time(target_s: float) -> None:
+    with pytest.raises(UserError, match="seconds above 0"):
+        require(target_s)
+
+
+def test_a_target_that_would_have_no_effect_is_refused() -> None:
+    require(0.1)
+    with pytest.raises(UserError, match="add --rollouts"):
+        require(0.1, rollouts=False)
+    with pytest.raises(UserError, match='has "fixed"'):
+        require(0.1, SyncSpec())

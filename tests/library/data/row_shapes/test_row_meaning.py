@@ -1,0 +1,352 @@
+"""What a row says is honoured or named, in the formats of other trainers."""
+
+import csv
+import json
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pyarrow
+import pytest
+from pyarrow import parquet
+from token_builders import CALLS, PROMPT, chatml, small_tokenizer, turns
+
+from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.records import Conversation, DataReport
+from p2pdiloco.data.tokenizing.examples import to_examples
+from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.errors import UserError
+from p2pdiloco.registry import DataFormat
+from p2pdiloco.spec import DataSpec
+
+PLAIN = "{{ tools or '' }}" + chatml("{{ m.content }}" + CALLS)
+USER = {"role": "user", "content": "Q"}
+GOOD = {"role": "assistant", "content": "good"}
+BAD = {"role": "assistant", "content": "bad"}
+PAIR = {"prompt": "Q", "completion": "good"}
+
+
+def thinking(key: str) -> str:
+    block = "{% if m.role == 'assistant' %}<think>{{ m." + key + " }}</think>{% endif %}"
+    return chatml(block + "{{ m.content }}", PROMPT.replace("\n", "\n<think>"))
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def saved(rows: tuple[Any, ...], ending: str = "jsonl") -> DataSpec:
+    path = Path(f"rows.{ending}")
+    if ending == "parquet":
+        parquet.write_table(pyarrow.Table.from_pylist(list(rows)), path)
+    elif ending == "csv":
+        with path.open("w", newline="") as file:
+            csv.writer(file).writerow(rows[0])
+            for row in rows:
+                cells = (json.dumps(c) if isinstance(c, list | dict) else c for c in row.values())
+                csv.writer(file).writerow(cells)
+    else:
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return DataSpec(source="files", paths=(path.name,), sequence_length=512)
+
+
+class Learnt:
+    """The texts of some rows, their runs of targets without the end token, and the remarks."""
+
+    def __init__(
+        self, *rows: Any, ending: str = "jsonl", template: str = PLAIN, task: DataFormat = "chat"
+    ) -> None:
+        tokenizer, report = small_tokenizer(template), DataReport()
+        self.texts, self.targets = [], []
+        data = Preparation(saved(rows, ending), task, tokenizer, Path(), report)
+        for example in data.examples()[1]:
+            self.texts.append(str(tokenizer.decode(example.tokens)))
+            for is_target, run in groupby(range(len(example.tokens)), example.is_target.item):
+                text = str(tokenizer.decode(example.tokens[list(run)])).removesuffix("<end>")
+                self.targets += [text] if is_target and text else []
+        self.remarks = "\n".join(line for line in report.lines() if not line.startswith("read"))
+
+
+def answered(content: object, **keys: object) -> dict[str, object]:
+    return {"messages": [USER, {"role": "assistant", "content": content, **keys}]}
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "csv", "parquet"])
+@pytest.mark.parametrize(
+    ("column", "yes", "no"),
+    [
+        ("label", True, False),
+        ("Label", 1, 0),
+        ("label", "desirable", "undesirable"),
+        ("kto_tag", True, False),
+        ("weight", 1.0, 0.0),
+        ("doNotTrain", False, True),
+    ],
+)
+def test_marked_rows_are_left_out_even_if_they_are_most(
+    ending: str, column: str, yes: object, no: object
+) -> None:
+    rows = [{"messages": [USER, a], column: mark} for a, mark in [(GOOD, yes), *[(BAD, no)] * 7]]
+    learnt = Learnt(*rows, ending=ending)
+    assert learnt.targets == ["good"]
+    assert learnt.remarks.startswith("skipped") and learnt.remarks.endswith("2 more (7 in all)")
+
+
+def test_labels_that_are_classes_are_no_marks() -> None:
+    learnt = Learnt(*({**PAIR, "label": label} for label in (2, 0, 1)))
+    assert len(learnt.targets) == 3 and "warning: column label" in learnt.remarks
+
+
+def test_a_marked_document_is_left_out() -> None:
+    learnt = Learnt({"text": "a", "train": False}, {"text": "b", "label": 0}, task="text")
+    assert learnt.texts == ["<s>b</s>"] and "warning" not in learnt.remarks
+
+
+@pytest.mark.parametrize(
+    "mark",
+    [
+        *({key: 0} for key in ("weight", "loss_weight", "loss_scale", "step_loss_mask")),
+        *({key: False} for key in ("loss", "train", "trainable", "label")),
+        *({key: True} for key in ("masked", "ignore", "no_loss")),
+        {"Training": "false"},
+        {"weight": 1, "loss": False},
+        {"content": [{"type": "text", "text": "bad", "weight": 0}]},
+    ],
+    ids=str,
+)
+def test_a_marked_turn_is_context(mark: dict[str, object]) -> None:
+    learnt = Learnt({"messages": [{**USER, "loss_weight": 0}, {**BAD, **mark}, USER, GOOD]})
+    assert (learnt.targets, learnt.remarks) == (["good"], "")
+    assert "bad" in learnt.texts[0]
+
+
+def part(text: str, train: bool = True, kind: str = "text") -> dict[str, object]:
+    return {"type": kind, kind: text, "train": train}
+
+
+@pytest.mark.parametrize(
+    ("row", "targets"),
+    [
+        (answered([part("no ", False), part("yes")]), ["</think>", "yes"]),
+        (answered([part("x "), part("Alas", False), part(" x")]), ["</think>x", " x"]),
+        (answered([part("x"), part("x", False), part("y", False)]), ["</think>x"]),
+        (answered([part("hm", False, "thinking"), part("yes")]), ["</think>yes"]),
+        (answered([part("<think>hm</think>", False), part("yes")]), ["yes"]),
+        (answered("yes", reasoning_content=[part("hm"), part("no", False)]), ["hm", "</think>yes"]),
+        (
+            answered("abcdef", train_detail=[{"begin_offset": 0, "end_offset": 2, "train": True}]),
+            ["</think>abc"],
+        ),
+    ],
+)
+def test_a_marked_part_is_context(row: object, targets: list[str]) -> None:
+    learnt = Learnt(row, template=thinking("reasoning_content"))
+    assert (learnt.targets, learnt.remarks) == (targets, "")
+
+
+def test_the_text_task_says_that_it_ignores_marks() -> None:
+    row = {"messages": [USER, {**BAD, "weight": 0}, USER, GOOD]}
+    assert "marked not to learn are learnt" in Learnt(row, task="text").remarks
+
+
+EARLIER = [{**USER, "content": "P"}, {**GOOD, "content": "before"}, USER]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": "Q", "chosen": "good", "rejected": "bad"},
+        {"question": "Q", "chosen_response": "good", "rejected_response": "bad"},
+        {"prompt": EARLIER, "chosen": [GOOD], "rejected": [BAD]},
+        {"chosen": [*EARLIER, GOOD], "rejected": [*EARLIER, BAD]},
+        {"prompt": "Q", "chosen": [USER, GOOD], "rejected": [USER, BAD], "score_chosen": 8},
+        {"messages": [USER, GOOD], "chosen": [USER, GOOD], "rejected": [USER, BAD]},
+        {"messages": [USER, BAD], "chosen": "good", "rejected": "bad"},
+        {"conversations": EARLIER, "chosen": {"from": "gpt", "value": "good"}, "rejected": BAD},
+        {"chosen_messages": [USER, GOOD], "rejected_messages": [USER, BAD]},
+        {"messages": [*EARLIER, GOOD], "rejected_response": "bad"},
+        {"input": {"messages": [USER]}, "preferred_output": [GOOD], "non_preferred_output": [BAD]},
+    ],
+    ids=" ".join,
+)
+def test_of_a_preference_pair_the_chosen_answer_is_learnt(row: dict[str, object]) -> None:
+    for ending in ("jsonl", "parquet") if "input" in row else ("jsonl", "parquet", "csv"):
+        learnt = Learnt(row, ending=ending)
+        assert learnt.targets == ["good"]
+        assert learnt.texts[0].count("Q") == 1 and "bad" not in learnt.texts[0]
+        [remark] = learnt.remarks.splitlines()
+        assert remark.startswith("warning: of preference pairs")
+
+
+REASONED = [
+    answered("<think>\nhm\n</think>\n\nyes"),
+    answered("hm</think>yes"),
+    answered("<think>hm</think>yes", reasoning_content="hm"),
+    *(answered("yes", **{key: "hm"}) for key in ("reasoning_content", "reasoning", "thinking")),
+    answered([{"type": "thinking", "thinking": "hm", "signature": "x"}, "yes"]),
+    answered([{"type": "reasoning", "value": "hm"}, {"type": "text", "value": "yes"}]),
+    answered([{"text": "hm", "thought": True}, {"text": "yes"}]),
+]
+
+
+@pytest.mark.parametrize("key", ["reasoning_content", "thinking"])
+def test_reasoning_goes_where_the_template_takes_it(key: str) -> None:
+    learnt = Learnt(*REASONED, template=thinking(key))
+    assert (learnt.targets, learnt.remarks) == (["hm</think>yes"] * len(REASONED), "")
+
+
+@pytest.mark.parametrize("task", ["chat", "text"])
+def test_reasoning_that_a_template_has_no_place_for_is_named(task: DataFormat) -> None:
+    learnt = Learnt(*REASONED, template=thinking("nothing"), task=task)
+    assert all(text.count("</think>") == 1 for text in learnt.texts)
+    assert "leaves out the reasoning" in learnt.remarks and "(9 in all)" in learnt.remarks
+
+
+def test_a_think_block_stays_where_the_template_knows_none() -> None:
+    assert Learnt(answered("<think>hm</think>yes")).targets == ["<think>hm</think>yes"]
+
+
+ANTHROPIC = {
+    "system": [{"type": "text", "text": "S", "cache_control": {"type": "ephemeral"}}],
+    "tools": [{"name": "f", "input_schema": {"type": "object"}}],
+    "messages": [
+        USER,
+        {"role": "assistant", "content": [{"type": "tool_use", "name": "f", "input": {"x": 1}}]},
+        {"role": "user", "content": [{"type": "tool_result", "content": [part('{"y": 2}')]}]},
+        GOOD,
+    ],
+}
+GEMINI = {
+    "systemInstruction": {"role": "system", "parts": [{"text": "S"}]},
+    "tools": [{"functionDeclarations": [{"name": "f", "parameters": {"type": "object"}}]}],
+    "contents": [
+        {"role": "user", "parts": [{"text": "Q"}]},
+        {"role": "model", "parts": [{"functionCall": {"name": "f", "args": {"x": 1}}}]},
+        {"role": "user", "parts": [{"functionResponse": {"name": "f", "response": {"y": 2}}}]},
+        {"role": "model", "parts": [{"text": "good"}]},
+    ],
+}
+
+
+@pytest.mark.parametrize("row", [ANTHROPIC, GEMINI])
+def test_calls_and_results_may_be_parts(row: object) -> None:
+    learnt = Learnt(row)
+    assert (learnt.targets, learnt.remarks) == (['f{"x": 1}', "good"], "")
+    for words in ("'parameters': {'type'", "system\nS<end>", '<go>tool\n{"y": 2}<end>'):
+        assert words in learnt.texts[0]
+
+
+@pytest.mark.parametrize(
+    ("row", "cause"),
+    [
+        (answered([{"type": "image_url", "image_url": {"url": "a.png"}}]), 'type "image_url"'),
+        (answered([{"inlineData": {"data": "AAAA"}}]), 'type "inlinedata"'),
+        (answered([{"type": "input_audio"}]), 'type "input_audio"'),
+        ({"prompt": "<image>\nQ", "completion": "A", "image": "a.png"}, "refer to column image"),
+    ],
+)
+def test_a_row_that_needs_a_picture_is_skipped(row: object, cause: str) -> None:
+    learnt = Learnt(PAIR, row)
+    assert learnt.targets == ["good"] and cause in learnt.remarks
+
+
+def test_pictures_in_parquet_are_named_without_being_read() -> None:
+    row = {**PAIR, "images": [{"bytes": b"\xff\xd8", "path": None}]}
+    assert "warning: column images" in Learnt(row, ending="parquet").remarks
+    with pytest.raises(UserError, match="refer to column images"):
+        Learnt({**row, "prompt": "<image>Q"}, ending="parquet")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("choices", ["x", "y"]),
+        ("option_b", "x"),
+        ("sql_context", "CREATE TABLE"),
+        ("complex_cot", "hm"),
+        ("story", "Once upon a time. " * 20),
+        ("chat_template_kwargs", {"enable_thinking": False}),
+        ("videos", ["a.mp4"]),
+        ("weight", 0.5),
+        ("loss_mask", [0, 1]),
+        ("mask", 1),
+        ("rating", 1),
+        ("reward", -0.3),
+        ("usable", False),
+        ("flagged", True),
+        ("status", "rejected"),
+        ("split", "test"),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_what_could_matter_and_is_not_used_is_named(name: str, value: object) -> None:
+    for ending in ("jsonl", "csv", "parquet"):
+        remarks = Learnt(*[{**PAIR, name: value}] * 3, ending=ending).remarks
+        assert remarks.startswith(f"warning: column {name} ") and remarks.endswith("(3 in all)")
+    assert f"key {name} of a message" in Learnt(answered("good", **{name: value})).remarks
+    in_part = answered([{"type": "text", "text": "good", name: value}])
+    assert f"key {name} of a part" in Learnt(in_part).remarks
+
+
+@pytest.mark.parametrize(
+    ("row", "words"),
+    [
+        ({**PAIR, "metadata": {"train": False}}, "column metadata"),
+        ({"messages": [{**USER, "train": True}, GOOD]}, "a user message is marked to be learnt"),
+        (answered([{"type": "redacted_thinking"}, "good"]), "redacted"),
+        (answered("", tool_calls=[{"name": "f", "weight": 0}]), "a tool call's mark"),
+        ({"text": "Q", "response": "A"}, "column response"),
+    ],
+)
+def test_other_things_that_are_not_honoured_are_named(row: object, words: str) -> None:
+    assert words in Learnt(row, task="text").remarks
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"instruction": "Q", "context": "", "response": "A", "category": "open_qa"},
+        {"prompt": "Q", "prompt_id": "f0e1", "messages": [USER, GOOD], "source": "web"},
+        {"problem": "Q", "solution": "good", "messages": [USER, GOOD], "problem_type": "algebra"},
+        {"query": "Q", "response": "A", "original_question": "P", "type": "rephrased"},
+        {"prompt": [USER], "completion": [GOOD], "messages": [USER, GOOD], "images": []},
+        {"conversation": [{**USER, "toxic": False}, {**GOOD, "name": "a"}], "redacted": False},
+        {"messages": [{**USER, "masked": True, "eot": True}, {**GOOD, "ipython": False}]},
+        {**PAIR, "split": "train", "correct": True, "row_no": 1, "input_length": 0},
+        {"text": "T", "url": "u", "language_score": 0.9, "score": 2.5, "image_url": "a.png"},
+        {"text": "T", "label": 0, "title": "A title", "contents": "T", "meta": {"set": "web"}},
+    ],
+    ids=" ".join,
+)
+def test_clean_data_gets_no_warning(row: object) -> None:
+    report = DataReport()
+    assert len(list(read_records(saved((row,)), Path(), report))) == 1
+    assert not (report.warnings or report.skipped)
+
+
+@pytest.mark.parametrize(
+    "contents", [["Q", "An Apple " * 20_000], ["Q", "é🙂" * 30_000], ["Q", "A"] * 3000]
+)
+def test_of_a_long_row_only_the_beginning_is_tokenized(contents: list[str]) -> None:
+    tokenizer, chat = small_tokenizer(chatml()), Conversation(turns(*contents), "")
+    whole = tokenizer.apply_chat_template(chat.messages, return_dict=False)
+    with (
+        patch.object(tokenizer, "_encode_plus", wraps=tokenizer._encode_plus) as encode,
+        patch.object(
+            tokenizer, "apply_chat_template", wraps=tokenizer.apply_chat_template
+        ) as jinja,
+    ):
+        [example] = to_examples(iter([chat]), DataSpec(), "chat", tokenizer, DataReport())[1]
+    assert example.tokens.tolist() == whole[:128]
+    assert 0 < max(len(str(call)) for call in encode.call_args_list) < 5000
+    assert max(len(str(call.args[0])) for call in jinja.call_args_list) < 30_000
+
+
+def test_a_row_of_long_tokens_that_fits_is_kept_whole() -> None:
+    tokenizer, report = small_tokenizer(chatml()), DataReport()
+    tokenizer.add_tokens(["=" * 40])
+    chat = Conversation(turns("Q", "=" * 4000), "")
+    [example] = to_examples(iter([chat]), DataSpec(), "chat", tokenizer, report)[1]
+    assert (example.num_targets, report.warnings) == (101, {})

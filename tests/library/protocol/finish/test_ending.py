@@ -1,0 +1,205 @@
+"""One node at the end of a run."""
+
+import json
+import random
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from protocol_builders import BOOT, B, C, Script, issue, protocol_4
+
+from p2pdiloco.node import Node
+from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
+from p2pdiloco.protocol.finish.ending import ABSENT_S, ALONE_S, MISSING_S, STRAGGLERS_S
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.signed.orders import Amendment, Finish, Revocation
+from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.wire import Left
+
+DONE = {"is_ending": True, "is_drained": True}
+
+
+def ending(*peers: PeerId) -> Script:
+    script = protocol_4(*peers)
+    assert actions.PauseLearner(True) in script.do(events.OrdersFound(tuple(issue(Finish()))))
+    return script
+
+
+def finishes_after_s(script: Script, **heartbeats: dict[str, Any]) -> float:
+    while script.node.condition is Condition.FINISHING:
+        assert script.now < 2 * STRAGGLERS_S
+        script.wait(1.0)
+        for peer, fields in heartbeats.items():
+            script.beat(PeerId(peer), **fields)
+    assert script.node.condition is Condition.FINISHED
+    return script.now
+
+
+def test_a_node_finishes_soon_after_all_agree_and_remembers_that() -> None:
+    script = ending(B, C)
+    assert finishes_after_s(script, bert=DONE, cleo=DONE) < 8
+    assert script.node.ending.is_confirmed and "confirmed" in script.node.save()
+
+
+def test_a_member_that_is_still_auditing_is_waited_for_but_not_for_ever() -> None:
+    took_s = finishes_after_s(ending(B, C), bert=DONE, cleo={"is_ending": True})
+    assert STRAGGLERS_S < took_s < STRAGGLERS_S + 10
+
+
+def test_a_member_that_fell_silent_is_waited_for_a_while() -> None:
+    assert ABSENT_S < finishes_after_s(ending(B, C), bert=DONE) < ABSENT_S + 15
+
+
+def test_so_is_one_that_was_discovered_and_never_heard() -> None:
+    script = ending(B)
+    script.do(events.PeersFound((C,)))
+    assert ABSENT_S < finishes_after_s(script, bert=DONE) < ABSENT_S + 15
+
+
+def test_the_nodes_that_are_waited_for_are_named() -> None:
+    script = ending(B, C)
+    for _ in range(3):
+        script.wait(1.0)
+        script.beat(B, **DONE)
+        script.beat(C, name="kitchen", is_ending=True)
+        script.beat(BOOT, is_observer=True, is_ending=True)
+    awaited = "kitchen (cleo) and the bootstrap peer"
+    assert script.node.ending.explanation == f"waiting for {awaited} to confirm this model"
+
+
+def test_a_node_alone_says_that_nobody_confirmed_its_model() -> None:
+    script = ending()
+    assert finishes_after_s(script) > ALONE_S
+    assert script.node.ending.explanation.startswith("no other node could confirm")
+
+
+def test_only_the_bootstrap_peer_can_seal() -> None:
+    script = ending(B)
+    script.now += 0.1
+    script.beat(B, is_sealed=True, **DONE)
+    assert script.node.state.end.sealed_by is None
+    script.beat(BOOT, is_sealed=True, **DONE)
+    assert script.node.state.end.sealed_by == BOOT
+
+
+def test_the_learner_pauses_at_the_end_and_resumes_when_it_moves() -> None:
+    script = protocol_4(B, version=1)
+    near, never = issue(Amendment(end_tokens=200), Amendment(end_tokens=0))
+    assert actions.PauseLearner(True) in script.do(events.OrdersFound((near,)))
+    assert actions.PauseLearner(False) in script.do(events.OrdersFound((never,)))
+    assert script.node.condition is Condition.TRAINING
+
+
+HERE, THERE = 1, 2
+END = Amendment(end_tokens=200)
+
+
+def bootstrap_peer(friends_machine: int = THERE) -> Script:
+    """It has heard the friend C. The owner's own node is B."""
+    script = protocol_4(version=1)
+    state = script.node.state
+    state.config = replace(state.config, is_observer=True, machine=HERE)
+    script.beat(C, name="cleo", machine=friends_machine, heads=state.heads)
+    script.wait(2.0)
+    return script
+
+
+def ends_within(script: Script, seconds: float, beside: PeerId = B, **friend: Any) -> bool:
+    """Reaches the end beside another node of this machine, which agrees."""
+    script.do(events.OrdersFound(tuple(issue(END))))
+    for _ in range(int(seconds)):
+        script.wait(1.0)
+        script.beat(beside, machine=HERE, heads=script.node.state.heads, **DONE)
+        if friend:
+            script.beat(C, machine=THERE, heads=script.node.state.heads, **friend)
+    return script.node.ending.is_finished
+
+
+def restart(script: Script) -> None:
+    state, saved = script.node.state, json.loads(json.dumps(script.node.save()))
+    chains, rng = [register.chain for register in state.registers], random.Random(0)
+    script.node = Node(state.config, state.signer, rng, script.now, chains, saved, state.orders)
+
+
+@pytest.mark.parametrize("is_at_end", [False, True])
+@pytest.mark.parametrize("absence", ["silence", "clock jump", "restart"])
+def test_an_owner_who_was_away_waits_until_a_friend_confirms(absence: str, is_at_end: bool) -> None:
+    script = bootstrap_peer()
+    if is_at_end:
+        ends_within(script, 60)
+    if absence == "restart":
+        restart(script)
+    script.now += 10 * MISSING_S * (absence == "clock jump")
+    assert not ends_within(script, 900) and not script.node.state.is_confirmed
+    assert script.node.ending.awaited == [C]
+    assert "cleo" in script.notes[-1] and "p2pdiloco finish" in script.notes[-1]
+    assert not ends_within(script, 30, is_ending=True), "she gets time to compare"
+    assert ends_within(script, 8, **DONE) and script.node.state.is_confirmed
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_an_owner_who_goes_on_without_a_friend_is_told_and_seals_nothing(is_ordered: bool) -> None:
+    script = bootstrap_peer()
+    script.do(events.InvitesListed({C: "my sister"}))
+    assert not ends_within(script, 60)
+    if is_ordered:
+        script.do(events.OrdersFound(tuple(issue(END, Finish()))))
+    assert ends_within(script, 8 if is_ordered else MISSING_S)
+    assert script.node.ending.explanation.endswith("my sister may hold another")
+    assert not (script.node.ending.is_final or script.node.state.end.sealed_by)
+
+
+@pytest.mark.parametrize("friend", ["has left", "is revoked", "was on this machine"])
+def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(friend: str) -> None:
+    script = bootstrap_peer(HERE if friend == "was on this machine" else THERE)
+    if friend == "has left":
+        script.hear(C, Left())
+    script.wait(60)
+    if friend == "is revoked":
+        script.do(events.OrdersFound(tuple(issue(END, Revocation((C,))))))
+    for _ in range(2):
+        assert ends_within(script, 8) and script.node.state.end.sealed_by
+        assert not script.node.state.is_confirmed
+        restart(script)
+
+
+def test_a_friend_who_leaves_with_another_final_model_is_missed() -> None:
+    script = bootstrap_peer()
+    script.beat(C, machine=THERE, **DONE)
+    script.hear(C, Left())
+    assert not ends_within(script, 200) and script.node.ending.awaited == [C]
+
+
+@pytest.mark.parametrize("beside", [B, BOOT])
+def test_of_the_members_only_the_owners_node_waits(beside: PeerId) -> None:
+    script = bootstrap_peer()
+    state = script.node.state
+    state.config = replace(state.config, is_observer=False)
+    assert ends_within(script, ALONE_S + 10, beside) == (beside == B)
+    assert script.node.ending.missing == [C] and not state.is_confirmed
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_confirmed_model_gives_way_only_to_a_lineage_at_the_end(is_confirmed: bool) -> None:
+    script = protocol_4(B, version=1)
+    state = script.node.state
+    script.do(events.OrdersFound(tuple(issue(END))))
+    agreeing = {"bert": DONE | {"heads": state.heads}} if is_confirmed else {}
+    finishes_after_s(script, **agreeing)
+    short = tuple(head._replace(tokens_total=END.end_tokens - 1) for head in state.heads)
+    script.beat(C, is_ending=True, heads=short)
+    assert state.may_follow(C) != is_confirmed
+    script.wait(1.0)
+    script.beat(C, heads=state.heads)
+    assert state.may_follow(C)
+
+
+def test_the_architecture_shows_every_transition() -> None:
+    page = (Path(__file__).parents[4] / "ARCHITECTURE.md").read_text()
+    for cause in EndCause:
+        sources = [stage for stage in EndStage if cause in TRANSITIONS[stage]]
+        [target] = {TRANSITIONS[stage][cause] for stage in sources}
+        names = ", ".join(stage.name for stage in sources)
+        assert f"| {names} | {cause.name} | {target.name} |" in page
