@@ -8,7 +8,7 @@ import copy
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
-from p2pdiloco.export.lessons import ChatConventions, conventions_of
+from p2pdiloco.export.conventions import ChatConventions, conventions_of
 from p2pdiloco.export.plain_rows import template_of_rows
 from p2pdiloco.spec import RunSpec
 

@@ -23,13 +23,13 @@ from p2pdiloco.data.records import Example, Progress
 from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, load_tokenizer
 from p2pdiloco.export import settings
 from p2pdiloco.export.asking import names_rows, tokenizer_as_trained
-from p2pdiloco.export.lessons import CONVENTIONS_FILE, ChatConventions, conventions_of, texts_of
+from p2pdiloco.export.conventions import CONVENTIONS_FILE, ChatConventions, conventions_of, texts_of
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.same_tokens import differences, probes
 from p2pdiloco.export.streaming import trained_model
 from p2pdiloco.export.weights import write_beside_adapter, write_model, write_run_adapter
 from p2pdiloco.learn.evaluate import greedy_tokens
-from p2pdiloco.learn.known_outcomes import EvaluationCache
+from p2pdiloco.learn.evaluation_cache import EvaluationCache
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.models.earlier import has_tokenizer

@@ -13,7 +13,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.data.sharding.stream import ShardStream
-from p2pdiloco.export.lessons import examples_in
+from p2pdiloco.export.conventions import examples_in
 from p2pdiloco.learn.disagreement import output_distributions, probe_batch
 from p2pdiloco.learn.evaluate import example_losses, held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream

@@ -12,7 +12,7 @@ from benchmarks.harness.families import FAMILIES, SIZES
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.models.hardware.devices import AMPERE
 from p2pdiloco.models.run_model import set_weights
-from p2pdiloco_daemon.owner.preflight import room
+from p2pdiloco_daemon.owner.preflight import model_placement
 from p2pdiloco_daemon.training.learner.answers import answers_of
 from p2pdiloco_daemon.workflows.doctor import sample_runs
 from p2pdiloco_daemon.workflows.export import generate
@@ -37,19 +37,19 @@ def test_a_small_card_answers_in_4_bits(
         task.export(weights, tmp_path / name, adapter_only=name == "adapter")
     config = AutoConfig.from_pretrained(tmp_path / "merged")
     free = {
-        DEVICE: generate.weight_bytes(config, room.ModelPlacement(DEVICE, "bf16")),
+        DEVICE: generate.weight_bytes(config, model_placement.ModelPlacement(DEVICE, "bf16")),
         "cpu": 10**10,
     }
-    for module in (room, generate):
+    for module in (model_placement, generate):
         monkeypatch.setattr(module, "choose_device", lambda _: DEVICE)
-    monkeypatch.setattr(room, "free_memory_bytes", free.get)
+    monkeypatch.setattr(model_placement, "free_memory_bytes", free.get)
     prompts = [replace(each, answer_tokens_max=3) for each in task.prompts()]
     monkeypatch.setattr(task, "prompts", lambda: iter(prompts))
     with imitating(AMPERE):
         gc.collect()
         before, merged = ledger.used_bytes, generate.Sampler(tmp_path / "merged", 3, 0, 0)
         gc.collect()
-        planned = generate.weight_bytes(config, room.ModelPlacement(DEVICE, "4bit"))
+        planned = generate.weight_bytes(config, model_placement.ModelPlacement(DEVICE, "4bit"))
         assert 0.9 * planned < ledger.used_bytes - before < free[DEVICE]
         assert f"rounded to 4bit, to fit the memory of {DEVICE}" in caplog.text
         set_weights(model := task.model("4bit", DEVICE), run.spec, weights)

@@ -26,7 +26,7 @@ from p2pdiloco.models.memory.fit import (
 from p2pdiloco.models.probes import overflows_fp16
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.owner.preflight import room
+from p2pdiloco_daemon.owner.preflight import model_placement
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware
 from p2pdiloco_daemon.owner.preflight.report import Report
@@ -59,7 +59,7 @@ def check(draft: RunSpec, folder: Path, precision: Precision | None = None) -> R
 
 @pytest.fixture(autouse=True)
 def t4(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(room, "choose_device", lambda _: DEVICE)
+    monkeypatch.setattr(model_placement, "choose_device", lambda _: DEVICE)
     monkeypatch.setattr(mixed_precision, "BF16_MIN_PARAMETERS", 0)
     with imitating(VOLTA):
         yield
@@ -135,7 +135,7 @@ def test_the_next_learner_keeps_the_4_bits_and_its_memory_plan(
 
 def test_a_score_of_a_4_bit_base_is_finite(run: SampleRun) -> None:
     task = run.task()
-    model = room.load_to_evaluate(task, room.ModelPlacement(DEVICE, "4bit"))
+    model = model_placement.load_to_evaluate(task, model_placement.ModelPlacement(DEVICE, "4bit"))
     assert math.isfinite(task.score_part(model, 0.1).nats_per_token)
 
 

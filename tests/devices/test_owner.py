@@ -21,7 +21,7 @@ from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.owner.preflight import assessment, room, step_room
+from p2pdiloco_daemon.owner.preflight import assessment, model_placement, step_placement
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware
 from p2pdiloco_daemon.owner.preflight.summary import summary_rows
@@ -41,7 +41,7 @@ def test_the_device_changes_nothing_that_is_signed(
     draft = with_defaults(fine_tuning("a", str(base), data, adapter, 128))
     request, checks = CheckRequest(draft=draft, directory=tmp_path / "first"), []
     for name in ("cpu", device):
-        monkeypatch.setattr(room, "choose_device", lambda _, name=name: name)
+        monkeypatch.setattr(model_placement, "choose_device", lambda _, name=name: name)
         checks.append(try_draft(request))
     assert [each.report.step.device for each in checks] == ["cpu", device]
     assert checks[0].genesis == checks[1].genesis
@@ -49,7 +49,7 @@ def test_the_device_changes_nothing_that_is_signed(
     task = open_task(
         draft.with_genesis(checks[0].genesis), RunFiles.in_directory(request.directory)
     )
-    model = room.load_to_evaluate(task, room.place_for_evaluation(task.spec))
+    model = model_placement.load_to_evaluate(task, model_placement.place_for_evaluation(task.spec))
     assert model.device.type == torch.device(device).type
     expected = task.score(task.model()).nats_per_token
     assert task.score(model).nats_per_token == pytest.approx(expected, 1e-3)
@@ -60,7 +60,7 @@ def test_the_device_changes_nothing_that_is_signed(
 def test_an_rl_run_is_checked_on_a_device_without_float64(
     device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "choose_device", lambda _: device)
+    monkeypatch.setattr(model_placement, "choose_device", lambda _: device)
     draft = with_defaults(sample_runs.rl(tmp_path))
     checked = try_draft(CheckRequest(draft=draft, directory=tmp_path / "first"))
     assert checked.report.step.device == device
@@ -69,7 +69,7 @@ def test_an_rl_run_is_checked_on_a_device_without_float64(
 def test_a_step_that_only_lowers_the_loss_scale_fails_no_check(
     device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "choose_device", lambda _: device)
+    monkeypatch.setattr(model_placement, "choose_device", lambda _: device)
     monkeypatch.setattr(mixed_precision, "FIRST_LOSS_SCALE", 2.0**24)
     draft = with_defaults(sample_runs.chat(tmp_path))
     hardware = Hardware(precision="fp16")
@@ -85,15 +85,17 @@ def test_a_card_without_room_for_a_context_leaves_the_host(
             raise RuntimeError("CUDA error: out of memory")
         return 10**9
 
-    monkeypatch.setattr(room, "choose_device", lambda _: device)
-    monkeypatch.setattr(room, "free_memory_bytes", free_bytes)
-    assert room.find_placement(["bf16"], lambda _: 10**6) == room.ModelPlacement("cpu", "bf16")
+    monkeypatch.setattr(model_placement, "choose_device", lambda _: device)
+    monkeypatch.setattr(model_placement, "free_memory_bytes", free_bytes)
+    assert model_placement.find_placement(
+        ["bf16"], lambda _: 10**6
+    ) == model_placement.ModelPlacement("cpu", "bf16")
 
 
 @pytest.fixture
 def large_on_card(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
     """The owner has the stand-in, and a tiny model counts as worth 16 bits."""
-    monkeypatch.setattr(room, "choose_device", lambda _: DEVICE)
+    monkeypatch.setattr(model_placement, "choose_device", lambda _: DEVICE)
     monkeypatch.setattr(mixed_precision, "BF16_MIN_PARAMETERS", 0)
 
 
@@ -104,7 +106,7 @@ def test_check_times_the_fit_of_a_member(
 ) -> None:
     fits: list[Fit] = []
     monkeypatch.setattr(
-        step_room, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1]
+        step_placement, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1]
     )
     draft, first = with_defaults(getattr(sample_runs, part)(tmp_path)), tmp_path / "first"
     with imitating(row):
@@ -122,7 +124,9 @@ def test_a_score_does_not_depend_on_the_card_s_precision(
 ) -> None:
     task = sample("chat").task()
     with imitating(AMPERE):
-        score = task.score(room.load_to_evaluate(task, room.place_for_evaluation(task.spec)))
+        score = task.score(
+            model_placement.load_to_evaluate(task, model_placement.place_for_evaluation(task.spec))
+        )
     assert score.nats_per_token == pytest.approx(task.score(task.model()).nats_per_token, 1e-6)
 
 
@@ -167,7 +171,9 @@ def test_an_owner_s_fallback_to_4_bits_is_not_what_members_need(
 @pytest.fixture
 def card_is_best(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
     """`auto` finds the stand-in, and a tiny model counts as worth 16 bits."""
-    monkeypatch.setattr(room, "choose_device", lambda name: DEVICE if name == "auto" else name)
+    monkeypatch.setattr(
+        model_placement, "choose_device", lambda name: DEVICE if name == "auto" else name
+    )
     monkeypatch.setattr(mixed_precision, "BF16_MIN_PARAMETERS", 0)
 
 

@@ -257,7 +257,7 @@ def _tell_evaluation(
 
 def _tell_what_it_needs(directory: Path) -> None:
     """Points out the system message and the base model, if the export contains them."""
-    from p2pdiloco.export.lessons import SYSTEM_FILE
+    from p2pdiloco.export.conventions import SYSTEM_FILE
     from p2pdiloco.models.earlier import BASE_FOLDER
 
     system = directory / SYSTEM_FILE

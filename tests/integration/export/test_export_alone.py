@@ -18,9 +18,9 @@ from transformers import AutoTokenizer, GenerationConfig, LlamaTokenizer
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, byte_tokenizer, load_tokenizer
+from p2pdiloco.export.conventions import conventions_of
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.gguf_vocabulary import compare_with_llama_cpp
-from p2pdiloco.export.lessons import conventions_of
 from p2pdiloco.export.modelfile import write_modelfile
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, HubSource

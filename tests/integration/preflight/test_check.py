@@ -29,7 +29,7 @@ from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.owner.preflight import room
+from p2pdiloco_daemon.owner.preflight import model_placement
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.report import Checked, StepFacts
@@ -196,11 +196,11 @@ def test_damaged_weights_are_refused_by_name(cause: str, draft: RunSpec) -> None
 def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     roomy = check(LORA)
     in_bf16 = learner_bytes(LORA.with_genesis(roomy.genesis), Fit("bf16", 1, True))
-    monkeypatch.setattr(room, "free_memory_bytes", lambda _: in_bf16 / USABLE_SHARE + 1)
+    monkeypatch.setattr(model_placement, "free_memory_bytes", lambda _: in_bf16 / USABLE_SHARE + 1)
     tight = check(LORA)
     assert tight.report.step.loss == pytest.approx(roomy.report.step.loss, abs=0.01)
     assert tight.report.step.loss != roomy.report.step.loss
-    monkeypatch.setattr(room, "free_memory_bytes", lambda _: 2)
+    monkeypatch.setattr(model_placement, "free_memory_bytes", lambda _: 2)
     unloaded = check(LORA)
     assert roomy.genesis == tight.genesis == unloaded.genesis
     text = "\n".join(unloaded.report.lines())
@@ -216,9 +216,11 @@ def test_a_base_in_16_bits_is_timed_as_a_member_holds_it_if_there_is_room(
     write_checkpoint(BASE, tiny_model().to(torch.bfloat16))
     if not has_room:
         needed = learner_bytes(start(LORA).spec, Fit("float32", 1, True))
-        monkeypatch.setattr(room, "free_memory_bytes", lambda _: needed / USABLE_SHARE + 1)
-    widen = Mock(wraps=room._widen_on_use)
-    monkeypatch.setattr(room, "_widen_on_use", widen)
+        monkeypatch.setattr(
+            model_placement, "free_memory_bytes", lambda _: needed / USABLE_SHARE + 1
+        )
+    widen = Mock(wraps=model_placement._widen_on_use)
+    monkeypatch.setattr(model_placement, "_widen_on_use", widen)
     assert check(LORA).report.step.precision == "float32"
     assert widen.called != has_room
 

@@ -38,7 +38,7 @@ from p2pdiloco_daemon.member.provision.child_calls import FirstStatesRequest
 from p2pdiloco_daemon.member.provision.first_states_process import write_first_states
 from p2pdiloco_daemon.owner.preflight import draft_check
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
-from p2pdiloco_daemon.owner.preflight.room import load_to_evaluate, place_for_evaluation
+from p2pdiloco_daemon.owner.preflight.model_placement import load_to_evaluate, place_for_evaluation
 from p2pdiloco_daemon.storage.genesis_states import built_path, genesis_anchors
 from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.workflows.export.generate import Sampler

@@ -72,10 +72,10 @@ from p2pdiloco_daemon.owner.preflight.launch import (
     CheckRequest,
     OwnNode,
 )
+from p2pdiloco_daemon.owner.preflight.model_placement import ModelPlacement, NoRoom, load_model
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
-from p2pdiloco_daemon.owner.preflight.room import ModelPlacement, NoRoom, load_model
 from p2pdiloco_daemon.owner.preflight.run_writing import Built
-from p2pdiloco_daemon.owner.preflight.step_room import (
+from p2pdiloco_daemon.owner.preflight.step_placement import (
     fit_on_cpu,
     place_in_float32,
     place_on_cpu,

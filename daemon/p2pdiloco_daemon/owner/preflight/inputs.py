@@ -15,7 +15,7 @@ from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.lessons import recorded_system_message
+from p2pdiloco.export.conventions import recorded_system_message
 from p2pdiloco.models.checkpoint import load_config
 from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec

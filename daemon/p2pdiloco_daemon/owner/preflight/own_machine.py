@@ -10,8 +10,8 @@ from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode
+from p2pdiloco_daemon.owner.preflight.model_placement import devices_to_try, free_bytes_on
 from p2pdiloco_daemon.owner.preflight.report import LengthFacts
-from p2pdiloco_daemon.owner.preflight.room import devices_to_try, free_bytes_on
 from p2pdiloco_daemon.training.learner.device import choose_devices, count_gpus
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.device_probe import learner_traits

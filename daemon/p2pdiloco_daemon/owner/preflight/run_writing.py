@@ -22,7 +22,7 @@ from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.tokenizing.tokenizer import tokenizer_in_file
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.lessons import conventions_of, examples_in, texts_of
+from p2pdiloco.export.conventions import conventions_of, examples_in, texts_of
 from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.export.same_tokens import difference, differences
 from p2pdiloco.learn.text import TextStream, open_text
@@ -36,8 +36,8 @@ from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, HubWeights
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files, write_first_states
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.model_placement import NoRoom, find_placement
 from p2pdiloco_daemon.owner.preflight.report import DataFacts, ImageFacts
-from p2pdiloco_daemon.owner.preflight.room import NoRoom, find_placement
 from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.training.memory.estimates import VECTOR_BYTES_PER_PARAMETER
 

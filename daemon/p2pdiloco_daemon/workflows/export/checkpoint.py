@@ -23,7 +23,7 @@ from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
 from p2pdiloco.export.asking import private_system_message
 from p2pdiloco.export.card import CARD_FILE, Outcome, write_card
-from p2pdiloco.export.lessons import SYSTEM_FILE
+from p2pdiloco.export.conventions import SYSTEM_FILE
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import dtype_of
 from p2pdiloco.models.attached.module_file import read_layout
@@ -51,7 +51,11 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
-from p2pdiloco_daemon.owner.preflight.room import NoRoom, load_to_evaluate, place_for_evaluation
+from p2pdiloco_daemon.owner.preflight.model_placement import (
+    NoRoom,
+    load_to_evaluate,
+    place_for_evaluation,
+)
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole

@@ -16,7 +16,7 @@ from transformers import AutoConfig, GenerationConfig
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export.card import lineage_of
-from p2pdiloco.export.lessons import texts_of
+from p2pdiloco.export.conventions import texts_of
 from p2pdiloco.export.modelfile import adds_bos, write_modelfile
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
 from p2pdiloco.export.settings import editing

@@ -29,7 +29,7 @@ from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import Message
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.export.lessons import recorded_system_message
+from p2pdiloco.export.conventions import recorded_system_message
 from p2pdiloco.export.modelfile import end_tokens_of
 from p2pdiloco.models import earlier
 from p2pdiloco.models.adapters import linear_layers
@@ -47,7 +47,7 @@ from p2pdiloco.models.memory.fit import (
 )
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.skeleton import meta_model
-from p2pdiloco_daemon.owner.preflight.room import ModelPlacement, NoRoom, find_placement
+from p2pdiloco_daemon.owner.preflight.model_placement import ModelPlacement, NoRoom, find_placement
 from p2pdiloco_daemon.training.learner.device import choose_device
 
 logger = logging.getLogger(__name__)

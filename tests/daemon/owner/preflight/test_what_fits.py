@@ -29,7 +29,7 @@ from p2pdiloco.models.memory.fit import (
 )
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.owner.preflight import own_machine, room
+from p2pdiloco_daemon.owner.preflight import model_placement, own_machine
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode
 from p2pdiloco_daemon.owner.preflight.machines import CARDS_GIB, gpus_that_join, who_can_join
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
@@ -76,8 +76,8 @@ def install(device: Device, monkeypatch: pytest.MonkeyPatch, ram_bytes: int = 12
     monkeypatch.setattr(resources, "free_host_bytes", lambda: host_bytes - DAEMON_FIXED_BYTES)
     monkeypatch.setattr(resources, "reclaimable_bytes", lambda: 0)
     monkeypatch.setattr(resources, "free_disk_bytes", lambda _: 10**12)
-    monkeypatch.setattr(room, "choose_device", lambda _: device.traits.kind)
-    monkeypatch.setattr(room, "free_memory_bytes", lambda _: device.free_bytes)
+    monkeypatch.setattr(model_placement, "choose_device", lambda _: device.traits.kind)
+    monkeypatch.setattr(model_placement, "free_memory_bytes", lambda _: device.free_bytes)
     monkeypatch.setattr(own_machine, "learner_traits", lambda _: device.traits)
 
 

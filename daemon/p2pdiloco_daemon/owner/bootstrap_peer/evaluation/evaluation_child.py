@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from p2pdiloco.tasks.base import Task
-    from p2pdiloco_daemon.owner.preflight.room import ModelPlacement
+    from p2pdiloco_daemon.owner.preflight.model_placement import ModelPlacement
 
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
 """The time limit of a child that only checks whether the model fits in memory."""
@@ -256,7 +256,11 @@ def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None
 
     from p2pdiloco.models.run_model import set_weights
     from p2pdiloco.tasks import open_task
-    from p2pdiloco_daemon.owner.preflight.room import NoRoom, load_to_evaluate, place_for_evaluation
+    from p2pdiloco_daemon.owner.preflight.model_placement import (
+        NoRoom,
+        load_to_evaluate,
+        place_for_evaluation,
+    )
     from p2pdiloco_daemon.training.learner.answers import answers_of
     from p2pdiloco_daemon.training.learner.child.heartbeat import heartbeats
 

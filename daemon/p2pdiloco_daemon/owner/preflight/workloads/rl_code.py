@@ -20,7 +20,7 @@ from p2pdiloco.data.paths import locate, shown
 from p2pdiloco.data.prompts import read_prompts
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.lessons import SAMPLE_SIZE, conventions_of_prompts
+from p2pdiloco.export.conventions import SAMPLE_SIZE, conventions_of_prompts
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.checks import RolloutConfig

@@ -1,6 +1,6 @@
 """An example is evaluated once per model, and no model gets another's result."""
 
-from p2pdiloco.learn.known_outcomes import MODELS_MAX, EvaluationCache
+from p2pdiloco.learn.evaluation_cache import MODELS_MAX, EvaluationCache
 
 
 def evaluated(cache: EvaluationCache, digest: str, count: int) -> list[int]:

@@ -19,13 +19,13 @@ from p2pdiloco.models.memory.fit import (
 )
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
-from p2pdiloco_daemon.owner.preflight.room import (
+from p2pdiloco_daemon.owner.preflight.model_placement import (
     ModelPlacement,
     NoRoom,
     find_placement,
     free_bytes_on,
 )
+from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
 from p2pdiloco_daemon.training.learner.fitting import measure_device
 
 
