@@ -1,0 +1,106 @@
+"""Measures the memory footprint of a language model, which a run's manifest tells the members."""
+
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import one_line
+from p2pdiloco.features import features_of
+from p2pdiloco.models import probes
+from p2pdiloco.models.frozen_base.frozen_experts import num_packable_values
+from p2pdiloco.models.memory.capacity import with_length
+from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS
+from p2pdiloco.models.pass_memory import bytes_per_token, measure_passes
+from p2pdiloco.registry import TaskName
+from p2pdiloco.spec import Footprint, GenesisSpec, Manifest
+from p2pdiloco.spec.traits import task_traits
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel
+
+
+def measure_run_footprint(
+    model_kind: LanguageModel,
+    inputs: Inputs,
+    model: PreTrainedModel,
+    task: TaskName,
+    genesis: GenesisSpec,
+    example_tokens_max: int,
+    is_checkpoint_4bit: bool,
+) -> Footprint:
+    """Measures the figures from which each member plans its memory."""
+    draft = inputs.draft
+    is_rl = not inputs.workload.has_examples
+    footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not is_rl)
+    base_is_4bit = is_checkpoint_4bit and bool(draft.adapter)
+    footprint = footprint.model_copy(update={"base_is_4bit": base_is_4bit})
+
+    # Nodes before protocol 9 would refuse the keys `num_expert_parameters` and `passes`.
+    allows_new_keys = features_of(draft.protocol_version_with(genesis)).measures_passes
+    if allows_new_keys and not footprint.base_is_4bit:
+        experts = num_packable_values(model)
+        footprint = footprint.model_copy(update={"num_expert_parameters": experts})
+    # RL trains on trees of trajectories, for which passes over plain rows say nothing.
+    stores_passes = allows_new_keys and not is_rl
+    if stores_passes or _misleads_short_probe(model):
+        footprint = _with_measured_passes(footprint, inputs, model, task, stores_passes)
+    return model_kind.whole_footprint(footprint, model)
+
+
+def longest_trainable(
+    model_kind: LanguageModel,
+    inputs: Inputs,
+    model: PreTrainedModel,
+    genesis: GenesisSpec,
+    is_checkpoint_4bit: bool,
+    task: TaskName,
+    length: int,
+) -> int | None:
+    """Returns the longest length, up to `length`, that this machine could train.
+
+    Memory is measured at that length, because the run's own rows may be far shorter.
+    """
+    longer = Inputs(with_length(inputs.draft, length), inputs.base)
+    num_tokens = length * task_traits(task).num_sequences
+    footprint = measure_run_footprint(
+        model_kind, longer, model, task, genesis, num_tokens, is_checkpoint_4bit
+    )
+    manifest = Manifest(task=task, files=(), footprint=footprint, versions={})
+    genesis = genesis.model_copy(update={"manifest": manifest})
+    return inputs.machine.length_max(longer.draft.model_copy(update={"genesis": genesis}), length)
+
+
+def _misleads_short_probe(model: PreTrainedModel) -> bool:
+    """Returns whether the memory per token of a short row is a poor guide to that of a long one."""
+    has_eager_attention = model.config.get_text_config()._attn_implementation == "eager"
+    return has_eager_attention or probes.is_recurrent(model)
+
+
+def _with_measured_passes(
+    footprint: Footprint,
+    inputs: Inputs,
+    model: PreTrainedModel,
+    task: TaskName,
+    stores_passes: bool,
+) -> Footprint:
+    """Measures the memory of forward and backward passes over long rows, and adds the result.
+
+    With `stores_passes`, the footprint gets the measurements themselves. Otherwise they only
+    correct its bytes per token, which every release can read.
+    """
+    traits = task_traits(task)
+    length = min(
+        footprint.example_tokens_max // traits.num_sequences, inputs.draft.data.sequence_length
+    )
+    try:
+        passes = measure_passes(model, length, packs=traits.marks_answers)
+    except (AttributeError, LookupError, OSError, RuntimeError, TypeError, ValueError) as error:
+        inputs.warnings.append(
+            f"the memory of a step is a rough estimate; measuring it failed: {one_line(error)}"
+        )
+        return footprint
+    if stores_passes:
+        return footprint.model_copy(update={"passes": passes})
+    may_be_half = model.num_parameters() >= BF16_MIN_PARAMETERS
+    # Each pass was measured with fused attention allowed (`is_fused`) and forbidden. Only the first
+    # kind counts, because a member without fused attention adds its cost to the estimate itself.
+    usable = [each for each in passes if each.is_fused and (may_be_half or not each.is_half)]
+    num_logits = probes.num_embeddings(model) if inputs.workload.has_examples else 0
+    return footprint.model_copy(update=bytes_per_token(usable, length, num_logits))
