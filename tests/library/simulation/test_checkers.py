@@ -22,7 +22,7 @@ from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.strategies.quorum import contributor, election, follower
 from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.follower import Follower
-from p2pdiloco.strategies.quorum.round import Round
+from p2pdiloco.strategies.quorum.round import Decision, Round
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 
 SEEDS = range(40)
@@ -76,7 +76,7 @@ def the_learner_receives_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 def rounds_never_end(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Round, "decide", lambda *_: (None, "waiting for everybody, for ever"))
+    patch.setattr(Round, "decide", lambda *_: Decision.wait("waiting for everybody, for ever"))
 
 
 def nobody_looks_at_heads(patch: pytest.MonkeyPatch) -> None:
