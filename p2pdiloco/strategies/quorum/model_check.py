@@ -79,6 +79,8 @@ class _Progress:
     """
     makers: list[PeerId] = field(default_factory=list)
     """The invites on trial."""
+    holders: set[PeerId] = field(default_factory=set)
+    """The peers that have offered work which is on trial."""
     donors: dict[int, PeerId] = field(default_factory=dict)
     """For each fragment, the peer to ask once the work may be fetched."""
     fetched: set[int] = field(default_factory=set)
@@ -167,6 +169,7 @@ class ModelCheck:
             self._progress.fetched.add(register.index)
             return False
         self._progress.work_since = min(self._progress.work_since, self.node.now - work.duration_s)
+        self._progress.holders.add(page.peer)
         self._trial.awaited.add(register.index)
         if self.stage is not Stage.FOLLOWING:
             self._progress.donors[register.index] = page.peer
@@ -368,11 +371,21 @@ class ModelCheck:
         )
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
-        """Returns whether any member announces a better head, even if it failed to serve it."""
+        """Returns whether a member that is worth waiting for announces a better head."""
         node = self.node
         heard = node.membership.recent_heartbeats(node.now)
-        heads = (h.heads[register.index] for m, h in heard if node.cooled_down(m.peer))
+        heads = (h.heads[register.index] for m, h in heard if self._waits_for(m.peer))
         return any(map(register.gains_from_head, heads))
+
+    def _waits_for(self, peer: PeerId) -> bool:
+        """Returns whether the trial waits for the peer's heads.
+
+        A peer whose offer was refused or not served is waited for only if it has the work on trial.
+        Otherwise any member could stop all merges during a trial, and make honest work fail it.
+        """
+        node = self.node
+        has_work = peer in self._progress.holders or node.invite_of(peer) in self._progress.makers
+        return node.cooled_down(peer) and (has_work or node.unhelpful.over(peer, node.now))
 
     @property
     def _can_evaluate(self) -> bool:

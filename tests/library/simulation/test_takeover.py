@@ -321,6 +321,30 @@ def test_lone_work_that_is_not_served_holds_up_the_others_only_for_a_while(monke
     world.checkers.merged_since(110.0)
 
 
+@pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, WITHOUT])
+def test_refused_work_does_not_hold_up_the_trial_of_other_work(seed: int) -> None:
+    """The honest work has one fragment. Of the others, only the forger announces better heads."""
+    world = new_members(seed, strategy="scaled")
+    world.swarm = replace(world.swarm, end_tokens=10**9)
+    alone, faulty, *returning = (m for m in world.machines.values() if not m.is_observer)
+    world.start_all()
+    world.run(until=40.0)
+    Forger(world, faulty, ATTACKS[2]).begin()
+    for machine in returning:
+        world.crash(machine)
+    while heads_of(world, alone) <= witnessed(world, alone):
+        assert world.now < 120.0
+        world.run(until=world.now + 0.05)
+    lone = heads_of(world, alone) - witnessed(world, alone)
+    alone.learner.step_s *= 1000
+    for machine in returning:
+        world.start(machine)
+    world.run(until=world.now + 30)
+    for machine in returning:
+        assert lone <= digests(world, machine)
+        assert heads_of(world, machine) <= witnessed(world, machine)
+
+
 def test_a_refusal_costs_no_work_unless_the_refuser_has_better(monkeypatch) -> None:
     def refusing(message: Message) -> Message:
         return replace(message, refuses_work=True) if isinstance(message, Heartbeat) else message
