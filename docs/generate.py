@@ -29,7 +29,7 @@ from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.registry import TASK_DEFINITIONS
 from p2pdiloco.spec.task import PACKAGE_TASKS_PROTOCOL_VERSION, task_definition
-from p2pdiloco.spec.versions import OF_DATA, OF_TRAINING, RELEASES
+from p2pdiloco.spec.versions import DATA_REQUIREMENTS, RELEASES, TRAINING_REQUIREMENTS
 from p2pdiloco_daemon.cli.catalog import COMMANDS, Role
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.status.figures import Metric
@@ -72,7 +72,7 @@ def families() -> Iterator[str]:
 
 
 def protocol_versions() -> Iterator[str]:
-    needs = [(each.protocol, each.reason) for each in OF_TRAINING + OF_DATA]
+    needs = [(each.protocol, each.reason) for each in TRAINING_REQUIREMENTS + DATA_REQUIREMENTS]
     for name in TASK_DEFINITIONS:
         protocol = task_definition(name).least_protocol
         if protocol > 1:

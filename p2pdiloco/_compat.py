@@ -154,6 +154,7 @@ RENAMED = {
     "protocol.state:NodeState": "strategies.quorum.state:QuorumState",
     "protocol.state:Post": "Lease",
     "protocol.state:REST_MAX_S": "strategies.quorum.state:REST_MAX_S",
+    "protocol.wire:PROTOCOL_VERSION": "PROTOCOL_VERSION_MIN",
     "recipes.releases.kinds:recipe_for": "recipes.current:recipe_for",
     "registry:DATA_TASKS": "spec.task_tables:DATA_TASKS",
     "registry:DataTaskName": "spec.task:DataTaskName",
@@ -166,6 +167,7 @@ RENAMED = {
     "simulation.handlers:Errands": "ActionHandlers",
     "simulation.learner:LearnerModel": "simulation.machine:LearnerModel",
     "simulation.world:DRIFT": "simulation.runtime:DRIFT",
+    "spec.run:TRAJECTORY_TOKENS_MAX": "spec.rl:TRAJECTORY_TOKENS_MAX",
     "strategies.gossip.below_quorum:Fallback": "BelowQuorum",
     "strategies.gossip.below_quorum:Stage": "BlendStage",
     "strategies.gossip.pair_exchange:Links": "PairExchanges",
@@ -200,7 +202,8 @@ RENAMED = {
     "tasks.rl.environments:Sums": "tasks.rl.environments.sums:Sums",
     "tasks.rl.episode_buffer:Harvest": "EpisodeBuffer",
     "tasks.rl.shares:Lesson": "ShareResult",
-    # Current class and old member: new member, or the path to it from an instance.
+    # Current class and old member: new member, the path to it from an instance, or a stand-in
+    # from another module.
     "node:Node.fallback": "strategy.below_quorum",
     "node:Node.follower": "strategy.fetcher",
     "node:Node.gossiper": "strategy.gossiper",
@@ -208,7 +211,10 @@ RENAMED = {
     "protocol.membership:Membership.voices": "recent_heartbeats",
     "protocol.state_fetcher:StateFetcher.look_around": "poll",
     "protocol.state_fetcher:StateFetcher.of_no_use": "back_off",
-    "spec.run:RunSpec.steers_learners": "inner_needs_protocol_6",
+    "spec.run:RunSpec.needs_protocol_3": "spec._compat:needs_protocol_3",
+    "spec.run:RunSpec.protocol_version_with": "spec._compat:protocol_version_with",
+    "spec.run:RunSpec.rounds_protocol_version": "spec._compat:rounds_protocol_version",
+    "spec.run:RunSpec.steers_learners": "spec._compat:steers_learners",
     "strategies.gossip.rounds:Gossiper.look_around": "poll",
     "strategies.quorum.state:QuorumState.is_of_use": "is_eligible",
     "strategies.quorum.state:QuorumState.post": "synchronizer_of",
@@ -300,7 +306,9 @@ class _AliasingLoader(SourceFileLoader):
         for old, new in _old_names(self.name).items():
             class_name, _, name = old.rpartition(".")
             owner = getattr(module, class_name) if class_name else module
-            if ":" in new:  # Resolved on use, because the other module may import this one.
+            if class_name and ":" in new:
+                setattr(owner, name, resolve_name(_ROOT + new))
+            elif ":" in new:  # Resolved on use, because the other module may import this one.
                 vars(module)["__getattr__"] = partial(_moved_out, self.name)
             elif hasattr(owner, new):
                 setattr(owner, name, getattr(owner, new))

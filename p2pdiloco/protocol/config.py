@@ -13,7 +13,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,7 @@ class NodeConfig:
 
     rolls_out: bool = False
     """Whether learners train on a share of rollouts and then wait for the merge, as in RL."""
-    protocol_version: int = PROTOCOL_VERSION
+    protocol_version: int = PROTOCOL_VERSION_MIN
     features: Features = field(default_factory=features_of)
     """The spec's `features`. The default is that of a run of the first release."""
     adaptive: Payloads | None = None

@@ -38,7 +38,7 @@ from p2pdiloco.protocol.signed.lineage import Attestation, Chain, Record, Weight
 from p2pdiloco.protocol.signed.orders import ROSTER_MAX, DataSize, Order, fingerprint
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION_MIN = 1
 """The protocol version of a run that uses no later feature. A node speaks its run's version."""
 PROTOCOL_VERSION_MAX = 11
 """The newest protocol version that this release speaks. `spec/versions.py` says what needs it."""

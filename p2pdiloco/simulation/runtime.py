@@ -37,6 +37,7 @@ from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Qu
 from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco.spec.genesis import GenesisSpec, TensorLayout
 from p2pdiloco.spec.rl import RlSpec
+from p2pdiloco.spec.versions import COMMON_START_PROTOCOL_VERSION, protocol_for_training
 from p2pdiloco.strategies.settings import sync_times_of
 
 Trace = Callable[[float, str, str], None]
@@ -178,9 +179,11 @@ class Swarm:
         # The run gets the lowest protocol version that has all the features in use.
         needs = {4: self.takes_orders, 6: self.autoscales, 7: self.by_invite}
         version = max((v for v in needs if needs[v]), default=1)
-        return spec.model_copy(
-            update={"protocol_version": max(version, spec.rounds_protocol_version)}
-        )
+        # Up to protocol 7 the swarm's flags decide, and from protocol 8 on the spec's keys do.
+        needed_by_keys = protocol_for_training(spec)
+        if needed_by_keys >= COMMON_START_PROTOCOL_VERSION:
+            version = needed_by_keys
+        return spec.model_copy(update={"protocol_version": version})
 
 
 def _new_run() -> RunSpec:

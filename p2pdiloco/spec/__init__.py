@@ -2,7 +2,8 @@
 
 `run.py` defines the whole spec, and `section.py` the base class of its tables. An owner writes the
 spec as TOML, which `toml.py` reads. Members receive it as signed bytes, which `signed.py` verifies.
-`task.py` says how a task declares its own keys and rules.
+`task.py` says how a task declares its own keys and rules, and `versions.py` which protocol a spec
+needs.
 """
 
 from p2pdiloco.spec.data import (
@@ -25,8 +26,8 @@ from p2pdiloco.spec.genesis import (
 from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec, Preset
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
-from p2pdiloco.spec.rl import RlSpec
-from p2pdiloco.spec.run import DEFAULTS, TRAJECTORY_TOKENS_MAX, RunSpec
+from p2pdiloco.spec.rl import TRAJECTORY_TOKENS_MAX, RlSpec
+from p2pdiloco.spec.run import DEFAULTS, RunSpec
 from p2pdiloco.spec.section import Share
 from p2pdiloco.spec.sync import WAIT_FOR_MAX, SyncSpec
 from p2pdiloco.spec.versions import (

@@ -8,6 +8,12 @@ from p2pdiloco import registry
 from p2pdiloco.protocol.wire import HELD_MAX
 from p2pdiloco.spec.section import Section, added
 
+TRAJECTORY_TOKENS_MAX = 1 << 16
+"""The most tokens of an RL trajectory. At up to 12 bytes each, they must fit a message of 1 MiB.
+
+The task `rl` checks `data.sequence_length` against this.
+"""
+
 
 def _known_environment(text: str) -> str:
     registry.environment_key(text)

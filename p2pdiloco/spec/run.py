@@ -1,17 +1,21 @@
 """The whole run spec, and the validation rules that span several of its tables.
 
-`toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange. The
-rules of a single task are in that task's definition.
+An owner writes a *draft*, and a *recipe*, a release's table of tuned settings, fills in the keys
+that it leaves out. The draft becomes a *run* when it is signed together with its *genesis*, which
+describes the initial weights and files. ARCHITECTURE.md has a glossary of the other terms.
+
+`toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange.
+`versions.py` says which protocol a spec needs. The rules of a single task are in its definition.
 
 Drafts and runs must mean the same under every later release. Three keys see to that:
 
-- `defaults` names the release whose recipe fills in the keys that a draft leaves out. It matters
-  only until signing, because a run keeps the resulting values.
+- `defaults` names the release whose recipe fills in a draft. It matters only until signing, because
+  a run keeps the resulting values.
 - `sync.rules` names the release whose way of timing rounds the run keeps. It is an ordinary signed
   key, which a recipe may set.
 - `protocol_version` says which nodes can join. It is computed at signing, as the lowest protocol
-  that supports everything the run uses, including its rules (`versions.py`). Older nodes therefore
-  join if they can, and otherwise tell their users to update.
+  that supports everything the run uses, including its rules. Older nodes therefore join if they
+  can, and otherwise tell their users to update.
 
 `RunSpec.features` turns the rules and the protocol into named behaviours. To add a key or a
 behaviour, follow "Compatibility" in CONTRIBUTING.md.
@@ -23,7 +27,7 @@ from typing import Self, TypeVar
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from p2pdiloco.features import Features, features_of
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import DataSpec
 from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, RunFile
@@ -31,7 +35,7 @@ from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
-from p2pdiloco.spec.section import ModelConfig, Section, added
+from p2pdiloco.spec.section import JsonTable, Section, added
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.task import (
     DataTaskName,
@@ -42,11 +46,11 @@ from p2pdiloco.spec.task import (
 )
 from p2pdiloco.spec.traits import data_format_of
 from p2pdiloco.spec.versions import (
-    COMMON_START_PROTOCOL_VERSION,
-    OF_DATA,
-    OF_TRAINING,
     ORDERS_PROTOCOL_VERSION,
-    least_protocol,
+    has_inner_key_of_protocol_6,
+    has_key_of_protocol_3,
+    protocol_for_training,
+    protocol_to_sign,
 )
 
 DEFAULTS = "0.7"
@@ -54,12 +58,6 @@ DEFAULTS = "0.7"
 
 KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", "0.6", DEFAULTS)
 """The values that the key `defaults` may have."""
-
-TRAJECTORY_TOKENS_MAX = 1 << 16
-"""The most tokens of an RL trajectory. At up to 12 bytes each, they must fit a message of 1 MiB.
-
-The task `rl` checks `data.sequence_length` against this.
-"""
 
 _Options = TypeVar("_Options", bound=Section)
 
@@ -76,14 +74,14 @@ class RunSpec(Section):
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order; in RL under the rules "0.5", also the
     tasks and the sampling."""
-    protocol_version: int = Field(default=PROTOCOL_VERSION, ge=1)
+    protocol_version: int = Field(default=PROTOCOL_VERSION_MIN, ge=1)
     """The protocol that a node must speak to join. `p2pdiloco bootstrap` sets it."""
     task: DataTaskName | None = added(None)
     """`text`: predict every token of documents; `chat`: predict the answers of conversations;
     `dpo`: prefer the chosen answers of pairs; `pictures`: predict the answers of conversations
     about pictures; `vision`: classify images; or PACKAGE:NAME, the task of an installed package.
     Left out, it is text or chat, as the data suggests."""
-    task_options: ModelConfig | None = added(None)  # That type is any table of JSON values.
+    task_options: JsonTable | None = added(None)
     """A table with the keys that the task of an installed package declares."""
     model: ModelSpec = ModelSpec(preset="tiny")
     adapter: AdapterSpec | None = added(None)
@@ -113,13 +111,14 @@ class RunSpec(Section):
     @field_validator("task_options")
     @classmethod
     def _task_declares_the_options(
-        cls, options: ModelConfig | None, info: ValidationInfo
-    ) -> ModelConfig | None:
+        cls, options: JsonTable | None, info: ValidationInfo
+    ) -> JsonTable | None:
         if not options:
             return None  # Older nodes would refuse even an empty table.
         has_valid_task = "task" in info.data
         if has_valid_task:
-            task_definition(info.data["task"] or "text").read_options(options)
+            definition = task_definition(info.data["task"] or "text")
+            definition.read_options(options)  # This raises if the task refuses an option.
         return options
 
     @model_validator(mode="after")
@@ -218,13 +217,13 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
-    def _rollouts_have_one_fragment(self, info: ValidationInfo) -> Self:
+    def _rl_has_one_fragment(self, info: ValidationInfo) -> Self:
         """Requires a single fragment in RL.
 
         A draft may leave out `sync.num_fragments`, because its recipe then chooses 1.
         """
-        has_several = self.sync.num_fragments != 1 and self.sync.is_final(info, "num_fragments")
-        if self.traits.rolls_out and has_several:
+        is_final = self.sync.is_final(info, "num_fragments")
+        if self.traits.rolls_out and is_final and self.sync.num_fragments != 1:
             raise ValueError(
                 "rl needs sync.num_fragments 1, because a step is rolled out with one version of "
                 f"the whole model, got {self.sync.num_fragments}"
@@ -232,24 +231,22 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
-    def _mix2_wait_has_adaptive_rounds(self) -> Self:
+    def _wait_share_has_adaptive_rounds(self) -> Self:
         """Refuses `sync.mix2_wait_share` in fixed rounds.
 
-        The key limits the learners' wait for each other's outer gradients to a share of the
-        training time, by skipping the Mix2 of some rounds, and only adaptive rounds can skip one. A
-        draft with `defaults` from "0.3" on is not checked until its recipe has filled in the keys
-        that decide this.
+        A round of gossip can have two exchanges. In Mix1, nodes average their parameters while they
+        train. In Mix2, they stop and wait for each other's outer gradients. The key limits that
+        wait by skipping the Mix2 of some rounds, which only adaptive rounds can do.
         """
-        awaits_recipe = self.defaults not in (None, "0.2")
-        if awaits_recipe or not self.sync.tunes_mix2:
+        recipe_may_make_rounds_adaptive = self.defaults not in (None, "0.2")
+        if recipe_may_make_rounds_adaptive or not self.sync.tunes_mix2:
             return self
         if not self.sync.adaptive:
             raise ValueError(
                 "sync.mix2_wait_share needs sync.adaptive = true, because fixed rounds all have a "
                 "Mix2; remove the key"
             )
-        # Gossip has adaptive rounds only from protocol 6 on.
-        if not self.inner_needs_protocol_6:
+        if not self.gossip_can_adapt:
             raise ValueError(
                 'sync.mix2_wait_share needs inner.autoscale = true or inner.schedule = "linear", '
                 "without which the rounds of gossip are fixed and all have a Mix2; remove the key"
@@ -258,10 +255,12 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _epochs_can_be_counted(self) -> Self:
-        # A draft may get its rules only later, from the recipe.
+        """Refuses `end.epochs` unless the data is shared, or members announce their data's size."""
+        if not self.end.epochs or self.shares_data or self.keeps_roster:
+            return self
+        # The newest recipe may still give the draft the rules under which members announce it.
         awaits_rules = self.defaults == DEFAULTS and "rules" not in self.sync.model_fields_set
-        may_keep_roster = self.keeps_roster or (awaits_rules and self._reads_own_files)
-        if not self.end.epochs or self.shares_data or may_keep_roster:
+        if awaits_rules and self._members_read_own_files:
             return self
         reason = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
         raise ValueError(f"end.epochs cannot be counted, because {reason}; set end.tokens instead")
@@ -320,7 +319,7 @@ class RunSpec(Section):
 
     @property
     def manifest(self) -> Manifest | None:
-        """The run's files and needs. It is None in a draft, and in a run of protocol 1."""
+        """The files and facts that a node needs. A draft or a run of protocol 1 has none."""
         return self.genesis.manifest if self.genesis else None
 
     @property
@@ -329,16 +328,19 @@ class RunSpec(Section):
         built_in_data = DataSpec(sequence_length=self.data.sequence_length)
         has_other_data = dict(self.data) != dict(built_in_data)
         has_own_rl = self.rl is not None and bool(self.rl.format or self.rl.code)
-        return bool(self.task or self.model.checkpoint) or has_other_data or has_own_rl
+        names_task_or_checkpoint = bool(self.task or self.model.checkpoint)
+        return names_task_or_checkpoint or has_other_data or has_own_rl
 
     @property
     def footprint(self) -> Footprint | None:
+        """The measured figures from which a node plans its memory, if the run has them."""
         return self.manifest.footprint if self.manifest else None
 
     @property
     def code_digest(self) -> str | None:
         """The SHA-256 of `rl.code`, to which members agree; None in a draft or without code."""
-        return next((file.sha256 for file in self._code_files()), None)
+        code_files = self._code_files()
+        return code_files[0].sha256 if code_files else None
 
     def _code_files(self) -> list[RunFile]:
         files = self.manifest.files if self.manifest else ()
@@ -359,10 +361,10 @@ class RunSpec(Section):
     @property
     def keeps_roster(self) -> bool:
         """Whether members announce the size of their own data, and are waited for if absent."""
-        return self._reads_own_files and self.features.keeps_roster
+        return self._members_read_own_files and self.features.keeps_roster
 
     @property
-    def _reads_own_files(self) -> bool:
+    def _members_read_own_files(self) -> bool:
         return self.data.source == "own" and not self.model.module
 
     @property
@@ -393,18 +395,29 @@ class RunSpec(Section):
 
     @property
     def plans_rounds(self) -> bool:
-        """Whether a quorum's rounds adapt to the links, as those of RL do from the rules 0.4 on."""
-        is_planned_rl = self.traits.rolls_out and features_of(rules=self.sync.rules).plans_rl
+        """Whether a quorum's rounds adapt to the measured speed of the members' network links."""
+        # `self.features` depends on this property, and so cannot be used here.
+        features_of_rules = features_of(rules=self.sync.rules)
+        is_planned_rl = self.traits.rolls_out and features_of_rules.plans_rl
         return self.sync.adaptive and (self.overlaps_merges or is_planned_rl)
 
     @property
+    def gossip_can_adapt(self) -> bool:
+        """Whether `sync.adaptive` would have an effect on the rounds of gossip.
+
+        Nodes before protocol 6 ignore that key in gossip. It therefore counts only beside a key of
+        [inner] that keeps those nodes out.
+        """
+        return has_inner_key_of_protocol_6(self)
+
+    @property
     def can_autoscale(self) -> bool:
-        """Whether the period may adapt to the links, and the node controls its batch and rates."""
-        sync = self.sync
-        is_paced = sync.slack_steps > 0
-        # Before the rules of 0.5, a run that paces its merges keeps the period of its spec.
-        period_can_adapt = self.features.always_fills_links or not is_paced
-        return sync.strategy == "quorum" and period_can_adapt and self.traits.is_steered
+        """Whether the run may scale its batch, its rates and the period between its merges."""
+        if self.sync.strategy != "quorum" or not self.traits.is_steered:
+            return False
+        # Before the rules of 0.5, a run that may put off its merges keeps the period of its spec.
+        may_put_off_merges = self.sync.slack_steps > 0
+        return self.features.always_fills_links or not may_put_off_merges
 
     @property
     def autoscales(self) -> bool:
@@ -420,26 +433,28 @@ class RunSpec(Section):
     def has_forecast(self) -> bool:
         """Whether the run is of the kind for which the forecast of its speed-up was calibrated.
 
-        That is a scaled adapter with an outer EMA and sparse payloads, in adaptive rounds under the
-        rules of 0.4 or later.
+        Such a run autoscales, trains an adapter, has an outer moving average (`outer.trend_decay`),
+        and sends sparse payloads in adaptive rounds under the rules of 0.4 or later.
         """
-        # `fits_payloads` stands for a quorum's adaptive rounds under the rules of 0.4 or later.
-        has_fitted_payloads = self.sync.is_sparse and self.features.fits_payloads
-        has_adapter_with_ema = bool(self.adapter and self.outer.trend_decay)
-        return self.autoscales and has_fitted_payloads and has_adapter_with_ema
+        has_adaptive_rounds_of_0_4 = self.features.fits_payloads
+        has_calibrated_rounds = self.sync.is_sparse and has_adaptive_rounds_of_0_4
+        has_calibrated_training = bool(self.adapter and self.outer.trend_decay)
+        return self.autoscales and has_calibrated_rounds and has_calibrated_training
 
     @property
     def directions_agree(self) -> bool:
-        """Whether honest contributions point the same way, so that screening may compare them."""
+        """Whether honest outer gradients point the same way, so that an outlier is suspect."""
         return self.data.source != "own" and self.traits.directions_agree
 
     @property
     def stores_momentum(self) -> bool:
-        """Whether fragment states include an outer momentum. Before protocol 3 they always do."""
-        has_momentum = self.outer.momentum > 0 or self.outer.trend_decay > 0
-        return has_momentum or self.sync.gossips or not self.needs_protocol_3
+        """Whether the state of a fragment includes an outer momentum."""
+        uses_momentum = self.outer.momentum > 0 or self.outer.trend_decay > 0
+        # Nodes before protocol 3 expect a momentum in every state, even if it is unused.
+        is_always_stored = self.sync.gossips or not has_key_of_protocol_3(self)
+        return uses_momentum or is_always_stored
 
-    # ---------------------------------------------------------------- the protocol
+    # ---------------------------------------------------------------- behaviour by release
 
     @property
     def features(self) -> Features:
@@ -451,48 +466,14 @@ class RunSpec(Section):
 
     @property
     def takes_orders(self) -> bool:
-        """Whether the run needs protocol 4 or later, so that members obey the owner's orders."""
-        return self.training_protocol_version >= ORDERS_PROTOCOL_VERSION
-
-    @property
-    def needs_protocol_3(self) -> bool:
-        """Whether the draft has sparse payloads, adaptive rounds, `keep_in_flight` or Muon."""
-        sync = self.sync
-        is_sparse = "sparse" in (sync.wire, sync.mix_wire) or sync.merge == "senders"
-        uses_muon = self.inner.optimizer == "muon"
-        return is_sparse or sync.adaptive or sync.keep_in_flight > 0 or uses_muon
-
-    @property
-    def inner_needs_protocol_6(self) -> bool:
-        """Whether the draft has the linear schedule, autoscale, or its own momentum for Muon."""
-        inner = self.inner
-        default_momentum = InnerSpec.model_fields["muon_momentum"].default
-        has_own_momentum = inner.muon_momentum != default_momentum
-        return inner.schedule == "linear" or inner.autoscale or has_own_momentum
-
-    @property
-    def training_protocol_version(self) -> int:
-        """The protocol that the task and the settings of training and merging need."""
-        return max(self.task_definition.least_protocol, least_protocol(self, OF_TRAINING))
-
-    @property
-    def rounds_protocol_version(self) -> int:
-        """`training_protocol_version` if that needs 0.4.0 or later, and otherwise 1."""
-        version = self.training_protocol_version
-        return version if version >= COMMON_START_PROTOCOL_VERSION else PROTOCOL_VERSION
-
-    def protocol_version_with(self, genesis: GenesisSpec) -> int:
-        """Returns the lowest protocol version that the draft needs once it has this genesis."""
-        run = self.model_copy(update={"genesis": genesis})
-        needed = max(self.training_protocol_version, least_protocol(run, OF_DATA))
-        # A draft that needs nothing keeps the version that its file states.
-        return needed if needed > PROTOCOL_VERSION else self.protocol_version
+        """Whether members obey the owner's signed orders, such as an amendment or a rollback."""
+        return protocol_for_training(self) >= ORDERS_PROTOCOL_VERSION
 
     # ---------------------------------------------------------------- from a draft to a run
 
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
         """Returns the run that this draft becomes with these initial weights."""
-        version = self.protocol_version_with(genesis)
+        version = protocol_to_sign(self, genesis)
         completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)
         return run.model_copy(update={"data": self._data_without_owners_paths()})
@@ -503,6 +484,6 @@ class RunSpec(Section):
             # Members need only the held-out shard, and nodes of 0.3.0 would refuse the key.
             changes["eval_paths"] = ()
         if self.data.source == "own" and self.data.paths:
-            # The owner's paths are private. A run of images is invalid without any path.
+            # The owner's paths are private. A run of images needs a path, so it gets a placeholder.
             changes["paths"] = ("private",) if self.traits.classifies_images else ()
         return self.data.model_copy(update=changes)

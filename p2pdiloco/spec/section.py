@@ -25,7 +25,8 @@ def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
     return table
 
 
-ModelConfig: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
+JsonTable: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
+ModelConfig: TypeAlias = JsonTable
 
 
 def added(default: object, **bounds: Any) -> Any:

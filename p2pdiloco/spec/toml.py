@@ -22,7 +22,7 @@ from pydantic import BaseModel, ValidationError
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.encoding import unicode_encoding
 from p2pdiloco.files.exclusions import private_name
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN
 from p2pdiloco.spec.model import VISION_PRESETS
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
@@ -147,7 +147,7 @@ def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
             f"{source}: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table"
             + key_line(text, ["genesis"])
         )
-    version = values.get("protocol_version", PROTOCOL_VERSION)
+    version = values.get("protocol_version", PROTOCOL_VERSION_MIN)
     problem = protocol_problem(version) if isinstance(version, int) else None
     if problem:
         raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
@@ -211,13 +211,11 @@ def _complete_data(data: dict[str, Any]) -> None:
 
 
 def protocol_problem(version: int) -> str | None:
-    """Returns why a spec of this protocol version cannot be run here, or None.
-
-    `PROTOCOL_VERSION` is the oldest version, and `PROTOCOL_VERSION_MAX` the newest.
-    """
-    if PROTOCOL_VERSION <= version <= PROTOCOL_VERSION_MAX:
+    """Returns why a spec of this protocol version cannot be run here, or None."""
+    if PROTOCOL_VERSION_MIN <= version <= PROTOCOL_VERSION_MAX:
         return None
-    remedy = "update p2pdiloco on this machine" if version > PROTOCOL_VERSION else "ask its owner"
+    is_too_new = version > PROTOCOL_VERSION_MAX
+    remedy = "update p2pdiloco on this machine" if is_too_new else "ask its owner"
     return (
         f"protocol_version: the run needs version {version}, this p2pdiloco speaks "
         f"versions up to {PROTOCOL_VERSION_MAX}; {remedy}"

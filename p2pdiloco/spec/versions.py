@@ -1,20 +1,23 @@
-"""Says which protocol version each part of a spec needs. A run gets the highest of them.
+"""Says which protocol version a spec needs: the highest that its task or one of its keys needs.
 
-Signed runs contain the result, so a released row must not change. The manual's table of versions is
-generated from this one.
+`protocol_to_sign` is that rule, and the two tables of requirements list the keys. Signed runs
+contain the result, so a released row must not change. The manual's table of versions is generated
+from these tables.
 """
 
-from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Mapping
+from typing import NamedTuple, Protocol, Self
 
 from p2pdiloco.features import Features
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.spec.data import DataSpec
-from p2pdiloco.spec.genesis import Manifest
+from p2pdiloco.spec.genesis import GenesisSpec, Manifest
 from p2pdiloco.spec.limits import EndSpec, SecuritySpec
 from p2pdiloco.spec.model import AdapterSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.spec.sync import SyncSpec
+from p2pdiloco.spec.task import TaskDefinition
 
 RELEASES = {"0.1.0": 1, "0.2.0": 5, "0.3.0": 7, "0.4.0": 8, "0.5.0": 9, "0.6.0": 10, "0.7.0": 11}
 """The newest protocol that each release speaks."""
@@ -31,6 +34,7 @@ COMMON_START_PROTOCOL_VERSION = 8
 class Run(Protocol):
     """The parts of a `RunSpec` that decide its protocol."""
 
+    protocol_version: int
     adapter: AdapterSpec | None
     data: DataSpec
     inner: InnerSpec
@@ -45,19 +49,53 @@ class Run(Protocol):
     @property
     def features(self) -> Features: ...
     @property
-    def needs_protocol_3(self) -> bool: ...
-    @property
-    def inner_needs_protocol_6(self) -> bool: ...
+    def task_definition(self) -> TaskDefinition: ...
+    def model_copy(self, *, update: Mapping[str, object]) -> Self: ...
 
 
 class Requirement(NamedTuple):
+    """One row of the tables: a run to which it applies needs at least this protocol."""
+
     protocol: int
     reason: str
     applies: Callable[[Run], object]
     """Its result is read as a truth value."""
 
 
-def _has_key_of_0_4(run: Run) -> bool:
+def protocol_to_sign(draft: Run, genesis: GenesisSpec) -> int:
+    """Returns the `protocol_version` that the draft gets when it is signed with this genesis."""
+    run = draft.model_copy(update={"genesis": genesis})
+    protocol_for_data = _lowest_protocol(run, DATA_REQUIREMENTS)
+    needed = max(protocol_for_training(draft), protocol_for_data)
+    if needed > PROTOCOL_VERSION_MIN:
+        return needed
+    # A draft that needs nothing keeps the version that its file states.
+    return draft.protocol_version
+
+
+def protocol_for_training(run: Run) -> int:
+    """Returns the lowest protocol that supports the run's task and how it trains and merges."""
+    protocol_for_keys = _lowest_protocol(run, TRAINING_REQUIREMENTS)
+    return max(run.task_definition.least_protocol, protocol_for_keys)
+
+
+def has_key_of_protocol_3(run: Run) -> bool:
+    """Returns whether the run has sparse payloads, adaptive rounds, `keep_in_flight` or Muon."""
+    sync = run.sync
+    is_sparse = "sparse" in (sync.wire, sync.mix_wire) or sync.merge == "senders"
+    uses_muon = run.inner.optimizer == "muon"
+    return is_sparse or sync.adaptive or sync.keep_in_flight > 0 or uses_muon
+
+
+def has_inner_key_of_protocol_6(run: Run) -> bool:
+    """Returns whether the run has the linear schedule, autoscale, or its own momentum for Muon."""
+    inner = run.inner
+    default_momentum = InnerSpec.model_fields["muon_momentum"].default
+    has_own_momentum = inner.muon_momentum != default_momentum
+    return inner.schedule == "linear" or inner.autoscale or has_own_momentum
+
+
+def _has_key_of_protocol_8(run: Run) -> bool:
     resumes_adapter = run.adapter and run.adapter.start
     return bool(run.sync.wait_for or run.outer.trend_decay or resumes_adapter)
 
@@ -68,14 +106,14 @@ def _must_skip_protocol_8(run: Run) -> bool:
     0.4.0 follows TRL's conventions in any run of protocol 8, whatever its rules. A run that was
     signed with 8 has that feature already, and so stays at 8.
     """
-    return run.rl is not None and _has_key_of_0_4(run) and not run.features.follows_trl
+    return run.rl is not None and _has_key_of_protocol_8(run) and not run.features.follows_trl
 
 
-OF_TRAINING = (
+TRAINING_REQUIREMENTS = (
     Requirement(
         ADAPTIVE_PROTOCOL_VERSION,
         "sparse payloads, adaptive rounds, `sync.keep_in_flight` or Muon",
-        lambda run: run.needs_protocol_3,
+        has_key_of_protocol_3,
     ),
     Requirement(
         ORDERS_PROTOCOL_VERSION,
@@ -85,7 +123,7 @@ OF_TRAINING = (
     Requirement(
         STEERING_PROTOCOL_VERSION,
         "`inner.autoscale`, `inner.muon_momentum` or the schedule `linear`",
-        lambda run: run.inner_needs_protocol_6,
+        has_inner_key_of_protocol_6,
     ),
     Requirement(
         INVITES_PROTOCOL_VERSION, "`security.by_invite`", lambda run: run.security.by_invite
@@ -93,7 +131,7 @@ OF_TRAINING = (
     Requirement(
         COMMON_START_PROTOCOL_VERSION,
         "`sync.wait_for`, `outer.trend_decay` or `adapter.start`",
-        _has_key_of_0_4,
+        _has_key_of_protocol_8,
     ),
     Requirement(8, '`sync.rules = "0.4"`', lambda run: run.sync.rules == "0.4"),
     Requirement(9, '`sync.rules = "0.5"`', lambda run: run.sync.rules == "0.5"),
@@ -108,7 +146,7 @@ OF_TRAINING = (
 )
 """The settings of training and merging. From protocol 4 on, each also makes members take orders."""
 
-OF_DATA = (
+DATA_REQUIREMENTS = (
     Requirement(MANIFEST_PROTOCOL_VERSION, "a manifest of files", lambda run: run.manifest),
     Requirement(
         POLICY_PROTOCOL_VERSION,
@@ -138,6 +176,7 @@ OF_DATA = (
 """The descriptions of a run's files, data and rollouts."""
 
 
-def least_protocol(run: Run, requirements: tuple[Requirement, ...]) -> int:
-    """Returns the oldest protocol that meets those of the requirements that apply to the run."""
-    return max((each.protocol for each in requirements if each.applies(run)), default=1)
+def _lowest_protocol(run: Run, requirements: tuple[Requirement, ...]) -> int:
+    """Returns the lowest protocol that meets those of the requirements that apply to the run."""
+    needed = [each.protocol for each in requirements if each.applies(run)]
+    return max(needed, default=PROTOCOL_VERSION_MIN)

@@ -11,6 +11,7 @@ import pytest
 from protocol_builders import A, make_node
 
 from p2pdiloco._compat import MOVED_IN_BOOTSTRAP, MOVED_IN_DAEMON, RENAMED
+from p2pdiloco.spec import GenesisSpec, InnerSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.tasks.rl import losses
 from p2pdiloco.tasks.rl.checks import Reason
 
@@ -97,6 +98,29 @@ def test_a_node_has_its_old_members() -> None:
     node = make_node(A)
     assert node.synchronizer is node.strategy.synchronizer and node.gossiper is None
     assert node.state.post == node.state.synchronizer_of
+
+
+@pytest.mark.parametrize(
+    ("keys", "has_keys_of_3_and_6", "rounds_version", "signed_version"),
+    [
+        ({}, (False, False), 1, 1),
+        ({"sync": SyncSpec(adaptive=True)}, (True, False), 1, 3),
+        ({"inner": InnerSpec(schedule="linear")}, (False, True), 1, 6),
+        ({"sync": SyncSpec(wait_for=2)}, (False, False), 8, 8),
+    ],
+)
+def test_a_spec_has_its_old_members(
+    keys: dict[str, object],
+    has_keys_of_3_and_6: tuple[bool, bool],
+    rounds_version: int,
+    signed_version: int,
+) -> None:
+    draft = RunSpec.model_validate({"name": "old"} | keys)
+    tensors = (TensorLayout(name="weight", shape=()),)
+    genesis = GenesisSpec(num_parameters=1, tensors=tensors, state_digests=("0" * 64,))
+    assert attrgetter("needs_protocol_3", "steers_learners")(draft) == has_keys_of_3_and_6
+    assert attrgetter("rounds_protocol_version")(draft) == rounds_version
+    assert attrgetter("protocol_version_with")(draft)(genesis=genesis) == signed_version
 
 
 def test_an_enum_member_is_found_by_its_old_name() -> None:

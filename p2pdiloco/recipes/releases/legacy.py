@@ -244,7 +244,7 @@ def _papers_gossip_keys(draft: RunSpec) -> list[str]:
     The paper is Factored Gossip DiLoCo. An empty list means that the draft gets adaptive rounds.
     The files of earlier releases all name a schedule other than `linear`, and no `autoscale`.
     """
-    if "schedule" in draft.inner.model_fields_set and not draft.inner_needs_protocol_6:
+    if "schedule" in draft.inner.model_fields_set and not draft.gossip_can_adapt:
         return ["inner.schedule"]
     if "adaptive" in draft.sync.model_fields_set:
         return [] if draft.sync.adaptive else ["sync.adaptive"]

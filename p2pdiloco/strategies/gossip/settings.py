@@ -39,9 +39,8 @@ the consensus step size of CHOCO-SGD (arXiv 1902.00340)."""
 
 
 def follows_links(spec: RunSpec) -> bool:
-    """Whether the run gossips in adaptive rounds. Before protocol 6, gossip had fixed rounds even
-    with `sync.adaptive`."""
-    return spec.sync.gossips and spec.sync.adaptive and spec.inner_needs_protocol_6
+    """Whether the run gossips in adaptive rounds."""
+    return spec.sync.gossips and spec.sync.adaptive and spec.gossip_can_adapt
 
 
 def gossip_autoscales(spec: RunSpec) -> bool:

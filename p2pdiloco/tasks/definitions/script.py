@@ -1,6 +1,6 @@
 """Declares the task `script`, in which each member's own program trains the model."""
 
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 
 SCRIPT = TaskDefinition(
@@ -12,5 +12,5 @@ SCRIPT = TaskDefinition(
         may_send_zero=True,  # Layers that the data does not reach have an outer gradient of 0.
         why_not_evaluated="only the members' scripts can run the model",
     ),
-    least_protocol=PROTOCOL_VERSION,  # This is the oldest protocol: the task needs no later one.
+    least_protocol=PROTOCOL_VERSION_MIN,
 )

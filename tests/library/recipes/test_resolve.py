@@ -11,6 +11,7 @@ from p2pdiloco.recipes import draft_warnings, merge_rule_warning, with_defaults
 from p2pdiloco.spec import DEFAULTS, GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco.spec.signed import canonical_bytes
 from p2pdiloco.spec.toml import differences, parse_spec
+from p2pdiloco.spec.versions import protocol_for_training
 
 Keys = dict[str, Any]
 
@@ -174,8 +175,8 @@ def test_only_a_run_that_sets_the_wait_share_contains_it_and_needs_protocol_10(k
     defaults = "0.5" if kind == "factored" else "0.6"  # Later runs always need 10 or more.
     usual = with_defaults(draft(keys, defaults))
     tuned = with_defaults(draft(keys | {"sync.mix2_wait_share": 0}, defaults))
-    assert b"mix2_wait_share" not in canonical_bytes(usual) and usual.rounds_protocol_version == 1
-    assert b"mix2_wait_share" in canonical_bytes(tuned) and tuned.rounds_protocol_version == 10
+    assert b"mix2_wait_share" not in canonical_bytes(usual) and protocol_for_training(usual) < 8
+    assert b"mix2_wait_share" in canonical_bytes(tuned) and protocol_for_training(tuned) == 10
 
 
 @pytest.mark.parametrize(
@@ -286,7 +287,7 @@ def test_a_recipe_is_complete_and_gets_no_warning(kind: str) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_of_0_6_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(kind: str) -> None:
     old, new = (with_defaults(draft(KINDS[kind], each)) for each in ("0.5", "0.6"))
-    assert not old.inner.critical_batch_size and old.rounds_protocol_version <= 9
+    assert not old.inner.critical_batch_size and protocol_for_training(old) <= 9
     if new.rl or new.sync.strategy not in ("quorum", "factored"):
         assert new == old
         return
@@ -294,7 +295,7 @@ def test_a_run_of_0_6_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(
     if new.inner.critical_batch_size:
         expected |= {"inner.critical_batch_size", "inner.betas", "sync.error_decay"}
     assert {each.split()[0].rstrip(":") for each in differences(old, new)} == expected
-    assert new.rounds_protocol_version == 10
+    assert protocol_for_training(new) == 10
 
 
 @pytest.mark.parametrize("strategy", ["quorum", "gossip", "factored", "diloco"])

@@ -12,6 +12,7 @@ from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco.spec import GenesisSpec, RlSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes, spec_from_bytes
 from p2pdiloco.spec.toml import differences, parse_spec, read_spec_file
+from p2pdiloco.spec.versions import protocol_to_sign
 
 OWNER = "ab" * 32
 
@@ -341,17 +342,17 @@ def test_the_source_follows_from_paths_or_dataset() -> None:
 
 def test_a_run_that_names_the_columns_of_pairs_needs_nodes_that_know_the_keys() -> None:
     text = 'name = "a"\ndata = {paths = ["a.csv"], chosen_column = "b", rejected_column = "c"}'
-    assert parse_spec(text, "run.toml").protocol_version_with(genesis(())) == 10
+    assert protocol_to_sign(parse_spec(text, "run.toml"), genesis(())) == 10
 
 
 def test_a_run_that_learns_class_names_needs_nodes_that_know_the_key() -> None:
     text = 'name = "a"\ndata = {paths = ["a.parquet"], class_names = true}'
-    assert parse_spec(text, "run.toml").protocol_version_with(genesis(())) == 10
+    assert protocol_to_sign(parse_spec(text, "run.toml"), genesis(())) == 10
 
 
 def test_a_run_without_a_header_needs_nodes_that_know_the_key() -> None:
     text = 'name = "a"\ndata = {paths = ["a.csv"], header = false}'
-    assert parse_spec(text, "run.toml").protocol_version_with(genesis(())) == 10
+    assert protocol_to_sign(parse_spec(text, "run.toml"), genesis(())) == 10
 
 
 def test_a_spec_is_frozen() -> None:

@@ -12,6 +12,7 @@ from p2pdiloco.models.pass_memory import bytes_per_token, measure_passes
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import Footprint, GenesisSpec, Manifest
 from p2pdiloco.spec.traits import task_traits
+from p2pdiloco.spec.versions import protocol_to_sign
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel
 
@@ -33,7 +34,7 @@ def measure_run_footprint(
     footprint = footprint.model_copy(update={"base_is_4bit": base_is_4bit})
 
     # Nodes before protocol 9 would refuse the keys `num_expert_parameters` and `passes`.
-    allows_new_keys = features_of(draft.protocol_version_with(genesis)).measures_passes
+    allows_new_keys = features_of(protocol_to_sign(draft, genesis)).measures_passes
     if allows_new_keys and not footprint.base_is_4bit:
         experts = num_packable_values(model)
         footprint = footprint.model_copy(update={"num_expert_parameters": experts})

@@ -4,6 +4,7 @@ import pytest
 
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, GenesisSpec, OuterSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec.versions import protocol_for_training
 from p2pdiloco.strategies.gossip.settings import (
     blocking_mix,
     gossip_plan,
@@ -54,7 +55,7 @@ def factored_run(defaults: str | None = DEFAULTS, **sync: object) -> RunSpec:
 
 def test_a_new_factored_run_has_its_mix2_with_partners_and_needs_less_memory() -> None:
     new, old = factored_run(), factored_run("0.5")
-    assert has_partner_mix2(new) and new.rounds_protocol_version == 11
+    assert has_partner_mix2(new) and protocol_for_training(new) == 11
     assert not has_partner_mix2(old) and not has_partner_mix2(factored_run(None))
     assert mixing_bytes_per_parameter(new) < mixing_bytes_per_parameter(old)
 
