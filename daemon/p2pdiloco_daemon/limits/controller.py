@@ -82,13 +82,14 @@ class Controller:
         directory: Path,
         state: ControlState,
         machine: Machine,
-        spare: bool = True,
+        has_attached_script: bool = False,
         is_restart: bool = False,
     ) -> None:
         """Creates the controller of the node in `directory`.
 
-        Without `spare`, the node uses one thread unless a limit gives it more. `is_restart` says
-        that this process has taken over from an earlier process of the same node.
+        An attached script does the training itself, so its node uses one thread unless a limit
+        gives it more. `is_restart` says that this process has taken over from an earlier process of
+        the same node.
         """
         self.state = state
         self.must_stop = False
@@ -103,7 +104,7 @@ class Controller:
         """Whether upload, traffic and writes are limited together with the bootstrap peer's."""
         self._directory = directory
         self._machine = machine
-        self._spare_threads = spare_threads(machine.num_cores) if spare else 1
+        self._spare_threads = 1 if has_attached_script else spare_threads(machine.num_cores)
         self._begun_with: tuple[int | None, ...] | None = None
         """The `_start_settings` with which the node has started, or None while it is in standby."""
         self._power = None if state.is_on_battery is None else Power(state.is_on_battery)

@@ -55,6 +55,17 @@ def node_options(
     )
 
 
+def require_peer_addresses(options: JoinOptions) -> None:
+    """Raises UserError if a value of `--via` is not the address of a peer.
+
+    The parser imports torch, so this check has to wait until the standby is over.
+    """
+    from p2pdiloco_bootstrap.membership.addresses import split_peer
+
+    for address in options.via:
+        split_peer(address)
+
+
 def require_compatible_devices(options: JoinOptions) -> None:
     """Raises UserError if `--devices` or `--shard` contradicts another option."""
     if options.devices is None:

@@ -10,18 +10,23 @@ import sys
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from pathlib import Path
 
 from aiohttp import web
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.limits.files import Record
 from p2pdiloco_daemon.limits.obstacles import OBSTACLES
 from p2pdiloco_daemon.member.delivery_lease import lease_ended
 from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.api_routes import api_error
 from p2pdiloco_daemon.status.app import build_app, serving_page
-from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.system.log_file import close_log_file
 from p2pdiloco_daemon.system.main_thread_import import MainThreadImport
 from p2pdiloco_daemon.system.output import finish_output
@@ -40,12 +45,15 @@ APP = "p2pdiloco_daemon.member.app"
 logger = logging.getLogger(__name__)
 
 
-class Next(Enum):
-    """What follows the standby: running the node, a new process image, or the exit."""
+class StandbyOutcome(Enum):
+    """What the process has to do when its standby ends."""
 
     RUN = auto()
-    EXEC = auto()
+    """Run the node. Torch is imported by then."""
+    RESTART = auto()
+    """Exec a new standby, because torch is imported but the node must pause or apply new limits."""
     EXIT = auto()
+    """Exit, because of a signal, the end of the lease, or a request to leave the run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,21 +71,21 @@ class Standby:
     is_unconfirmed: bool = False
     """Whether the node has finished with a model that may not be the final one."""
 
-    def wait(self) -> Next:
-        """Waits until the node may run, must be replaced or should exit, and returns which.
+    def wait(self) -> StandbyOutcome:
+        """Waits until the node may run, must restart or should exit, and returns which.
 
         Before it returns RUN, this thread has imported `APP`. No other thread has then run torch,
         so the process can fork safely.
         """
         if APP in sys.modules:  # This process was forked from one that had imported torch.
             if self.control.status.pause:
-                return Next.EXEC
+                return StandbyOutcome.RESTART
             self._begin()
-            return Next.RUN
+            return StandbyOutcome.RUN
         importing = MainThreadImport(APP)
-        return importing.run(self._serve(importing)) or Next.EXIT
+        return importing.run(self._serve(importing)) or StandbyOutcome.EXIT
 
-    async def _serve(self, importing: MainThreadImport) -> Next | None:
+    async def _serve(self, importing: MainThreadImport) -> StandbyOutcome | None:
         """Serves the page until the next step is known. Returns None after a second signal."""
         control = self.control
         name = self.control.state.record.name
@@ -134,8 +142,8 @@ class Standby:
                     self._import_after_pause(importing),
                 )
             if is_ending():
-                return Next.EXIT
-            return Next.EXEC if control.must_stop else Next.RUN
+                return StandbyOutcome.EXIT
+            return StandbyOutcome.RESTART if control.must_stop else StandbyOutcome.RUN
         return None
 
     async def _listen_for_scripts(self, stack: AsyncExitStack, scripts: ScriptListener) -> None:
@@ -162,3 +170,34 @@ class Standby:
         self.control.begin()
         # torch reads these once, on import, and children are forked after that.
         os.environ.update(OMP_NUM_THREADS=str(self.control.threads), GOMP_SPINCOUNT="0")
+
+
+def build_standby(options: JoinOptions, inherited: InheritedFds, control: Controller) -> Standby:
+    """Returns the standby of the node in `options.directory`, creating its key if it has none."""
+    node_dir = open_directory(options.directory, None)
+    identity = Identity.load_or_create(node_dir.identity_path)
+    return Standby(
+        inherited=inherited,
+        control=control,
+        node_dir=node_dir,
+        peer_id=identity.peer_id,
+        attaches=options.attach,
+        supervisor_fd=options.supervisor_fd,
+        serve_until=options.serve_until,
+        is_unconfirmed=_is_unconfirmed(options.directory, control.state.record),
+    )
+
+
+def _is_unconfirmed(directory: Path, record: Record) -> bool:
+    """Returns whether the node has finished with a model that may not be the final one."""
+    if record.ended != "finished" and not is_undelivered(directory):
+        return False
+    # This import is late because most paused nodes have not finished, and should use little memory.
+    from p2pdiloco_daemon.member.saved_progress import node_progress
+
+    try:
+        saved = node_progress(directory)
+    except UserError as error:  # This error must not end a paused node.
+        logger.warning("it is not known whether this node's model is the final one: %s", error)
+        return True
+    return saved.has_finished and not saved.is_final

@@ -16,8 +16,8 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.member import process as node_process
 from p2pdiloco_daemon.member.options import JoinOptions
-from p2pdiloco_daemon.member.process import _run_node
-from p2pdiloco_daemon.member.standby import Next
+from p2pdiloco_daemon.member.process import _train
+from p2pdiloco_daemon.member.standby import StandbyOutcome
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, page_port
 from p2pdiloco_daemon.training.node_options import NodeOptions
@@ -30,8 +30,10 @@ def node(data: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The directory of a node that ends where it would load torch."""
     monkeypatch.setattr(node_claim, "open_gate", lambda *_: None)
     monkeypatch.setattr(node_claim, "configure_logging", lambda: None)
-    monkeypatch.setattr(node_process, "_standby", lambda *_: SimpleNamespace(wait=lambda: Next.RUN))
-    monkeypatch.setattr(node_process, "_run_node", lambda *_: None)
+    standby = SimpleNamespace(wait=lambda: StandbyOutcome.RUN)
+    monkeypatch.setattr(node_process, "build_standby", lambda *_: standby)
+    monkeypatch.setattr(node_process, "_train", lambda *_: None)
+    monkeypatch.setattr(node_process, "_deliver", lambda *_: None)
     remember_options(directory := SavedRun.named("a").node(), ["--port=0"])
     return directory
 
@@ -89,7 +91,7 @@ def test_an_option_that_was_refused_is_not_kept(
         raise UserError("leave out --rollouts")
 
     start("--stay")
-    monkeypatch.setattr(node_process, "_run_node", refuse)
+    monkeypatch.setattr(node_process, "_train", refuse)
     assert main(["join", "--rollouts"]) == 2
     assert remembered_options(node) == ("--port=0", "--stay")
 
@@ -112,7 +114,7 @@ def test_a_running_node_that_fails_keeps_its_options_unless_one_is_at_fault(
             options.require_suitable(RunSpec(name="a"))
             raise UserError("the disk is full")
 
-    monkeypatch.setattr(node_process, "_run_node", _run_node)
+    monkeypatch.setattr(node_process, "_train", _train)
     monkeypatch.setattr("p2pdiloco_daemon.member.app.run_node", run_node)
     monkeypatch.setattr("gc.freeze", lambda: None)
     assert main(["join", "--attach", *line.split()]) == 2

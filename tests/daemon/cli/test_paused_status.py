@@ -14,7 +14,7 @@ from p2pdiloco.limits.settings import Machine
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import load_kept
-from p2pdiloco_daemon.member import process as node_process
+from p2pdiloco_daemon.member.standby import build_standby
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 
@@ -29,7 +29,7 @@ def paused_status(directory: Path) -> JsonObject:
     async def ask(page: socket.socket) -> JsonObject:
         url = f"http://127.0.0.1:{page.getsockname()[1]}/"
         await control.act("pause", {})
-        standby = node_process._standby(arguments, Mock(page=page, page_url=url), control)
+        standby = build_standby(arguments, Mock(page=page, page_url=url), control)
         serving = asyncio.create_task(standby._serve(Mock(is_under_way=False)))
         async with aiohttp.ClientSession() as session, session.get(f"{url}api/status") as answer:
             status: JsonObject = await answer.json()

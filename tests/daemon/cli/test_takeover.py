@@ -22,7 +22,7 @@ from p2pdiloco_daemon.limits.files import CONTROL_FILE
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.member import process as node_process
 from p2pdiloco_daemon.member.delivery_lease import grant_lease, has_lease, revoke_lease
-from p2pdiloco_daemon.member.standby import Next
+from p2pdiloco_daemon.member.standby import StandbyOutcome
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
@@ -52,7 +52,9 @@ def invite_to(run_id: str) -> str:
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     for name in ("configure_logging", "open_log_file"):
         monkeypatch.setattr(node_claim, name, Mock())
-    monkeypatch.setattr(node_process, "_standby", lambda *_: Mock(wait=lambda: Next.EXIT))
+    monkeypatch.setattr(
+        node_process, "build_standby", lambda *_: Mock(wait=lambda: StandbyOutcome.EXIT)
+    )
     directory = tmp_path / "node"
     words = [invite_to("ab" * 16), f"--dir={directory}", "--port=0", "--listen=127.0.0.1:0"]
     claim = node_claim.claim_node(join.parse_options(words), this_machine())
@@ -125,7 +127,9 @@ def test_a_join_may_ask_for_the_servers_own_ports(server: Server) -> None:
 def test_a_join_that_fails_after_the_takeover_says_how_to_serve_again(
     server: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(node_process, "_standby", Mock(side_effect=UserError("no such device")))
+    monkeypatch.setattr(
+        node_process, "build_standby", Mock(side_effect=UserError("no such device"))
+    )
     with pytest.raises(UserError, match="no such device"):
         run_join(server)
     assert f"to serve it again: p2pdiloco join --dir {server.directory}" in caplog.text
@@ -143,7 +147,9 @@ def test_a_join_that_is_stopped_before_the_delivery_says_how_to_serve_again(
             (server.directory / UNDELIVERED_FILE).unlink()
         return False
 
-    monkeypatch.setattr(node_process, "_standby", lambda *_: Mock(wait=lambda: Next.RUN))
+    monkeypatch.setattr(
+        node_process, "build_standby", lambda *_: Mock(wait=lambda: StandbyOutcome.RUN)
+    )
     monkeypatch.setattr(
         "p2pdiloco_daemon.member.delivery.run_delivery", AsyncMock(side_effect=serve)
     )

@@ -79,7 +79,7 @@ def throw(error: BaseException) -> NoReturn:
 
 
 def run_guarded(control: Controller, start: Callable[[], object]) -> None:
-    with node_process._standby_after_obstacle(control, lambda: throw(Restarted())):
+    with node_process._retrying_from_standby(control, lambda: throw(Restarted())):
         start()
 
 
