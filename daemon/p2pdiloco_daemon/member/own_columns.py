@@ -20,8 +20,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 from p2pdiloco_daemon.member.own_settings import COLUMN_KEYS
-from p2pdiloco_daemon.training.columns.column_questions import listing
-from p2pdiloco_daemon.training.columns.columns import settled_columns, with_other_tables
+from p2pdiloco_daemon.training.column_choice.column_questions import listing
+from p2pdiloco_daemon.training.column_choice.columns import settled_columns, with_other_tables
 
 _TABLE_KEYS = {*COLUMN_KEYS, "header", "labelled", "other_tables"}
 """The keys of a run that describe its owner's table."""

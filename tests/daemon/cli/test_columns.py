@@ -24,7 +24,7 @@ from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.training.columns import column_questions
+from p2pdiloco_daemon.training.column_choice import column_questions
 from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 
 Table = dict[str, list[Any]]

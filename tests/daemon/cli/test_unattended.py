@@ -18,7 +18,7 @@ from p2pdiloco.data.tables.columns import Keys, completion_keys
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.training.columns.columns import settled_columns
+from p2pdiloco_daemon.training.column_choice.columns import settled_columns
 from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 from tests.integration.tiny_vlm import write_vlm
 

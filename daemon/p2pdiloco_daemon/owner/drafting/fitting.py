@@ -13,7 +13,7 @@ from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.signals import interruptible
-from p2pdiloco_daemon.training.columns.columns import SURVEY_S
+from p2pdiloco_daemon.training.column_choice.columns import SURVEY_S
 
 
 def fitted(

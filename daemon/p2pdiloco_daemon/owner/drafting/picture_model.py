@@ -18,7 +18,7 @@ from p2pdiloco_daemon.system.processes.call import (
     serve,
 )
 from p2pdiloco_daemon.system.signals import interruptible
-from p2pdiloco_daemon.training.columns.columns import SURVEY_S
+from p2pdiloco_daemon.training.column_choice.columns import SURVEY_S
 
 
 class _Request(BaseModel):

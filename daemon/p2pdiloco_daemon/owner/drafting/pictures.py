@@ -33,8 +33,8 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import Detail
-from p2pdiloco_daemon.training.columns.column_questions import listing
-from p2pdiloco_daemon.training.columns.columns import SURVEY_S
+from p2pdiloco_daemon.training.column_choice.column_questions import listing
+from p2pdiloco_daemon.training.column_choice.columns import SURVEY_S
 
 _VISION_LANGUAGE_MODELS = ("ForConditionalGeneration", "ForImageTextToText")
 _TEXT_MODELS = ("ForCausalLM", "LMHeadModel")

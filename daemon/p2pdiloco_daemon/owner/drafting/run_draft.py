@@ -44,7 +44,7 @@ from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, with_settings
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail
-from p2pdiloco_daemon.training.columns.columns import settled_columns, with_other_tables
+from p2pdiloco_daemon.training.column_choice.columns import settled_columns, with_other_tables
 
 _DEFAULT_END = (
     "the run ends after {}, and its learning rate decays towards that end; --epochs or "

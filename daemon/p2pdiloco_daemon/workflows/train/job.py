@@ -43,7 +43,7 @@ from p2pdiloco_daemon.system.processes.forkserver import (
 )
 from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say, warn
-from p2pdiloco_daemon.training.columns.column_questions import has_keyboard
+from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboard
 from p2pdiloco_daemon.training.node_options import require_servable
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.train.export import FinalExport

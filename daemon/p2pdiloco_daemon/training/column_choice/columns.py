@@ -33,7 +33,7 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import Detail
-from p2pdiloco_daemon.training.columns import column_questions
+from p2pdiloco_daemon.training.column_choice import column_questions
 
 SURVEY_S = 180
 """The time limit of a child process that inspects the data.
@@ -60,7 +60,9 @@ class _Found(BaseModel):
     """Whether, in that case, the data can also be read without any keys."""
 
 
-_CHOICE = ChildFunction("p2pdiloco_daemon.training.columns.columns", _Request, NoneType, _Found)
+_CHOICE = ChildFunction(
+    "p2pdiloco_daemon.training.column_choice.columns", _Request, NoneType, _Found
+)
 
 
 def settled_columns(
