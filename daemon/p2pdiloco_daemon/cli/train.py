@@ -1,7 +1,7 @@
 """`p2pdiloco train`: does the owner's whole job, from writing the spec to exporting the model.
 
 This module defines the flags, which are for the spec, the bootstrap peer and the owner's node.
-`train/job.py` does the work.
+`workflows/train/job.py` does the work.
 """
 
 import argparse

@@ -2,9 +2,9 @@
 
     page -> network (p2pd, DHT, HTTP) -> spec -> files -> replica -> core and shell -> learner
 
-`context.py` builds the page and the network, and `assembly.py` the replica, the core and the shell.
-Once the node has the spec, it chooses a `Workload`, which takes part in the later steps. The parts
-are torn down in reverse order. None of them imports this module.
+`context.py` builds the page and the network, and `training/assembly.py` the replica, the core and
+the shell. Once the node has the spec, it chooses a `Workload`, which takes part in the later steps.
+The parts are torn down in reverse order. None of them imports this module.
 
 `run_node` gets the run's spec, checks that this machine can take part, and calls `_train`, which
 builds the rest.

@@ -38,7 +38,8 @@ _STRUCTURE = {
 }
 """Keys that say how to read a message, and hold no content."""
 _RENDERED = ("content", "tool_calls", "tool_call_id", "tool_plan", *REASONING_KEYS)
-"""The keys of a message that chat templates write. `rendering.py` reports one that does not."""
+"""The keys of a message that chat templates write. `chat/rendering.py` reports a template that
+leaves one out."""
 _ID = re.compile(r"\d+|[\da-f-]{16,}")
 _JSON_START = re.compile(r"\s*[\[{]")
 

@@ -3,7 +3,8 @@
 A run ends when enough tokens have been merged, but a fast learner could train a short run several
 times over while a single merge is under way. The learner therefore rests once it has trained its
 share. Its work is then merged at once, and if that does not reach the end, the remaining tokens are
-shared out again. The learner also rests while the run waits for a member; see `attendance.py`.
+shared out again. The learner also rests while the run waits for a member; see
+`presence/attendance.py`.
 
 The learner enforces the limit itself, because it reports its steps only a few times a second.
 """

@@ -1,7 +1,7 @@
 """Waits for the absent members of a run in which each has its own data.
 
 A model soon forgets the data of a member that no longer trains. The learners therefore rest (see
-`allowance.py`) while a member of the owner's roster is absent. Other runs have no roster.
+`learning/allowance.py`) while a member of the owner's roster is absent. Other runs have no roster.
 
 Each node keeps the time itself, so a wait begins and ends without the owner's machine. Heartbeats
 carry the time that is left, and the shortest wins. A faulty member can thus end a wait early, but

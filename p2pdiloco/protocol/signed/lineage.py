@@ -10,9 +10,9 @@ After a network partition there can be two chains. Every node then adopts the on
 The fields of a record from `progress` on are optional, and most depend on the kind of run:
 
 - With `security.robust`, contributors sign their counts, and a merge's norm is limited; see
-  `merge_limits.py`.
+  `trust/merge_limits.py`.
 - With `security.by_invite`, members of two invites witness a merge by signing its `Subject`; see
-  `witnesses.py`.
+  `trust/witnesses.py`.
 - In a two-stage merge, aggregators first merge a group of members each; see `group_record.py`.
 """
 

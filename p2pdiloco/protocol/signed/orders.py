@@ -142,7 +142,7 @@ class RosterEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Roster:
-    """From protocol 11 on: the members whose own data a run is to learn; see `roster.py`."""
+    """The members whose own data a run is to learn, from protocol 11 on (`presence/roster.py`)."""
 
     entries: Annotated[tuple[RosterEntry, ...], Field(max_length=ROSTER_MAX)] = ()
     epoch_tokens: Count = 0

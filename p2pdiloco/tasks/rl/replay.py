@@ -7,8 +7,8 @@ A tolerant replay measures how far each token falls short, and `tolerance.py` ju
 verifier may have any precision.
 
 In an exact replay, each token and log-probability must match. A near tie in float32 is decided in
-float64, as in the engine (verify.py). A token passes if it is a near tie even in float64, or if
-`VERDICTS_MAX` near ties come before it.
+float64, as in the engine (`rollout/verify.py`). A token passes if it is a near tie even in float64,
+or if `VERDICTS_MAX` near ties come before it.
 
 In a mixture of experts, honest machines may choose different experts near a tie
 (rollout/routing.py). A token at such a position passes, and later tokens are checked with a wide
@@ -36,7 +36,7 @@ from p2pdiloco.tasks.rl.episodes import Episode
 LOGPROB_TOLERANCE = 1e-2
 """Float32 on other hardware differs by far less than this, and another policy by more."""
 AGREEMENT = 1e-5
-"""A generous bound on the difference between two machines' float64 logits (verify.py)."""
+"""A generous bound on the difference between two machines' float64 logits (`rollout/verify.py`)."""
 PLACES_AT_ONCE = 256
 """Positions checked together; each takes several vocabulary-sized rows."""
 VERDICTS_MAX = 8
@@ -144,7 +144,7 @@ def _replay(
             keys = {p: noise_key(sampling.seed, name, p) for p, _logprob in places[span]}
             choices = decide(logits_NV[span], [sampling] * len(keys), list(keys.values()), allowed)
             for (position, key), choice in zip(keys.items(), choices, strict=True):
-                # After the first token, errors can exceed the margin (verify.py).
+                # After the first token, errors can exceed the margin (`rollout/verify.py`).
                 if not choice.certain or position == 1:
                     open_keys[position] = key
                 elif choice.token != episode.tokens[position]:

@@ -1,7 +1,8 @@
 """Moves relayed connections to better paths, in a host that has a tunnel.
 
-p2pd never dials a peer that it is connected to, so the order of `dialer.py` holds only for the
-moment of the dial. A direct tunnel may become possible later, and so may a relay of the run's own.
+p2pd never dials a peer that it is connected to, so the order of `connections/dialer.py` holds only
+for the moment of the dial. A direct tunnel may become possible later, and so may a relay of the
+run's own.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
 """Decides who is at fault when the owner's code gives one result here and another at a peer.
 
 Such an episode is never learnt from. The daemon reruns the code in a process of its own, and this
-second opinion is the evidence that `disputes.py` adds up until somebody is blamed.
+second opinion is the evidence that `tasks/rl/dispatch/disputes.py` adds up until somebody is
+blamed.
 """
 
 import asyncio

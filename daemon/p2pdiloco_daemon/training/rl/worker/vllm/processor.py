@@ -4,7 +4,8 @@ It leaves one finite logit in each row: that of the rule's token, set to the tok
 log-probability. vLLM's greedy sampler takes that token, accepts a draft exactly where it agrees,
 and reports the value as the token's processed logit.
 
-It runs in vLLM's environment, beside a copy of `sampling.py`, and may import nothing else of ours.
+It runs in vLLM's environment, beside a copy of `rollout/sampling.py`, and may import nothing else
+of ours.
 """
 
 import json
