@@ -45,6 +45,8 @@ class Features:
     """The rounds of RL may adapt to the measured links."""
     fits_payloads: bool
     """The period of a dense codec fits the uplinks, and a slow merge does not raise the density."""
+    has_calibrated_rounds: bool
+    """Rounds are planned as in the runs on which the forecast of the speed-up was calibrated."""
     tree_broadcast: bool
     """A large merge goes down a binomial tree, and a joiner fetches version 0 unannounced."""
     spaces_launches: bool
@@ -72,6 +74,8 @@ class Features:
     always_fills_links: bool
     """Paced runs and scripts get the same plan as other runs, and their slack grows with the
     period."""
+    autoscales_with_slack: bool
+    """A run may autoscale even if it can put off its merges (`sync.slack_steps`)."""
     exports_best: bool
     """An earlier model with a clearly lower held-out loss is exported in place of the final one."""
     seeds_tasks: bool
@@ -119,6 +123,11 @@ class Features:
     """A GPU without room for float32 quantizes the base rather than emulate bf16."""
 
 
+def plans_rl_under(rules: Rules) -> bool:
+    """Returns whether the rounds of RL may adapt to the measured links under these rules."""
+    return features_of(rules=rules).plans_rl
+
+
 @cache
 def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = False) -> Features:
     """Returns the features of a run with this protocol version and this value of `sync.rules`.
@@ -142,6 +151,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         follows_trl=since("0.4") or protocol == 8,  # 0.4.0 goes by the protocol alone
         plans_rl=since("0.4"),
         fits_payloads=plans_rounds and since("0.4"),
+        has_calibrated_rounds=plans_rounds and since("0.4"),
         tree_broadcast=plans_rounds and since("0.4"),
         spaces_launches=plans_rounds and since("0.4"),
         ends_sparse=plans_rounds and since("0.4"),
@@ -153,6 +163,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         allows_for_scores=protocol >= 9,
         has_one_rank=since("0.5"),
         always_fills_links=plans_rounds and since("0.5"),
+        autoscales_with_slack=plans_rounds and since("0.5"),
         exports_best=since("0.5") or protocol >= 9,
         seeds_tasks=since("0.5"),
         knows_prompt_defaults=protocol >= 10,

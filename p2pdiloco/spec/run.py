@@ -26,7 +26,7 @@ from typing import Self, TypeVar
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
-from p2pdiloco.features import Features, features_of
+from p2pdiloco.features import Features, features_of, plans_rl_under
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import DataSpec
@@ -65,6 +65,8 @@ _Options = TypeVar("_Options", bound=Section)
 class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
 
+    # Declare a new key with `added`. It is then signed only if it differs from its default, so that
+    # older nodes can join the runs that do not use it.
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     defaults: str | None = added(None)
@@ -238,7 +240,7 @@ class RunSpec(Section):
         train. In Mix2, they stop and wait for each other's outer gradients. The key limits that
         wait by skipping the Mix2 of some rounds, which only adaptive rounds can do.
         """
-        recipe_may_make_rounds_adaptive = self.defaults not in (None, "0.2")
+        recipe_may_make_rounds_adaptive = self._awaits_recipe(since="0.3")
         if recipe_may_make_rounds_adaptive or not self.sync.tunes_mix2:
             return self
         if not self.sync.adaptive:
@@ -258,12 +260,16 @@ class RunSpec(Section):
         """Refuses `end.epochs` unless the data is shared, or members announce their data's size."""
         if not self.end.epochs or self.shares_data or self.keeps_roster:
             return self
-        # The newest recipe may still give the draft the rules under which members announce it.
-        awaits_rules = self.defaults == DEFAULTS and "rules" not in self.sync.model_fields_set
-        if awaits_rules and self._members_read_own_files:
+        states_rules = "rules" in self.sync.model_fields_set
+        recipe_may_add_roster = self._awaits_recipe(since="0.7") and not states_rules
+        if recipe_may_add_roster and self._members_read_own_files:
             return self
         reason = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
         raise ValueError(f"end.epochs cannot be counted, because {reason}; set end.tokens instead")
+
+    def _awaits_recipe(self, since: str) -> bool:
+        """Returns whether this is a draft for the recipe of that release or of a later one."""
+        return self.defaults in KNOWN_DEFAULTS[KNOWN_DEFAULTS.index(since) :]
 
     # ---------------------------------------------------------------- the task
 
@@ -396,17 +402,15 @@ class RunSpec(Section):
     @property
     def plans_rounds(self) -> bool:
         """Whether a quorum's rounds adapt to the measured speed of the members' network links."""
-        # `self.features` depends on this property, and so cannot be used here.
-        features_of_rules = features_of(rules=self.sync.rules)
-        is_planned_rl = self.traits.rolls_out and features_of_rules.plans_rl
+        is_planned_rl = self.traits.rolls_out and plans_rl_under(self.sync.rules)
         return self.sync.adaptive and (self.overlaps_merges or is_planned_rl)
 
     @property
     def gossip_can_adapt(self) -> bool:
         """Whether `sync.adaptive` would have an effect on the rounds of gossip.
 
-        Nodes before protocol 6 ignore that key in gossip. It therefore counts only beside a key of
-        [inner] that keeps those nodes out.
+        Older nodes ignore that key in gossip. It therefore counts only beside a setting that keeps
+        them out: `inner.autoscale`, `inner.muon_momentum`, or `inner.schedule = "linear"`.
         """
         return has_inner_key_of_protocol_6(self)
 
@@ -415,9 +419,7 @@ class RunSpec(Section):
         """Whether the run may scale its batch, its rates and the period between its merges."""
         if self.sync.strategy != "quorum" or not self.traits.is_steered:
             return False
-        # Before the rules of 0.5, a run that may put off its merges keeps the period of its spec.
-        may_put_off_merges = self.sync.slack_steps > 0
-        return self.features.always_fills_links or not may_put_off_merges
+        return self.sync.slack_steps == 0 or self.features.autoscales_with_slack
 
     @property
     def autoscales(self) -> bool:
@@ -434,10 +436,9 @@ class RunSpec(Section):
         """Whether the run is of the kind for which the forecast of its speed-up was calibrated.
 
         Such a run autoscales, trains an adapter, has an outer moving average (`outer.trend_decay`),
-        and sends sparse payloads in adaptive rounds under the rules of 0.4 or later.
+        and sends sparse payloads in adaptive rounds.
         """
-        has_adaptive_rounds_of_0_4 = self.features.fits_payloads
-        has_calibrated_rounds = self.sync.is_sparse and has_adaptive_rounds_of_0_4
+        has_calibrated_rounds = self.sync.is_sparse and self.features.has_calibrated_rounds
         has_calibrated_training = bool(self.adapter and self.outer.trend_decay)
         return self.autoscales and has_calibrated_rounds and has_calibrated_training
 
@@ -479,6 +480,7 @@ class RunSpec(Section):
         return run.model_copy(update={"data": self._data_without_owners_paths()})
 
     def _data_without_owners_paths(self) -> DataSpec:
+        """Returns the table [data] as it is signed, and so shown to all members."""
         changes: dict[str, tuple[str, ...]] = {}
         if self.data.eval_paths:
             # Members need only the held-out shard, and nodes of 0.3.0 would refuse the key.

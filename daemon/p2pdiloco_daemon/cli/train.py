@@ -80,7 +80,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "it still serves the run and exports the model",
     )
     add_verbose_option(parser)
-    add_draft_options(parser, adapter="lora, with --model")
+    add_draft_options(parser, default_adapter_help="lora, with --model")
     bootstrap.add_peer_options(parser)
     _add_node_options(parser)
     add_supervisor_option(parser)

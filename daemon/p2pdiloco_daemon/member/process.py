@@ -163,6 +163,7 @@ def _train(claim: Claim, control: Controller, exec_standby: Callable[[], NoRetur
             training_options = node_options(options, forkserver, devices)
             training = run_node(training_options, claim.inherited, control)
             should_restart = runner.run(training)
+        # The forkserver has ended, but the runner is still open: closing it would wait for threads.
         if should_restart:
             exec_standby()
         has_finished = control.state.record.ended == "finished"

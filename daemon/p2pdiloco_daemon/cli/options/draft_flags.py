@@ -11,9 +11,11 @@ from p2pdiloco_daemon.cli.options.setting_flags import add_column_options, add_s
 from p2pdiloco_daemon.system.number_arguments import positive_number_of, token_count
 
 
-def add_draft_options(parser: argparse.ArgumentParser, adapter: str = "the whole model") -> None:
-    """Adds the options that describe a run. `adapter` says what is trained without --adapter."""
-    _add_model_options(parser.add_argument_group("the model and the task"), adapter)
+def add_draft_options(
+    parser: argparse.ArgumentParser, default_adapter_help: str = "the whole model"
+) -> None:
+    """Adds the options that describe a run."""
+    _add_model_options(parser.add_argument_group("the model and the task"), default_adapter_help)
     _add_data_options(parser.add_argument_group("the data"))
     add_column_options(parser.add_argument_group("the columns of a table"))
     _add_rl_options(parser.add_argument_group("reinforcement learning"))
@@ -36,7 +38,7 @@ def add_abbreviations(parser: argparse.ArgumentParser) -> None:
     keep("--t", "task", type=_task_name)
 
 
-def _add_model_options(parser: argparse._ActionsContainer, adapter: str) -> None:
+def _add_model_options(parser: argparse._ActionsContainer, default_adapter_help: str) -> None:
     model = parser.add_mutually_exclusive_group()
     model.add_argument(
         "--model",
@@ -57,7 +59,7 @@ def _add_model_options(parser: argparse._ActionsContainer, adapter: str) -> None
         "--adapter",
         type=str.lower,
         choices=("lora", "none"),
-        help=f"lora: train and send only a small adapter (default: {adapter})",
+        help=f"lora: train and send only a small adapter (default: {default_adapter_help})",
     )
     parser.add_argument(
         "--task",

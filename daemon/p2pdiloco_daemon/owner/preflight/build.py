@@ -12,9 +12,11 @@ training on data.
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import torch
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.utils import cached_file
 
@@ -30,13 +32,14 @@ from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.frozen_base.four_bit import is_4bit
 from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import meta_model
-from p2pdiloco.spec import AdapterSpec
+from p2pdiloco.spec import AdapterSpec, GenesisSpec, Manifest, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.task import Builder
 from p2pdiloco_daemon.owner.preflight.data_writing import has_shards, write_data
-from p2pdiloco_daemon.owner.preflight.footprint import longest_trainable, measure_run_footprint
+from p2pdiloco_daemon.owner.preflight.footprint import FootprintProbe
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel, VisionLanguageModel
+from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.owner.preflight.run_writing import (
     Built,
     completed,
@@ -88,54 +91,95 @@ def _advice_on_pictures(inputs: Inputs) -> str | None:
     return _MOSTLY_IMAGES if look_like_images(draft.data.paths, inputs.base) else None
 
 
+@dataclass(frozen=True, slots=True)
+class _PreparedModel:
+    """The model as the run will train it, and what was known of it before it got its adapter."""
+
+    kind: LanguageModel
+    model: PreTrainedModel
+    class_name: str
+    is_checkpoint_4bit: bool
+    original_logits: torch.Tensor | None
+    """The built run is checked against these. An adapter's base has no weights here, so None."""
+
+
 def _build_language_run(
     model_kind: LanguageModel, inputs: Inputs, directory: Path, is_kept: bool
 ) -> Built:
-    """Builds the run of a language model: its first weights, data, tokenizer and manifest."""
+    """Builds the run of a language model. Each step needs the result of the one before."""
     draft = inputs.draft
     files = RunFiles.in_directory(directory)
     inputs.workload.write_files(files)
-    architecture = presets.build_config(inputs.model, draft.data.sequence_length)
-    is_checkpoint_4bit = is_4bit(architecture)
-    if not draft.adapter:
-        require_room(_num_parameters(inputs, architecture), draft, inputs.machine.options.device)
-    # Reading `inputs.data` lists the files. That comes first, so that bad paths are refused before
-    # any weights are downloaded.
-    data_set = inputs.data if has_shards(inputs) else None
+    prepared = _prepare_model(model_kind, inputs)
+    genesis = _write_initial_weights(draft, prepared.model, directory)
+    data_facts = None
+    if draft.needs_manifest:
+        manifest, data_facts = _write_manifest_files(inputs, prepared, genesis, files, is_kept)
+        genesis = genesis.model_copy(update={"manifest": manifest})
+    return Built(
+        spec=completed(draft, genesis, data_facts),
+        architecture=prepared.class_name,
+        config=prepared.model.config,
+        original_logits=prepared.original_logits,
+        data=data_facts,
+    )
+
+
+def _prepare_model(model_kind: LanguageModel, inputs: Inputs) -> _PreparedModel:
+    """Loads the model, checks it, and adds the draft's adapter. This writes nothing."""
+    draft = inputs.draft
+    config = presets.build_config(inputs.model, draft.data.sequence_length)
+    is_checkpoint_4bit = is_4bit(config)
+    _check_before_download(inputs, config)
 
     model = model_kind.load(inputs)
     class_name = type(model).__name__
-    # The logits of the model as it was loaded are kept, to check the built run against them. The
-    # base of an adapter is loaded without its weights, so it has none.
-    logits = None if draft.adapter else probes.probe_logits(model)
+    original_logits = None if draft.adapter else probes.probe_logits(model)
     _require_embeddings_for_tokenizer(inputs, model)
     inputs.warnings += _checkpoint_warnings(model, draft.adapter, is_checkpoint_4bit)
+
     if draft.adapter:
         add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
-        inputs.load_start(model)
+        inputs.load_initial_adapter(model)
+    return _PreparedModel(model_kind, model, class_name, is_checkpoint_4bit, original_logits)
 
+
+def _check_before_download(inputs: Inputs, config: PretrainedConfig) -> None:
+    """Raises UserError if the whole model is too large to train, or the data is not found."""
+    draft = inputs.draft
+    if not draft.adapter:
+        require_room(_num_parameters(inputs, config), draft, inputs.machine.options.device)
+    if has_shards(inputs):
+        inputs.require_data()
+
+
+def _write_initial_weights(draft: RunSpec, model: PreTrainedModel, directory: Path) -> GenesisSpec:
+    """Writes version 0 of each fragment, and returns a genesis that has no manifest yet."""
     config = presets.config_table(model) if draft.model.checkpoint else None
-    genesis = write_states(draft, model, {}, directory)  # A language model merges no buffers.
-    genesis = genesis.model_copy(update={"config": config})
-    if not draft.needs_manifest:
-        return Built(completed(draft, genesis, None), class_name, model.config, logits, None)
+    genesis = write_states(draft, model, buffers={}, directory=directory)
+    return genesis.model_copy(update={"config": config})
 
-    if data_set:
-        inputs.warnings += model_kind.column_warnings(inputs)
-    trainable_length = partial(
-        longest_trainable, model_kind, inputs, model, genesis, is_checkpoint_4bit
-    )
-    task, data, example_tokens_max = write_data(inputs, data_set, files, model, trainable_length)
+
+def _write_manifest_files(
+    inputs: Inputs, prepared: _PreparedModel, genesis: GenesisSpec, files: RunFiles, is_kept: bool
+) -> tuple[Manifest, DataFacts | None]:
+    """Writes the files that members fetch. Returns their manifest, and the facts about the data."""
+    model = prepared.model
+    probe = FootprintProbe(inputs, prepared.kind, model, prepared.is_checkpoint_4bit, genesis)
+    if has_shards(inputs):
+        inputs.warnings += prepared.kind.column_warnings(inputs)
+
+    # These steps write the files. A further file belongs here.
+    written_data = write_data(inputs, files, model, probe.longest_trainable)
     _write_tokenizer(inputs, files)
-    model_kind.save_processor(inputs, files)
-    save_untrained(model, draft, files)  # These are the parts that training never changes.
-    footprint = measure_run_footprint(
-        model_kind, inputs, model, task, genesis, example_tokens_max, is_checkpoint_4bit
-    )
-    manifest = finish_files(inputs, files, model, task, footprint, is_kept)
+    prepared.kind.save_processor(inputs, files)
+    save_untrained(model, inputs.draft, files)  # These are the parts that training never changes.
+
+    # The manifest lists the files that exist by now.
+    footprint = probe.measure(written_data.task, written_data.example_tokens_max)
+    manifest = finish_files(inputs, files, model, written_data.task, footprint, is_kept)
     manifest = inputs.workload.complete_manifest(manifest, model)
-    spec = completed(draft, genesis.model_copy(update={"manifest": manifest}), data)
-    return Built(spec, class_name, model.config, logits, data)
+    return manifest, written_data.facts
 
 
 def _num_parameters(inputs: Inputs, config: PretrainedConfig) -> int:

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 
@@ -37,6 +37,17 @@ _TOKENS_SHOWN = 8
 """The most tokens that a warning lists."""
 
 
+@dataclass(frozen=True, slots=True)
+class WrittenData:
+    """What is known of a run once its data has been read."""
+
+    task: TaskName
+    """The task that the draft names, or else the one that its data suggests."""
+    example_tokens_max: int
+    facts: DataFacts | None = None
+    """The description for the owner's report, if the owner has examples."""
+
+
 def has_shards(inputs: Inputs) -> bool:
     """Returns whether the owner has examples to write as shards.
 
@@ -50,27 +61,26 @@ def has_shards(inputs: Inputs) -> bool:
 
 def write_data(
     inputs: Inputs,
-    data_set: Preparation | None,
     files: RunFiles,
     model: PreTrainedModel,
-    trainable_length: Callable[[TaskName, int], int | None],
-) -> tuple[TaskName, DataFacts | None, int]:
+    longest_trainable: Callable[[TaskName, int], int | None],
+) -> WrittenData:
     """Tokenizes the data and writes the shards.
 
-    Returns the task, the facts about the data (None without data), and the tokens of the longest
-    example. `trainable_length` bounds the lengths that are advised for a task.
+    If rows are too long, `longest_trainable` bounds the length that the owner is advised to set.
     """
     draft = inputs.draft
     tokenizer = inputs.tokenizer
     length = draft.data.sequence_length
     if not inputs.workload.has_examples:
-        return draft.task_name, None, length
+        return WrittenData(draft.task_name, length)
     example_tokens_max = length * draft.traits.num_sequences
-    if data_set is None:
+    if not has_shards(inputs):
         task = _task_without_data(inputs)
         if task_traits(task).imitates_answers and not trains_head(model):
             inputs.warnings += _untrained_token_warnings(inputs, model, end_of_turn_ids(tokenizer))
-        return task, None, example_tokens_max
+        return WrittenData(task, example_tokens_max)
+    data_set = inputs.data
     files.data.mkdir(parents=True, exist_ok=True)
     validation = data_set.validation
     with progress_bar("tokenizing") as progress:
@@ -81,7 +91,7 @@ def write_data(
             examples = (_embeddable(example, inputs, num_embeddings) for example in examples)
             if held_out:
                 held_out = (_embeddable(example, inputs, num_embeddings) for example in held_out)
-        trainable = partial(trainable_length, draft.task or data_task)
+        trainable = partial(longest_trainable, draft.task or data_task)
         positions = inputs.positions(model.config)
         examples = with_length_advice(examples, inputs.report, positions, trainable)
         first = next(examples)
@@ -98,7 +108,7 @@ def write_data(
     # The owner has only a sample of members' own data, so a member may have longer examples.
     if draft.data.source != "own":
         example_tokens_max = written.example_tokens_max
-    return draft.task or data_task, facts, example_tokens_max
+    return WrittenData(draft.task or data_task, example_tokens_max, facts)
 
 
 def _embeddable(example: Example, inputs: Inputs, num_embeddings: int) -> Example:

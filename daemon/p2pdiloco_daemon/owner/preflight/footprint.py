@@ -1,5 +1,7 @@
 """Measures the memory footprint of a language model, which a run's manifest tells the members."""
 
+from dataclasses import dataclass, replace
+
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import one_line
@@ -17,55 +19,49 @@ from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel
 
 
-def measure_run_footprint(
-    model_kind: LanguageModel,
-    inputs: Inputs,
-    model: PreTrainedModel,
-    task: TaskName,
-    genesis: GenesisSpec,
-    example_tokens_max: int,
-    is_checkpoint_4bit: bool,
-) -> Footprint:
-    """Measures the figures from which each member plans its memory."""
-    draft = inputs.draft
-    is_rl = not inputs.workload.has_examples
-    footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not is_rl)
-    base_is_4bit = is_checkpoint_4bit and bool(draft.adapter)
-    footprint = footprint.model_copy(update={"base_is_4bit": base_is_4bit})
+@dataclass(frozen=True, slots=True)
+class FootprintProbe:
+    """Measures a draft's model, which already has its adapter."""
 
-    # Nodes before protocol 9 would refuse the keys `num_expert_parameters` and `passes`.
-    allows_new_keys = features_of(protocol_to_sign(draft, genesis)).measures_passes
-    if allows_new_keys and not footprint.base_is_4bit:
-        experts = num_packable_values(model)
-        footprint = footprint.model_copy(update={"num_expert_parameters": experts})
-    # RL trains on trees of trajectories, for which passes over plain rows say nothing.
-    stores_passes = allows_new_keys and not is_rl
-    if stores_passes or _misleads_short_probe(model):
-        footprint = _with_measured_passes(footprint, inputs, model, task, stores_passes)
-    return model_kind.whole_footprint(footprint, model)
+    inputs: Inputs
+    model_kind: LanguageModel
+    model: PreTrainedModel
+    is_checkpoint_4bit: bool
+    genesis: GenesisSpec
 
+    def measure(self, task: TaskName, example_tokens_max: int) -> Footprint:
+        """Measures the figures from which each member plans its memory."""
+        inputs = self.inputs
+        draft = inputs.draft
+        model = self.model
+        is_rl = not inputs.workload.has_examples
+        footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not is_rl)
+        base_is_4bit = self.is_checkpoint_4bit and bool(draft.adapter)
+        footprint = footprint.model_copy(update={"base_is_4bit": base_is_4bit})
 
-def longest_trainable(
-    model_kind: LanguageModel,
-    inputs: Inputs,
-    model: PreTrainedModel,
-    genesis: GenesisSpec,
-    is_checkpoint_4bit: bool,
-    task: TaskName,
-    length: int,
-) -> int | None:
-    """Returns the longest length, up to `length`, that this machine could train.
+        # Nodes before protocol 9 would refuse the keys `num_expert_parameters` and `passes`.
+        allows_new_keys = features_of(protocol_to_sign(draft, self.genesis)).measures_passes
+        if allows_new_keys and not footprint.base_is_4bit:
+            experts = num_packable_values(model)
+            footprint = footprint.model_copy(update={"num_expert_parameters": experts})
+        # RL trains on trees of trajectories, for which passes over plain rows say nothing.
+        stores_passes = allows_new_keys and not is_rl
+        if stores_passes or _misleads_short_probe(model):
+            footprint = _with_measured_passes(footprint, inputs, model, task, stores_passes)
+        return self.model_kind.whole_footprint(footprint, model)
 
-    Memory is measured at that length, because the run's own rows may be far shorter.
-    """
-    longer = Inputs(with_length(inputs.draft, length), inputs.base)
-    num_tokens = length * task_traits(task).num_sequences
-    footprint = measure_run_footprint(
-        model_kind, longer, model, task, genesis, num_tokens, is_checkpoint_4bit
-    )
-    manifest = Manifest(task=task, files=(), footprint=footprint, versions={})
-    genesis = genesis.model_copy(update={"manifest": manifest})
-    return inputs.machine.length_max(longer.draft.model_copy(update={"genesis": genesis}), length)
+    def longest_trainable(self, task: TaskName, length: int) -> int | None:
+        """Returns the longest length, up to `length`, that this machine could train.
+
+        Memory is measured at that length, because the run's own rows may be far shorter.
+        """
+        longer = Inputs(with_length(self.inputs.draft, length), self.inputs.base)
+        num_tokens = length * task_traits(task).num_sequences
+        footprint = replace(self, inputs=longer).measure(task, num_tokens)
+        manifest = Manifest(task=task, files=(), footprint=footprint, versions={})
+        genesis = self.genesis.model_copy(update={"manifest": manifest})
+        run = longer.draft.model_copy(update={"genesis": genesis})
+        return self.inputs.machine.length_max(run, length)
 
 
 def _misleads_short_probe(model: PreTrainedModel) -> bool:

@@ -133,6 +133,10 @@ class Inputs:
             draft.data, wanted, self.tokenizer, self.base, self.report, self._segments
         )
 
+    def require_data(self) -> None:
+        """Lists the data now, so that a bad path raises UserError before any slow step."""
+        _ = self.data
+
     @cached_property
     def survey(self) -> DataSurvey:
         """Samples of the data, for advice on what else the draft could learn of it."""
@@ -144,7 +148,7 @@ class Inputs:
             return None
         return getattr(config.get_text_config(), "max_position_embeddings", None)
 
-    def load_start(self, model: PreTrainedModel) -> None:
+    def load_initial_adapter(self, model: PreTrainedModel) -> None:
         """Gives the model's adapter the weights of `adapter.start`, if the draft has that key."""
         start = self.draft.adapter.start if self.draft.adapter else None
         if start:
