@@ -260,8 +260,8 @@ class RunSpec(Section):
         """Refuses `end.epochs` unless the data is shared, or members announce their data's size."""
         if not self.end.epochs or self.shares_data or self.keeps_roster:
             return self
-        states_rules = "rules" in self.sync.model_fields_set
-        recipe_may_add_roster = self._awaits_recipe(since="0.7") and not states_rules
+        has_own_rules = "rules" in self.sync.model_fields_set
+        recipe_may_add_roster = self._awaits_recipe(since="0.7") and not has_own_rules
         if recipe_may_add_roster and self._members_read_own_files:
             return self
         reason = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
@@ -275,7 +275,11 @@ class RunSpec(Section):
 
     @property
     def task_name(self) -> str:
-        """The name of the run's task. A draft that leaves the choice to its data counts as text."""
+        """The name of the run's task.
+
+        RL and scripts follow from their own keys. Any other run has its task in the manifest, and a
+        draft in `task`. A draft that leaves the choice to its data counts as text.
+        """
         if self.rl:
             return "rl"
         if self.model.module:
@@ -393,6 +397,16 @@ class RunSpec(Section):
         return self.end.tokens
 
     # ---------------------------------------------------------------- rounds and merges
+    #
+    # With the settings of the newest recipe, the kinds of run differ as follows:
+    #
+    #                       quorum on data   quorum, a script   RL    gossip
+    #   overlaps_merges     yes              yes                no    no
+    #   plans_rounds        yes              yes                yes   no
+    #   can_autoscale       yes              no                 no    no
+    #
+    # All members must agree on these properties, so none may change for a signed run. A new
+    # behaviour gets a field in `features`. The tests of single keys below are older than that.
 
     @property
     def overlaps_merges(self) -> bool:
@@ -402,6 +416,7 @@ class RunSpec(Section):
     @property
     def plans_rounds(self) -> bool:
         """Whether a quorum's rounds adapt to the measured speed of the members' network links."""
+        # `self.features` is computed from this property, so the rules are asked directly.
         is_planned_rl = self.traits.rolls_out and plans_rl_under(self.sync.rules)
         return self.sync.adaptive and (self.overlaps_merges or is_planned_rl)
 
@@ -428,7 +443,10 @@ class RunSpec(Section):
 
     @property
     def scales_outer_only(self) -> bool:
-        """Whether the inner learning rates stay the same however many members there are."""
+        """Whether more members lengthen only the outer step, and leave the inner rates alone.
+
+        That needs the outer moving average (`outer.trend_decay`), which takes up the difference.
+        """
         return self.features.scales_outer_only and self.outer.trend_decay > 0
 
     @property

@@ -10,15 +10,16 @@ new `join` then takes over: it revokes that process's lease (`delivery_lease.py`
 
 import logging
 import os
+import shlex
 import socket
 import time
 from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
-from p2pdiloco.errors import DirectoryInUseError, UserError
+from p2pdiloco.errors import DirectoryInUseError, P2PDilocoError, UserError
 from p2pdiloco.limits.decision import Situation
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.protocol.names import checked_name
@@ -73,9 +74,33 @@ class Claim(NamedTuple):
     options: JoinOptions
     options_before: Sequence[str] | None
     """The options that the directory remembered before this start, or None if damaged."""
-    inherited: InheritedFds
-    """The lock and the page's socket. This process has opened them, and a successor inherits."""
+    fds: InheritedFds
+    """The lock and the page's socket, which a successor of this process inherits."""
     state: ControlState
+
+
+class TakeoverWarning:
+    """Says how to serve the final model again, if the block stops its delivery and then fails."""
+
+    def __init__(self) -> None:
+        self._directories: list[Path] = []
+
+    def record(self, directory: Path) -> None:
+        """Notes that the claim has stopped the delivery in this directory."""
+        self._directories.append(directory)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if not isinstance(error, P2PDilocoError):
+            return
+        for directory in filter(is_undelivered, self._directories):
+            logger.warning(
+                "this `join` has stopped the process that served the final model; to serve it "
+                "again: p2pdiloco join --dir %s",
+                shlex.quote(str(directory.absolute())),
+            )
 
 
 def claim_node(
@@ -103,8 +128,8 @@ def claim_node(
     with suppress(UserError):  # Damaged options are replaced.
         options_before = remembered_options(options.directory) or ()
     try:
-        inherited, state = _claim_directory(options, machine, on_takeover, is_default_dir)
-        return Claim(options, options_before, inherited, state)
+        fds, state = _claim_directory(options, machine, on_takeover, is_default_dir)
+        return Claim(options, options_before, fds, state)
     except DirectoryInUseError:
         # Another `join` may have chosen the same directory at the same moment. If so, the invite
         # now leads to another directory, and that one is tried.

@@ -23,11 +23,9 @@ import asyncio
 import gc
 import logging
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
 from typing import NoReturn, assert_never
 
 from p2pdiloco.errors import P2PDilocoError, UserError
@@ -35,7 +33,7 @@ from p2pdiloco.limits.settings import Machine
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.background_delivery import start_background_delivery
-from p2pdiloco_daemon.member.claim import Claim, claim_node, keep_log
+from p2pdiloco_daemon.member.claim import Claim, TakeoverWarning, claim_node, keep_log
 from p2pdiloco_daemon.member.handover import hand_over, receive_handover
 from p2pdiloco_daemon.member.option_checks import (
     chosen_devices,
@@ -58,43 +56,24 @@ logger = logging.getLogger(__name__)
 
 
 def run_join(options: JoinOptions) -> int:
-    """Runs `join`, and returns its exit code.
-
-    The claim stops any delivery that is under way in the node's directory. If this `join` then
-    fails, a warning says how to start that delivery again.
-    """
-    taken_over_directories: list[Path] = []
-    try:
-        _claim_and_run(options, on_takeover=taken_over_directories.append)
-    except P2PDilocoError:
-        for directory in taken_over_directories:
-            if is_undelivered(directory):
-                logger.warning(
-                    "this `join` has stopped the process that served the final model; to serve it "
-                    "again: p2pdiloco join --dir %s",
-                    shlex.quote(str(directory.absolute())),
-                )
-        raise
-    return 0
-
-
-def _claim_and_run(options: JoinOptions, on_takeover: Callable[[Path], None]) -> None:
-    """Claims or inherits the node's directory, and runs the stages in it."""
+    """Runs `join`, and returns its exit code."""
     machine = this_machine()
-    if options.handover_fd is None:
-        claim = claim_node(options, machine, on_takeover)
-    else:
-        claim = _inherit_claim(options, options.handover_fd)
-    if claim is None:
-        return
-    with closing(claim.inherited), _restoring_options_if_refused(claim):
-        _run_stages(claim, machine)
+    with TakeoverWarning() as takeover:
+        if options.handover_fd is None:
+            claim = claim_node(options, machine, on_takeover=takeover.record)
+        else:
+            claim = _inherit_claim(options, options.handover_fd)
+        if claim is None:
+            return 0
+        with closing(claim.fds), _restoring_options_if_refused(claim):
+            _run_stages(claim, machine)
+    return 0
 
 
 def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:
     """Receives the directory from the previous process. Returns None if nothing is left to do."""
     configure_logging()
-    inherited, state = receive_handover(handover_fd)
+    fds, state = receive_handover(handover_fd)
     keep_log(options)
     was_started_to_deliver = bool(options.serve_until)
     if was_started_to_deliver and not is_undelivered(options.directory):
@@ -104,12 +83,13 @@ def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:
             logger.warning("nothing trains in the background; `p2pdiloco join` trains again")
             return None
         options = replace(options, serve_until=None)
-    return Claim(options, options_before=None, inherited=inherited, state=state)
+    return Claim(options, options_before=None, fds=fds, state=state)
 
 
 def _run_stages(claim: Claim, machine: Machine) -> None:
     """Waits in standby for as long as the node is paused, and then trains or delivers."""
     options = claim.options
+    # The controller changes `claim.state` in place, so a successor gets the newest state.
     control = Controller(
         options.directory,
         claim.state,
@@ -121,19 +101,17 @@ def _run_stages(claim: Claim, machine: Machine) -> None:
     if options.data and control.status.pause:
         with logging_store_errors():
             remember_paths(RunFiles.in_directory(options.directory), options.data)
-    successor_argv = options.for_successor().to_argv()
-    exec_standby = partial(hand_over, claim.inherited, claim.state, successor_argv)
 
-    standby = build_standby(options, claim.inherited, control)
+    standby = build_standby(options, claim.fds, control)
     outcome = standby.wait()
     match outcome:
         case StandbyOutcome.RUN:
             if _needs_delivery(options):
-                _deliver(claim, control, exec_standby)
+                _deliver(claim, control)
             else:
-                _train(claim, control, exec_standby)
+                _train(claim, control)
         case StandbyOutcome.RESTART:
-            exec_standby()
+            _exec_standby(claim)
         case StandbyOutcome.EXIT:
             return
         case _:
@@ -149,44 +127,51 @@ def _needs_delivery(options: JoinOptions) -> bool:
     return is_undelivered(options.directory) and not runs_whole_node
 
 
-def _train(claim: Claim, control: Controller, exec_standby: Callable[[], NoReturn]) -> None:
-    """Trains until the node stops. If it has finished without the owner, a delivery follows."""
+def _train(claim: Claim, control: Controller) -> None:
+    """Trains until the node stops. If it has finished without the owner, a delivery follows.
+
+    The two blocks are nested so that things happen in this order:
+
+    1. The forkserver starts before `runner.run` creates the event loop, whose files it must not
+       inherit.
+    2. The forkserver ends before the next process takes over, since an exec skips all cleanup. Any
+       further resource belongs beside the forkserver.
+    3. The runner is closed last, because that waits for downloads in threads.
+    """
     from p2pdiloco_daemon.member.app import run_node
 
     options = claim.options
     require_peer_addresses(options)
-    with _event_loop_runner() as runner, _retrying_from_standby(control, exec_standby):
+    _freeze_imported_objects()
+    with closing(asyncio.Runner()) as runner, _retrying_from_standby(claim, control):
         # An attached script is the node's learner, so no learner has to be forked.
         forkserver_context = nullcontext() if options.attach else running_forkserver()
         with forkserver_context as forkserver:
             devices = chosen_devices(options)
             training_options = node_options(options, forkserver, devices)
-            training = run_node(training_options, claim.inherited, control)
-            should_restart = runner.run(training)
-        # The forkserver has ended, but the runner is still open: closing it would wait for threads.
+            should_restart = runner.run(run_node(training_options, claim.fds, control))
+        has_finished = claim.state.record.ended == "finished"
         if should_restart:
-            exec_standby()
-        has_finished = control.state.record.ended == "finished"
-        if has_finished and _needs_delivery(options):
-            start_background_delivery(options, claim.inherited, control.state)
+            _exec_standby(claim)
+        elif has_finished and _needs_delivery(options):
+            start_background_delivery(options, claim.fds, claim.state)
 
 
-def _deliver(claim: Claim, control: Controller, exec_standby: Callable[[], NoReturn]) -> None:
+def _deliver(claim: Claim, control: Controller) -> None:
     """Serves the final model until the owner has it, the time is up, or the node is stopped."""
     from p2pdiloco_daemon.member.delivery import run_delivery
 
     options = claim.options
     require_peer_addresses(options)
-    with _event_loop_runner() as runner, _retrying_from_standby(control, exec_standby):
+    _freeze_imported_objects()
+    with closing(asyncio.Runner()) as runner, _retrying_from_standby(claim, control):
         # A delivery needs no GPU, and even probing for one would take memory.
         delivery_options = node_options(options, forkserver=None, devices=("cpu",))
-        delivery = run_delivery(
-            delivery_options, claim.inherited, control, until=options.serve_until
-        )
+        delivery = run_delivery(delivery_options, claim.fds, control, until=options.serve_until)
         should_restart = runner.run(delivery)
         if should_restart:
-            exec_standby()
-        if is_undelivered(options.directory):
+            _exec_standby(claim)
+        elif is_undelivered(options.directory):
             logger.info(
                 "this node has stopped serving the final model, which its owner may still lack; to "
                 "serve it again: p2pdiloco join --dir %s",
@@ -195,23 +180,18 @@ def _deliver(claim: Claim, control: Controller, exec_standby: Callable[[], NoRet
             )
 
 
-@contextmanager
-def _event_loop_runner() -> Iterator[asyncio.Runner]:
-    """Yields a runner whose event loop is only created by the first call of `run`.
+def _exec_standby(claim: Claim) -> NoReturn:
+    """Replaces this process by a new `join`, which keeps the claim and begins in the standby."""
+    hand_over(claim.fds, claim.state, claim.options.for_successor().to_argv())
 
-    A forkserver that starts before that call therefore does not inherit the loop's files. Closing
-    the runner waits for downloads in threads, so a handover to the next process belongs inside the
-    block.
-    """
-    gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.
-    with closing(asyncio.Runner()) as runner:
-        yield runner
+
+def _freeze_imported_objects() -> None:
+    """Hides torch's objects from the collector, which would stop the loop for half a second."""
+    gc.freeze()
 
 
 @contextmanager
-def _retrying_from_standby(
-    control: Controller, exec_standby: Callable[[], NoReturn]
-) -> Iterator[None]:
+def _retrying_from_standby(claim: Claim, control: Controller) -> Iterator[None]:
     """Returns to the standby, to try again later, if the block fails for a reason that may pass.
 
     Such reasons are a full disk, too little memory and a port that is taken. This applies only to a
@@ -221,7 +201,7 @@ def _retrying_from_standby(
         yield
     except (P2PDilocoError, OSError, ExceptionGroup) as error:
         if control.retries_after(error):
-            exec_standby()
+            _exec_standby(claim)
         raise
 
 

@@ -64,7 +64,7 @@ def test_a_users_choice_outlasts_the_invites_name(
     def name_after_join(*words: str) -> str | None:
         options = [f"--dir={directory}", "--port=0", "--listen=127.0.0.1:0", *words]
         claim = node_claim.claim_node(join.parse_options(options), this_machine())
-        claim.inherited.close()
+        claim.fds.close()
         save_record(directory, claim.state.record)
         return claim.state.record.name
 

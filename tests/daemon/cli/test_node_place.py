@@ -50,7 +50,7 @@ def start(running: ExitStack, name: str, *options: str, overtaken_by: str = "") 
 
     with patch.object(JoinOptions, "recalled", overtaken):
         claim = node_claim.claim_node(typed, this_machine())
-    running.enter_context(closing(claim.inherited))
+    running.enter_context(closing(claim.fds))
     return claim.options.directory
 
 

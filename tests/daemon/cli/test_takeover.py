@@ -60,7 +60,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     claim = node_claim.claim_node(join.parse_options(words), this_machine())
     assert claim
     with ExitStack() as held:
-        held.enter_context(closing(claim.inherited))
+        held.enter_context(closing(claim.fds))
         listen_port = held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
         remember_options(directory, [f"--listen=127.0.0.1:{listen_port}"])
         (directory / UNDELIVERED_FILE).parent.mkdir()
@@ -72,7 +72,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
             revoke_lease(directory)
 
         monkeypatch.setattr(node_claim, "revoke_lease", exit_and_revoke)
-        yield Server(directory, claim.inherited.port, listen_port)
+        yield Server(directory, claim.fds.port, listen_port)
 
 
 def run_join(server: Server, *words: str) -> int:

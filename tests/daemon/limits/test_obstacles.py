@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NoReturn
+from unittest.mock import Mock, patch
 
 import pytest
 from full_disk import FullDisk
@@ -79,7 +80,10 @@ def throw(error: BaseException) -> NoReturn:
 
 
 def run_guarded(control: Controller, start: Callable[[], object]) -> None:
-    with node_process._retrying_from_standby(control, lambda: throw(Restarted())):
+    with (
+        patch.object(node_process, "hand_over", side_effect=Restarted),
+        node_process._retrying_from_standby(Mock(), control),
+    ):
         start()
 
 

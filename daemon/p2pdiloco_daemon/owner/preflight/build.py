@@ -100,7 +100,7 @@ class _PreparedModel:
     class_name: str
     is_checkpoint_4bit: bool
     original_logits: torch.Tensor | None
-    """The built run is checked against these. An adapter's base has no weights here, so None."""
+    """The built run is checked against these. An adapter has none: its base is a skeleton."""
 
 
 def _build_language_run(
@@ -170,7 +170,7 @@ def _write_manifest_files(
         inputs.warnings += prepared.kind.column_warnings(inputs)
 
     # These steps write the files. A further file belongs here.
-    written_data = write_data(inputs, files, model, probe.longest_trainable)
+    written_data = write_data(inputs, files, model, longest_trainable=probe.longest_trainable)
     _write_tokenizer(inputs, files)
     prepared.kind.save_processor(inputs, files)
     save_untrained(model, inputs.draft, files)  # These are the parts that training never changes.

@@ -142,8 +142,8 @@ class Reporter:
     def add_sections(self, status: view.Status, started: float) -> view.Status:
         """Returns `status` with the sections of the core, the workload and the learner filled in.
 
-        `started` is the monotonic time at which the node started. The order of the steps matters,
-        because some amend the sections of earlier ones.
+        `started` is the monotonic time at which the node started. `_with_run` comes first, because
+        the owner's section amends its list of members.
         """
         status = self._with_run(status)
         status = self._with_rounds(status, started)
