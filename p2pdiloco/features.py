@@ -123,16 +123,11 @@ class Features:
     """A GPU without room for float32 quantizes the base rather than emulate bf16."""
 
 
-def plans_rl_under(rules: Rules) -> bool:
-    """Returns whether the rounds of RL may adapt to the measured links under these rules."""
-    return features_of(rules=rules).plans_rl
-
-
 @cache
 def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = False) -> Features:
     """Returns the features of a run with this protocol version and this value of `sync.rules`.
 
-    `plans_rounds` is the spec's property of that name: whether its rounds adapt to the links.
+    `plans_rounds` says whether the run's rounds adapt to the links; see `spec/rounds.py`.
     """
 
     def since(release: Rules) -> bool:

@@ -179,7 +179,7 @@ def forecast(cell: AdapterCell, defaults: str) -> float | None:
     """Returns the speed-up that `check` and the page expect for the adapter that the links carry.
     Where members come and go, it is the mean over time of that for those who are there."""
     draft = AdapterJob.spec(cell.steps * cell.limit, 0, defaults, cell.settings)
-    if not draft.has_forecast:
+    if not draft.rounds.has_forecast:
         return None
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1,)) for i in range(12))
     digests = ("0" * 64,) * draft.sync.num_fragments

@@ -77,6 +77,6 @@ def require_algorithm(spec: RunSpec, expected: str = ALGORITHMS[SPEC]) -> None:
     """Fails unless the signed spec has this algorithm, so that no swarm falls back unnoticed."""
     parts = [spec.inner.optimizer, spec.sync.wire, spec.sync.merge]
     parts.append("adaptive" if spec.sync.adaptive else "fixed")
-    parts += ["autoscaled"] if spec.autoscales else []
+    parts += ["autoscaled"] if spec.rounds.autoscales else []
     found = f"protocol {spec.protocol_version}: {', '.join(parts)}"
     assert found == expected, f"expected a run of {expected}, got {found}"

@@ -167,7 +167,7 @@ class VirtualSwarm:
         assert spec.genesis
         self.directory, self._seed = directory, seed
         self._genesis = [
-            genesis(p, a, spec.stores_momentum, spec.features.uses_blake3)
+            genesis(p, a, spec.rounds.stores_momentum, spec.features.uses_blake3)
             for p, a in enumerate(anchors)
         ]
         digests = tuple(state.digest for state in self._genesis)
@@ -296,7 +296,7 @@ class VirtualSwarm:
             worker = VirtualWorker(shell, self.network.payload_scale, self.spec.sync.density)
         member.tamper(shell)
         if member.trainer:
-            on_event, autoscales = shell.strategy.on_learner, self.spec.autoscales
+            on_event, autoscales = shell.strategy.on_learner, self.spec.rounds.autoscales
             learner = VirtualLearner(member.trainer, member.step_s, on_event, autoscales)
             learner.overhead_s = member.overhead_s
             learner.shares_cores = member.shares_cores

@@ -88,15 +88,15 @@ def merge_rule_warning(spec: RunSpec) -> str | None:
             'sync.merge "normalized" undoes sync.weighting "members", so speed decides whose data '
             'is learnt; set sync.merge = "mean" or sync.weighting = "tokens"'
         )
-    if spec.autoscales and sync.merge not in ("mean", "normalized"):
+    if spec.rounds.autoscales and sync.merge not in ("mean", "normalized"):
         return (
             f'sync.merge "{sync.merge}" may overshoot with inner.autoscale, which enlarges '
             'the outer step for "mean"; set sync.merge = "mean" or inner.autoscale = false'
         )
-    if spec.traits.rolls_out and spec.plans_rounds and sync.merge == "mean":
+    if spec.traits.rolls_out and spec.rounds.are_planned and sync.merge == "mean":
         return None
     suits_codec = sync.is_sparse == (sync.merge == "senders")
-    if spec.autoscales or follows_links(spec) or suits_codec:
+    if spec.rounds.autoscales or follows_links(spec) or suits_codec:
         return None
     advised = '"senders" and outer.learning_rate = 0.7' if sync.is_sparse else '"mean"'
     return (
@@ -150,12 +150,12 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
 
 def _no_effect_warning(draft: RunSpec) -> str | None:
     """Warns of a key that would not have its intended effect, but would shut out older nodes."""
-    if draft.outer.trend_decay > 0 and not with_defaults(draft).autoscales:
+    if draft.outer.trend_decay > 0 and not with_defaults(draft).rounds.autoscales:
         return (
             "outer.trend_decay has no effect in a run that does not scale its settings; remove it"
         )
     divides_batch = draft.inner.batch_divisor > 1 and not draft.sync.gossips
-    if divides_batch and not with_defaults(draft).autoscales:
+    if divides_batch and not with_defaults(draft).rounds.autoscales:
         return (
             "inner.batch_divisor shortens the period, and not the batch, in a run that does not "
             "scale its settings; remove it"
@@ -170,7 +170,7 @@ def _no_effect_warning(draft: RunSpec) -> str | None:
 
 def _follows_rules(spec: RunSpec) -> bool:
     """Returns whether the rounds of the run depend on `sync.rules`."""
-    return spec.plans_rounds or has_partner_mix2(spec)
+    return spec.rounds.are_planned or has_partner_mix2(spec)
 
 
 def _momentum_warning(draft: RunSpec) -> str | None:

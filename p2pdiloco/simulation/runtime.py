@@ -127,7 +127,7 @@ class Swarm:
             takes_orders=True,
             is_robust=spec.security.robust,
             by_invite=spec.security.by_invite,
-            autoscales=spec.autoscales,
+            autoscales=spec.rounds.autoscales,
             deals_data=True,
         )
 

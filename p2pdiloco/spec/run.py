@@ -26,7 +26,7 @@ from typing import Self, TypeVar
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
-from p2pdiloco.features import Features, features_of, plans_rl_under
+from p2pdiloco.features import Features, features_of
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import DataSpec
@@ -35,6 +35,7 @@ from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
+from p2pdiloco.spec.rounds import Rounds, plans_rounds, rounds_of
 from p2pdiloco.spec.section import JsonTable, Section, added
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.task import (
@@ -47,8 +48,6 @@ from p2pdiloco.spec.task import (
 from p2pdiloco.spec.traits import data_format_of
 from p2pdiloco.spec.versions import (
     ORDERS_PROTOCOL_VERSION,
-    has_inner_key_of_protocol_6,
-    has_key_of_protocol_3,
     protocol_for_training,
     protocol_to_sign,
 )
@@ -248,7 +247,7 @@ class RunSpec(Section):
                 "sync.mix2_wait_share needs sync.adaptive = true, because fixed rounds all have a "
                 "Mix2; remove the key"
             )
-        if not self.gossip_can_adapt:
+        if not self.rounds.gossip_can_adapt:
             raise ValueError(
                 'sync.mix2_wait_share needs inner.autoscale = true or inner.schedule = "linear", '
                 "without which the rounds of gossip are fixed and all have a Mix2; remove the key"
@@ -260,15 +259,19 @@ class RunSpec(Section):
         """Refuses `end.epochs` unless the data is shared, or members announce their data's size."""
         if not self.end.epochs or self.shares_data or self.keeps_roster:
             return self
+        # From 0.7 on, a recipe sets the rules under which they do, unless the draft has its own.
         has_own_rules = "rules" in self.sync.model_fields_set
-        recipe_may_add_roster = self._awaits_recipe(since="0.7") and not has_own_rules
-        if recipe_may_add_roster and self._members_read_own_files:
+        recipe_may_set_rules = self._awaits_recipe(since="0.7") and not has_own_rules
+        if recipe_may_set_rules and self._members_read_own_files:
             return self
         reason = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
         raise ValueError(f"end.epochs cannot be counted, because {reason}; set end.tokens instead")
 
     def _awaits_recipe(self, since: str) -> bool:
-        """Returns whether this is a draft for the recipe of that release or of a later one."""
+        """Returns whether this is a draft for the recipe of that release or of a later one.
+
+        Such a draft is validated again once the recipe has filled it in.
+        """
         return self.defaults in KNOWN_DEFAULTS[KNOWN_DEFAULTS.index(since) :]
 
     # ---------------------------------------------------------------- the task
@@ -396,69 +399,20 @@ class RunSpec(Section):
             return math.ceil(self.end.epochs * self.genesis.epoch_tokens)
         return self.end.tokens
 
-    # ---------------------------------------------------------------- rounds and merges
-    #
-    # With the settings of the newest recipe, the kinds of run differ as follows:
-    #
-    #                       quorum on data   quorum, a script   RL    gossip
-    #   overlaps_merges     yes              yes                no    no
-    #   plans_rounds        yes              yes                yes   no
-    #   can_autoscale       yes              no                 no    no
-    #
-    # All members must agree on these properties, so none may change for a signed run. A new
-    # behaviour gets a field in `features`. The tests of single keys below are older than that.
+    # ---------------------------------------------------------------- the run's behaviour
 
     @property
-    def overlaps_merges(self) -> bool:
-        """Whether learners keep training while a quorum merges."""
-        return self.sync.strategy == "quorum" and not self.traits.rolls_out
+    def features(self) -> Features:
+        """The behaviours that differ between releases, as `features.py` lists them.
 
-    @property
-    def plans_rounds(self) -> bool:
-        """Whether a quorum's rounds adapt to the measured speed of the members' network links."""
-        # `self.features` is computed from this property, so the rules are asked directly.
-        is_planned_rl = self.traits.rolls_out and plans_rl_under(self.sync.rules)
-        return self.sync.adaptive and (self.overlaps_merges or is_planned_rl)
-
-    @property
-    def gossip_can_adapt(self) -> bool:
-        """Whether `sync.adaptive` would have an effect on the rounds of gossip.
-
-        Older nodes ignore that key in gossip. It therefore counts only beside a setting that keeps
-        them out: `inner.autoscale`, `inner.muon_momentum`, or `inner.schedule = "linear"`.
+        A draft's protocol is not computed yet, so a draft has only the features of its rules.
         """
-        return has_inner_key_of_protocol_6(self)
+        return features_of(self.protocol_version, self.sync.rules, plans_rounds(self))
 
     @property
-    def can_autoscale(self) -> bool:
-        """Whether the run may scale its batch, its rates and the period between its merges."""
-        if self.sync.strategy != "quorum" or not self.traits.is_steered:
-            return False
-        return self.sync.slack_steps == 0 or self.features.autoscales_with_slack
-
-    @property
-    def autoscales(self) -> bool:
-        """Whether `inner.autoscale` is set and has an effect."""
-        return self.inner.autoscale and self.sync.adaptive and self.can_autoscale
-
-    @property
-    def scales_outer_only(self) -> bool:
-        """Whether more members lengthen only the outer step, and leave the inner rates alone.
-
-        That needs the outer moving average (`outer.trend_decay`), which takes up the difference.
-        """
-        return self.features.scales_outer_only and self.outer.trend_decay > 0
-
-    @property
-    def has_forecast(self) -> bool:
-        """Whether the run is of the kind for which the forecast of its speed-up was calibrated.
-
-        Such a run autoscales, trains an adapter, has an outer moving average (`outer.trend_decay`),
-        and sends sparse payloads in adaptive rounds.
-        """
-        has_calibrated_rounds = self.sync.is_sparse and self.features.has_calibrated_rounds
-        has_calibrated_training = bool(self.adapter and self.outer.trend_decay)
-        return self.autoscales and has_calibrated_rounds and has_calibrated_training
+    def rounds(self) -> Rounds:
+        """How the run's rounds and merges work, as `rounds.py` derives it."""
+        return rounds_of(self)
 
     @property
     def directions_agree(self) -> bool:
@@ -466,26 +420,11 @@ class RunSpec(Section):
         return self.data.source != "own" and self.traits.directions_agree
 
     @property
-    def stores_momentum(self) -> bool:
-        """Whether the state of a fragment includes an outer momentum."""
-        uses_momentum = self.outer.momentum > 0 or self.outer.trend_decay > 0
-        # Nodes before protocol 3 expect a momentum in every state, even if it is unused.
-        is_always_stored = self.sync.gossips or not has_key_of_protocol_3(self)
-        return uses_momentum or is_always_stored
-
-    # ---------------------------------------------------------------- behaviour by release
-
-    @property
-    def features(self) -> Features:
-        """The behaviours that follow from the rules and the protocol.
-
-        A draft's protocol is not computed yet, so a draft has only the features of its rules.
-        """
-        return features_of(self.protocol_version, self.sync.rules, self.plans_rounds)
-
-    @property
     def takes_orders(self) -> bool:
-        """Whether members obey the owner's signed orders, such as an amendment or a rollback."""
+        """Whether members obey the owner's signed orders, such as an amendment or a rollback.
+
+        This follows from the keys and not from `protocol_version`, so it holds for a draft too.
+        """
         return protocol_for_training(self) >= ORDERS_PROTOCOL_VERSION
 
     # ---------------------------------------------------------------- from a draft to a run

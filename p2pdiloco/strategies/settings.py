@@ -33,8 +33,8 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         rolls_out=spec.traits.rolls_out,
         protocol_version=spec.protocol_version,
         features=spec.features,
-        adaptive=payloads_of(spec) if spec.plans_rounds else None,
-        keep_in_flight=float(spec.sync.keep_in_flight) if spec.overlaps_merges else 0.0,
+        adaptive=payloads_of(spec) if spec.rounds.are_planned else None,
+        keep_in_flight=float(spec.sync.keep_in_flight) if spec.rounds.overlaps_merges else 0.0,
         follows_progress=spec.sync.adaptive,
         is_robust=spec.security.robust,
         by_invite=spec.security.by_invite,
@@ -48,8 +48,8 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         critical_steps=spec.inner.critical_steps,
         pretrains=not spec.model.checkpoint and spec.traits.has_sequences,
         decays=spec.inner.schedule == "linear",
-        autoscales=spec.autoscales or gossip_autoscales(spec),
-        scales_outer_only=spec.scales_outer_only,
+        autoscales=spec.rounds.autoscales or gossip_autoscales(spec),
+        scales_outer_only=spec.rounds.scales_outer_only,
         weighting=spec.sync.weighting,
     )
 

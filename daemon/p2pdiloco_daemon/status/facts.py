@@ -60,7 +60,7 @@ class Facts:
     why_work_is_refused: str = ""
     going_back_to: int | None = None
     """The version of the owner's rollback, until this node holds that version."""
-    jump: LossJump | None = None
+    loss_jump: LossJump | None = None
 
     learner_death: Death | None = None
     """Why the learner died, until its successor works."""

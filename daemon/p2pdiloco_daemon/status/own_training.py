@@ -25,7 +25,7 @@ class OwnTraining:
     """Turns a node's losses into a curve over the run's merged tokens."""
 
     def __init__(self) -> None:
-        self.news = NodeNews()
+        self.last_report = NodeNews()
         self.curve = Curve()
         self.loss: float | None = None
         """The mean training loss between the last two merges."""
@@ -35,7 +35,7 @@ class OwnTraining:
 
     def take(self, news: NodeNews, tokens_merged: int) -> None:
         """Takes the node's news, and adds a point to the curve if more tokens were merged."""
-        self.news = news
+        self.last_report = news
         if news.loss is None or not math.isfinite(news.loss):
             return
         self._sum += news.loss

@@ -50,7 +50,7 @@ def take_built(
 
 def genesis_state(fragment: int, anchor: Vector, spec: RunSpec) -> FragmentState:
     """Returns version 0 of a fragment, in the run's format and with its hash."""
-    return genesis(fragment, anchor, spec.stores_momentum, spec.features.uses_blake3)
+    return genesis(fragment, anchor, spec.rounds.stores_momentum, spec.features.uses_blake3)
 
 
 def write_genesis(directory: Path, fragment: int, anchor: Vector, spec: RunSpec) -> str:

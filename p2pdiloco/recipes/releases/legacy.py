@@ -156,7 +156,7 @@ def _autoscales(draft: RunSpec, started: RunSpec | None) -> bool:
 
     A draft that tunes the merge is taken to be written for a run without scaling, as in 0.2.0.
     """
-    if not draft.can_autoscale or _turns_adaptive_off(draft):
+    if not draft.rounds.can_autoscale or _turns_adaptive_off(draft):
         return False
     if "autoscale" in draft.inner.model_fields_set:
         return draft.inner.autoscale
@@ -244,7 +244,7 @@ def _papers_gossip_keys(draft: RunSpec) -> list[str]:
     The paper is Factored Gossip DiLoCo. An empty list means that the draft gets adaptive rounds.
     The files of earlier releases all name a schedule other than `linear`, and no `autoscale`.
     """
-    if "schedule" in draft.inner.model_fields_set and not draft.gossip_can_adapt:
+    if "schedule" in draft.inner.model_fields_set and not draft.rounds.gossip_can_adapt:
         return ["inner.schedule"]
     if "adaptive" in draft.sync.model_fields_set:
         return [] if draft.sync.adaptive else ["sync.adaptive"]

@@ -40,7 +40,7 @@ the consensus step size of CHOCO-SGD (arXiv 1902.00340)."""
 
 def follows_links(spec: RunSpec) -> bool:
     """Whether the run gossips in adaptive rounds."""
-    return spec.sync.gossips and spec.sync.adaptive and spec.gossip_can_adapt
+    return spec.sync.gossips and spec.sync.adaptive and spec.rounds.gossip_can_adapt
 
 
 def gossip_autoscales(spec: RunSpec) -> bool:

@@ -319,7 +319,7 @@ def test_a_demo_fine_tunes_as_a_new_run_does_but_without_an_end(task: str) -> No
     draft = demo._draft(build_parser().parse_args(["demo", "--task", task, "--model", MODEL]))
     assert draft
     run = with_defaults(parse_spec(draft_text(draft), "demo"))
-    assert run.end == EndSpec() and run.autoscales and merge_rule_warning(run) is None
+    assert run.end == EndSpec() and run.rounds.autoscales and merge_rule_warning(run) is None
 
 
 @pytest.mark.parametrize(

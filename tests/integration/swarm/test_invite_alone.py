@@ -46,7 +46,7 @@ def stepped(node: NodeProcess) -> NodeProcess:
 
 @pytest.mark.essential
 def test_members_with_the_invite_alone_merge_and_export(swarm: Swarm) -> None:
-    assert swarm.first.spec.autoscales
+    assert swarm.first.spec.rounds.autoscales
     before = tiny_model().state_dict()
     anna = stepped(swarm.join("anna"))
     shutil.rmtree(RunFiles.in_directory(swarm.first.directory).base)  # now only anna has it

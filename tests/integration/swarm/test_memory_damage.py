@@ -151,7 +151,7 @@ def test_damage_is_told_and_healed_and_nobody_builds_on_it(swarm: Swarm) -> None
     assert "was damaged in memory" in victim.words()
     swarm.wait_for_merges(2)
 
-    if swarm.first.spec.stores_momentum:
+    if swarm.first.spec.rounds.stores_momentum:
         leader = wait_until("a synchronizer", partial(synchronizer, swarm))
         damage(next(node for node in nodes if node is not leader), 1, "momentum")
         swarm.wait_for_merges(2)

@@ -40,7 +40,7 @@ def test_a_replica_makes_and_takes_only_its_runs_hash(rules: Rules, uses_blake3:
     spec = RunSpec(name="run", sync=SyncSpec(rules=rules))
     replica = replica_of(spec, plan_fragments({"weight": ANCHOR.shape}, 1, ()))
     with pytest.raises(PayloadError, match="another run's hash"):
-        replica.put(genesis(0, ANCHOR, spec.stores_momentum, not uses_blake3))
-    replica.put(genesis(0, ANCHOR, spec.stores_momentum, uses_blake3))
+        replica.put(genesis(0, ANCHOR, spec.rounds.stores_momentum, not uses_blake3))
+    replica.put(genesis(0, ANCHOR, spec.rounds.stores_momentum, uses_blake3))
     merged = replica.apply(0, 1, encode(ANCHOR, spec.sync.wire), spec.sync.inner_steps)
     assert merged.uses_blake3 == uses_blake3

@@ -16,14 +16,14 @@ def draft(text: str = "") -> RunSpec:
 def test_a_new_run_is_sparse_and_adaptive(text: str) -> None:
     spec = with_defaults(draft(text))
     assert (spec.sync.wire, spec.sync.merge, spec.sync.adaptive) == ("sparse", "mean", True)
-    assert spec.sync.keep_in_flight > 0 and not spec.stores_momentum
-    assert spec.autoscales and spec.inner.schedule == "linear"
+    assert spec.sync.keep_in_flight > 0 and not spec.rounds.stores_momentum
+    assert spec.rounds.autoscales and spec.inner.schedule == "linear"
 
 
 def test_a_file_that_0_2_0_wrote_keeps_its_meaning() -> None:
     keys = 'sync = {adaptive = true, keep_in_flight = 0.75}\ninner.schedule = "constant"'
     spec = with_defaults(draft(keys))
-    assert not spec.gossip_can_adapt
+    assert not spec.rounds.gossip_can_adapt
     assert (spec.sync.merge, spec.sync.error_lookahead) == ("senders", 0.25)
     assert (spec.outer.learning_rate, spec.inner.muon_learning_rate) == (0.7, 0.02)
 

@@ -128,8 +128,8 @@ def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
 def test_pacing_changes_no_other_setting(kind: str) -> None:
     paced = KINDS[kind] | KINDS["paced"]
     assert resolved(paced) == resolved(KINDS[kind]) | KINDS["paced"]
-    assert with_defaults(draft(paced)).autoscales == (kind != "script")
-    assert not with_defaults(draft(paced, "0.4")).autoscales
+    assert with_defaults(draft(paced)).rounds.autoscales == (kind != "script")
+    assert not with_defaults(draft(paced, "0.4")).rounds.autoscales
 
 
 @pytest.mark.parametrize("kind", ["text", "full", "lora", "vit", "script"])
@@ -209,7 +209,7 @@ def test_a_batch_that_is_not_ours_cannot_be_divided(kind: str) -> None:
 
 def test_the_outer_rate_leaves_the_algorithm_alone() -> None:
     run = with_defaults(draft({"outer.learning_rate": 0.7}))
-    assert (run.sync.wire, run.inner.optimizer, run.autoscales) == ("sparse", "muon", True)
+    assert (run.sync.wire, run.inner.optimizer, run.rounds.autoscales) == ("sparse", "muon", True)
 
 
 @pytest.mark.parametrize(

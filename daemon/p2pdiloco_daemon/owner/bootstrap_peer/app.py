@@ -266,7 +266,7 @@ async def _open_page(
 
     def node_url() -> str | None:
         running = observer()
-        return running.own.news.page_url if running else None
+        return running.own.last_report.page_url if running else None
 
     # `exports` means that this is `train`, whose page forwards OpenAI's API to the owner's node.
     complete = partial(forward, node_url) if peer.options.exports else None

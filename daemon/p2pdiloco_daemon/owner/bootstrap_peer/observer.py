@@ -236,7 +236,7 @@ class Observer:
         # Only a peer that no other process supervises shows a progress line.
         if self._peer.options.supervisor_fd is None:
             background["progress"] = show_progress(
-                self._peer.status.build, lambda: self.own.news.words
+                self._peer.status.build, lambda: self.own.last_report.words
             )
         if shell.node.config.features.saves_bandwidth:
             peer = self._peer
@@ -288,7 +288,7 @@ class Observer:
             tokens = node.read.progress().tokens_merged
             if tokens != written:
                 scalars = scalars_of(node)
-                if self.own.news.is_training and self.own.loss is not None:
+                if self.own.last_report.is_training and self.own.loss is not None:
                     scalars["loss/training"] = self.own.loss
                 disk.save("curves", self._curves.add, tokens, scalars)
                 written = tokens

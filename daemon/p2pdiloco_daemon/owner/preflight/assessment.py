@@ -161,7 +161,9 @@ def _needs(spec: RunSpec, precision: Precision) -> report.NodeNeeds:
     usual_fit = plan_fit(spec, unlimited_device, Preferences())
     file_bytes = sum(file.num_bytes for file in listed(spec))
     later_shard_bytes = sum(shard.num_bytes for shard in training_shards(spec)[1:])
-    state_bytes = sum(packed_state_bytes(p.size, spec.stores_momentum) for p in fragments_of(spec))
+    state_bytes = sum(
+        packed_state_bytes(p.size, spec.rounds.stores_momentum) for p in fragments_of(spec)
+    )
     return report.NodeNeeds(
         memory_bytes=node_bytes(spec, usual_fit),
         memory_bytes_min=node_bytes(spec, smallest_fit(spec, Preferences())),

@@ -44,7 +44,7 @@ class MergeCost(BaseModel):
 
 def adapts(spec: RunSpec) -> bool:
     """Returns whether `sync.adaptive` is set and has an effect."""
-    return spec.plans_rounds or follows_links(spec)
+    return spec.rounds.are_planned or follows_links(spec)
 
 
 def merge_costs(
@@ -137,7 +137,7 @@ def plan_for(
         has_spreader=False,
         own_step_s=min(steps_s),
         run_s=run_s,
-        steers=spec.autoscales,
+        steers=spec.rounds.autoscales,
         batch_steps=spec.inner.batch_steps,
         own_least_steps=least_steps,
         pace_least_steps=least_steps,
@@ -173,7 +173,9 @@ def uplinks_of(mbit: float | Sequence[float], num_members: int) -> list[float]:
 
 
 def _fills_links(spec: RunSpec) -> bool:
-    return spec.autoscales or (spec.features.always_fills_links and spec.overlaps_merges)
+    return spec.rounds.autoscales or (
+        spec.features.always_fills_links and spec.rounds.overlaps_merges
+    )
 
 
 def _payload_bytes(spec: RunSpec, density: float) -> int:

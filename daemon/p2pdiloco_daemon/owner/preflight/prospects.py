@@ -85,10 +85,10 @@ def estimate_for(
     assert spec.genesis
     uplink = statistics.median_high(uplinks_of(mbit, len(steps_s)))
     density = None
-    if spec.has_forecast or (spec.features.budgets_cpu and spec.sync.wire == "sparse"):
+    if spec.rounds.has_forecast or (spec.features.budgets_cpu and spec.sync.wire == "sparse"):
         plan = plan_for(spec, steps_s, mbit, run_s, least_steps, shares_cores=shares_cores)
         period_s = plan.period_s
-        density = plan.density if spec.has_forecast else None
+        density = plan.density if spec.rounds.has_forecast else None
     else:
         uplink_mbit = round(8e-6 * uplink)
         [cost] = merge_costs(spec, min(steps_s), run_s, [uplink_mbit], least_steps)
@@ -134,7 +134,7 @@ def prospect_of(
     pace = pace_for(num_members)
     estimates = {mbit: _estimate(spec, num_members, pace, mbit) for mbit in UPLINKS_TRIED_MBIT}
     sufficient_uplinks = (mbit for mbit, estimate in estimates.items() if not estimate.is_poor)
-    sizes = MEMBERS_TRIED if spec.has_forecast else ()
+    sizes = MEMBERS_TRIED if spec.rounds.has_forecast else ()
     typical = estimates[UPLINKS_MBIT[0]]
     return Prospect(
         members=members,

@@ -353,7 +353,7 @@ def method_of(spec: RunSpec) -> Method:
         merge_rule=spec.sync.merge,
         adaptive=adapts(spec),
         keep_in_flight=spec.sync.keep_in_flight,
-        autoscales=spec.autoscales,
+        autoscales=spec.rounds.autoscales,
     )
 
 

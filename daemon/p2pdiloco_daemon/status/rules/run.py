@@ -19,7 +19,7 @@ def faulty(facts: Facts) -> Finding | None:
 
 
 def loss_jumped(facts: Facts) -> Finding | None:
-    jump = facts.jump
+    jump = facts.loss_jump
     if jump is None:
         return None
     now = "is no longer finite" if jump.loss is None else f"has jumped to {jump.loss:.3f}"

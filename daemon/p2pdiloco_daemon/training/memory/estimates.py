@@ -250,7 +250,7 @@ def daemon_bytes(spec: RunSpec) -> int:
         + sum(sizes[: spec.sync.overlap_steps]) * TRANSFER_BYTES_PER_PARAMETER
         + _snapshot_values(spec, sizes) * VECTOR_BYTES_PER_PARAMETER
         + PAYLOADS_PER_ROUND * _payload_bytes(spec, sum(in_flight))
-        + (sum(sizes) * DENSE_END_BYTES_PER_PARAMETER if num_held and spec.autoscales else 0)
+        + (sum(sizes) * DENSE_END_BYTES_PER_PARAMETER if num_held and spec.rounds.autoscales else 0)
         + num_held * _payload_bytes(spec, sum(sizes))
         + sum(sizes) * mixing_bytes_per_parameter(spec)
         + (sum(sizes) * REFERENCE_BYTES_PER_PARAMETER if has_reference else 0)
@@ -315,7 +315,7 @@ def _has_error_buffers(spec: RunSpec) -> bool:
 
 def _state_bytes_per_value(spec: RunSpec) -> int:
     """Counts a fragment's weights, and the outer momentum if the run stores one."""
-    return (2 if spec.stores_momentum else 1) * VECTOR_BYTES_PER_PARAMETER
+    return (2 if spec.rounds.stores_momentum else 1) * VECTOR_BYTES_PER_PARAMETER
 
 
 def _keeps_average(spec: RunSpec) -> bool:

@@ -1,7 +1,12 @@
 """Turns the views of a running core, its storage and its learner into the status of a peer.
 
 It supplies the sections that the page shows, and the facts from which `status/diagnosis.py` says
-how the peer is doing. Members and the bootstrap peer both have a reporter.
+how the peer is doing. There are three kinds of peer: a member that trains has a `learner`, the
+bootstrap peer has an `owner_view`, and a node that only serves the final model has neither.
+
+A field belongs in the module of its topic: `run_status`, `round_status`, `member_status`,
+`learner_status` or `disk_status`, and a fact in `core_facts`. This module calls those, and adds
+only what needs the reporter's own samples or settings.
 """
 
 import asyncio
@@ -19,18 +24,20 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.merge_rate import MergeRate
 from p2pdiloco_daemon.status.own_training import OwnTraining
-from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
-from p2pdiloco_daemon.training.reporting import core_facts, learner_status, run_status
+from p2pdiloco_daemon.training.reporting import (
+    core_facts,
+    disk_status,
+    learner_status,
+    round_status,
+    run_status,
+)
 from p2pdiloco_daemon.training.reporting.member_status import MemberNames, MemberTable
 from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
-DIGEST_SHOWN = 12
-"""The number of characters that are shown of a digest."""
-OVER_BUDGET = "memory is short, so every merge is written"
 MEASURE_EVERY_S = 1.0
 VERSIONS_BEHIND_MAX = 2
 """A node that is more versions behind than this is catching up. Its merges then say nothing about
@@ -41,7 +48,7 @@ class OwnerView(Protocol):
     """The facts about a run that only its bootstrap peer has."""
 
     own: OwnTraining
-    """The training of the node that `train` runs beside this peer. `news` is its last report."""
+    """The training of the node that `train` runs beside this peer."""
 
     def invite_name_of(self, peer: PeerId) -> str | None: ...
     def evaluation(self) -> whole_run.Evaluation: ...
@@ -80,6 +87,7 @@ class Reporter:
         self.node = self.shell.node
         self.storage = self.shell.storage
         self.writes = DayOfWrites()
+        """Counts the bytes that are written, in a task that `assembly.py` starts."""
         self._token_rate = MergeRate()
         self._version_rate = MergeRate()
         self._gain_warning = GainWarning()
@@ -102,7 +110,7 @@ class Reporter:
             self.measure()
             await asyncio.sleep(MEASURE_EVERY_S)
 
-    def with_names(self, text: str) -> str:
+    def insert_names(self, text: str) -> str:
         """Puts the members' names beside their ids in a message."""
         return with_names(text, self._logged_names)
 
@@ -123,7 +131,7 @@ class Reporter:
                 num_values=sum(fragment.size for fragment in self.storage.replica.fragments),
                 tokens_per_s=self._token_rate.per_s(now),
                 merges_per_s=self._version_rate.per_s(now),
-                has_forecast=self.spec.has_forecast,
+                has_forecast=self.spec.rounds.has_forecast,
             )
         self._gain_warning.add(now, estimate)
 
@@ -135,18 +143,19 @@ class Reporter:
         if self.learner:
             facts = core_facts.with_learner(facts, self.node, self.learner, self.now())
         else:
-            own_node_trains = bool(self.owner_view and self.owner_view.own.news.is_training)
+            own_node_trains = bool(self.owner_view and self.owner_view.own.last_report.is_training)
             facts = core_facts.without_learner(facts, self.node, own_node_trains)
-        return self.workload.add_facts(self._with_daemon_facts(facts))
+        facts = self._with_own_facts(facts)
+        return self.workload.add_facts(facts)
 
     def add_sections(self, status: view.Status, started: float) -> view.Status:
         """Returns `status` with the sections of the core, the workload and the learner filled in.
 
         `started` is the monotonic time at which the node started. `_with_run` comes first, because
-        the owner's section amends its list of members.
+        the owner's section reads its list of members.
         """
         status = self._with_run(status)
-        status = self._with_rounds(status, started)
+        status = round_status.with_rounds(status, self.shell, started, self.now())
         status = self._with_daemon(status)
         if self.owner_view:
             status = self._with_owner(status, self.owner_view)
@@ -158,16 +167,17 @@ class Reporter:
         # This node only serves the final model.
         return replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
 
-    def _with_daemon_facts(self, facts: Facts) -> Facts:
+    def _with_own_facts(self, facts: Facts) -> Facts:
+        """Adds the facts that the core does not know, and puts names into its messages."""
         learner = self.learner
         save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
         have_merges_stalled = self._version_rate.is_stalled(self.now())
         return replace(
             facts,
             is_stopping=self.stopping,
-            ending=self.with_names(facts.ending),
-            refusal=self.with_names(facts.refusal) if facts.refusal else facts.refusal,
-            jump=self.owner_view.evaluation().jump if self.owner_view else None,
+            ending=self.insert_names(facts.ending),
+            refusal=self.insert_names(facts.refusal) if facts.refusal else facts.refusal,
+            loss_jump=self.owner_view.evaluation().jump if self.owner_view else None,
             disk_error=save_failure.reason if save_failure else None,
             is_disk_full=bool(save_failure and save_failure.is_disk_full),
             is_step_overdue=self.spec.traits.rolls_out and have_merges_stalled,
@@ -179,7 +189,7 @@ class Reporter:
         node = self.node
         unit = status.run.unit
         is_script = status.run.is_script or bool(self.learner and self.learner.is_script)
-        is_saved = not self.storage.disk.error
+        is_saved = self.storage.disk.failure is None
         return replace(
             status,
             completion=run_status.completion(
@@ -192,27 +202,6 @@ class Reporter:
             refusals=dict(node.read.defences().refusals),
         )
 
-    def _with_rounds(self, status: view.Status, started: float) -> view.Status:
-        rounds = self.node.read.rounds()
-        first_merge_at = self.shell.first_merge_at
-        # The status names one synchronizer, which is that of the first fragment.
-        peer, term, attempt = self.node.read.leases()[0]
-        is_self = peer == self.node.config.me
-        return replace(
-            status,
-            merges_total=rounds.num_merges,
-            first_merge_s=None if first_merge_at is None else first_merge_at - started,
-            synchronizer=view.Synchronizer(peer=peer, is_self=is_self) if peer else None,
-            term=term,
-            attempt=attempt,
-            disagreement=self.shell.strategy.disagreement(),
-            rounds=[
-                view.snapshot(view.Round, each, seconds_ago=self.now() - each.at)
-                for each in reversed(rounds.recent)
-            ],
-            fragments=[self._fragment(each) for each in self.node.read.fragments()],
-        )
-
     def _with_daemon(self, status: view.Status) -> view.Status:
         return replace(
             status,
@@ -221,30 +210,17 @@ class Reporter:
                 p99_ms=self.lag.percentile_ms(0.99),
                 max_ms=self.lag.percentile_ms(1.0),
             ),
-            checkpoint=self._checkpoint(),
+            checkpoint=disk_status.checkpoint(
+                self.storage,
+                self.now(),
+                save_period_s=self.save_period_s,
+                written_last_day_bytes=self.writes.num_bytes,
+                child_budget_bytes_per_day=self.child_budget_bytes_per_day,
+            ),
             events=[
-                view.Event(seconds_ago=self.now() - at, text=self.with_names(text))
+                view.Event(seconds_ago=self.now() - at, text=self.insert_names(text))
                 for at, text in reversed(self.shell.notes)
             ],
-        )
-
-    def _checkpoint(self) -> view.Checkpoint:
-        disk = self.storage.disk
-        last_saved_s_ago = self._seconds_since(disk.saved_at)
-        # A crash loses the training of one save period, and more while saves are failing.
-        at_risk_s = self.save_period_s
-        if disk.error and last_saved_s_ago:
-            at_risk_s = (at_risk_s or 0.0) + last_saved_s_ago
-        own_budget_bytes = disk.write_limit or BYTES_PER_DAY
-        return view.Checkpoint(
-            last_saved_s_ago=last_saved_s_ago,
-            error=disk.error,
-            bytes_on_disk=self.storage.bytes_on_disk,
-            written_last_day_bytes=self.writes.num_bytes,
-            budget_bytes_per_day=own_budget_bytes + self.child_budget_bytes_per_day,
-            save_period_s=at_risk_s,
-            why_over_budget=None if disk.keeps_budget else OVER_BUDGET,
-            unsaved_merges=self.storage.log.num_unsaved,
         )
 
     def _with_learner(self, status: view.Status, learner: LearnerReport) -> view.Status:
@@ -263,7 +239,7 @@ class Reporter:
         )
 
     def _with_owner(self, status: view.Status, owner: OwnerView) -> view.Status:
-        rollouts = owner.own.news.rollouts
+        rollouts = owner.own.last_report.rollouts
         return replace(
             status,
             overview=self._overview(owner, status.members),
@@ -301,25 +277,6 @@ class Reporter:
             for row in rows
         ]
 
-    def _fragment(self, fragment: FragmentView) -> view.Fragment:
-        held = self.storage.replica.state(fragment.index)
-        if held and held.version != fragment.version:
-            held = None  # The state has just been replaced, which the core learns in a moment.
-        head = fragment.head
-        return view.Fragment(
-            index=fragment.index,
-            version=fragment.version,
-            head_version=max(fragment.newest_seen, fragment.version),
-            state=_sync_state(fragment),
-            num_values=self.storage.replica.fragments[fragment.index].size,
-            digest=held.digest[:DIGEST_SHOWN] if held else None,
-            record_digest=head.digest[:DIGEST_SHOWN] if head else None,
-            local_steps=fragment.steps,
-            merged_tokens=head.tokens_total if head else 0,
-            damaged_times=fragment.times_damaged,
-            mended_s_ago=self._seconds_since(fragment.mended_at),
-        )
-
     def _invite_name_of(self, peer: PeerId) -> str | None:
         return self.owner_view.invite_name_of(peer) if self.owner_view else None
 
@@ -329,20 +286,8 @@ class Reporter:
             return None
         return targets_per_s * self.processed_per_target
 
-    def _seconds_since(self, at: float | None) -> float | None:
-        return None if at is None else self.now() - at
-
 
 def _is_current(fragment: FragmentView) -> bool:
     """Returns whether this node holds the fragment, and is not catching up on it."""
     is_held = bool(fragment.chain)
     return is_held and fragment.newest_seen - fragment.version <= VERSIONS_BEHIND_MAX
-
-
-def _sync_state(fragment: FragmentView) -> view.FragmentSync:
-    if fragment.is_diverged:
-        return view.FragmentSync.DIVERGED
-    if fragment.chain is None:
-        return view.FragmentSync.FETCHING if fragment.is_fetching else view.FragmentSync.EMPTY
-    behind = fragment.newest_seen > fragment.version
-    return view.FragmentSync.BEHIND if behind else view.FragmentSync.IN_SYNC

@@ -560,7 +560,7 @@ def test_an_absent_member_keeps_its_name_through_restarts_of_this_node(tmp_path:
         reporter = report_of(swarm.nodes[A])
         reporter.measure()
         assert reporter.status().members[1].name == "kitchen"
-        assert reporter.with_names(swarm.peer(B)).startswith("kitchen (")
+        assert reporter.insert_names(swarm.peer(B)).startswith("kitchen (")
 
     play_swarm(tmp_path, scenario)
 

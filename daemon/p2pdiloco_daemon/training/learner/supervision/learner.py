@@ -258,7 +258,7 @@ class Learner(Supervisor[Command, Message]):
             keep,
             offered_steps=offered.steps if offered else 0,
             offered_tokens=offered.tokens if offered else 0,
-            counts_all=self._options.spec.autoscales,
+            counts_all=self._options.spec.rounds.autoscales,
         )
         return self._enqueue(command, start, kept_since)
 

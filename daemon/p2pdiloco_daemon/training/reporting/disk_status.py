@@ -1,0 +1,36 @@
+"""Builds the status section about a peer's saved state and its writes to the disk."""
+
+from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
+
+OVER_BUDGET = "memory is short, so every merge is written"
+
+
+def checkpoint(
+    storage: NodeStorage,
+    now: float,
+    *,
+    save_period_s: float | None,
+    written_last_day_bytes: int | None,
+    child_budget_bytes_per_day: int,
+) -> view.Checkpoint:
+    """Builds the section. The writes and the budget include those of child processes."""
+    disk = storage.disk
+    last_saved_s_ago = None if disk.saved_at is None else now - disk.saved_at
+    # A crash loses the training of one save period, and more while saves are failing. The released
+    # field `save_period_s` reports that whole time.
+    at_risk_s = save_period_s
+    if disk.error and last_saved_s_ago:
+        at_risk_s = (at_risk_s or 0.0) + last_saved_s_ago
+    own_budget_bytes = disk.write_limit or BYTES_PER_DAY
+    return view.Checkpoint(
+        last_saved_s_ago=last_saved_s_ago,
+        error=disk.error,
+        bytes_on_disk=storage.bytes_on_disk,
+        written_last_day_bytes=written_last_day_bytes,
+        budget_bytes_per_day=own_budget_bytes + child_budget_bytes_per_day,
+        save_period_s=at_risk_s,
+        why_over_budget=None if disk.keeps_budget else OVER_BUDGET,
+        unsaved_merges=storage.log.num_unsaved,
+    )

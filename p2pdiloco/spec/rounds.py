@@ -1,0 +1,82 @@
+"""Derives from a spec how its rounds and merges work. Other code reads this as `RunSpec.rounds`.
+
+With the settings of the newest recipe, the kinds of run differ as follows:
+
+                        quorum on data   quorum, a script   RL    gossip
+    overlaps_merges     yes              yes                no    no
+    are_planned         yes              yes                yes   no
+    can_autoscale       yes              no                 no    no
+
+All members must agree on these values, so none may change for a signed run. A new behaviour
+therefore needs a field in `features.py`, which is true only for new runs.
+"""
+
+from dataclasses import dataclass
+
+from p2pdiloco.features import features_of
+from p2pdiloco.spec.versions import Run, has_inner_key_of_protocol_6, has_key_of_protocol_3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rounds:
+    """What follows from a spec's keys for its rounds and merges."""
+
+    overlaps_merges: bool
+    """Learners keep training while a quorum merges."""
+    are_planned: bool
+    """A quorum's rounds adapt to the measured speed of the members' network links."""
+    gossip_can_adapt: bool
+    """`sync.adaptive` would have an effect on the rounds of gossip."""
+    can_autoscale: bool
+    """The run may scale its batch, its rates and the period between its merges."""
+    autoscales: bool
+    """`inner.autoscale` is set and has an effect."""
+    scales_outer_only: bool
+    """More members lengthen the outer step, and leave the inner learning rates alone."""
+    has_forecast: bool
+    """The run is of the kind for which the forecast of its speed-up was calibrated."""
+    stores_momentum: bool
+    """The state of a fragment includes an outer momentum."""
+
+
+def rounds_of(run: Run) -> Rounds:
+    """Returns how the run's rounds work."""
+    sync = run.sync
+    features = run.features
+    has_outer_ema = run.outer.trend_decay > 0
+
+    is_steered_quorum = sync.strategy == "quorum" and run.task_definition.traits.is_steered
+    slack_allows_it = sync.slack_steps == 0 or features.autoscales_with_slack
+    can_autoscale = is_steered_quorum and slack_allows_it
+    autoscales = run.inner.autoscale and sync.adaptive and can_autoscale
+
+    has_calibrated_rounds = sync.is_sparse and features.has_calibrated_rounds
+    has_calibrated_training = autoscales and run.adapter is not None and has_outer_ema
+
+    uses_momentum = run.outer.momentum > 0 or has_outer_ema
+    # Nodes before protocol 3 expect a momentum in every state, even if it is unused.
+    always_stores_momentum = sync.gossips or not has_key_of_protocol_3(run)
+
+    return Rounds(
+        overlaps_merges=_overlaps_merges(run),
+        are_planned=plans_rounds(run),
+        # Nodes before protocol 6 ignore `sync.adaptive` in gossip, so it counts only beside a key
+        # that keeps them out.
+        gossip_can_adapt=has_inner_key_of_protocol_6(run),
+        can_autoscale=can_autoscale,
+        autoscales=autoscales,
+        scales_outer_only=features.scales_outer_only and has_outer_ema,
+        has_forecast=has_calibrated_rounds and has_calibrated_training,
+        stores_momentum=uses_momentum or always_stores_momentum,
+    )
+
+
+def plans_rounds(run: Run) -> bool:
+    """Returns `Rounds.are_planned`. The run's features depend on it, so it asks only the rules."""
+    rules_plan_rl = features_of(rules=run.sync.rules).plans_rl
+    is_planned_rl = run.task_definition.traits.rolls_out and rules_plan_rl
+    return run.sync.adaptive and (_overlaps_merges(run) or is_planned_rl)
+
+
+def _overlaps_merges(run: Run) -> bool:
+    return run.sync.strategy == "quorum" and not run.task_definition.traits.rolls_out
