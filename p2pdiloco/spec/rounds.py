@@ -61,7 +61,7 @@ def rounds_of(run: Run) -> Rounds:
         overlaps_merges=_overlaps_merges(run),
         are_planned=plans_rounds(run),
         # Nodes before protocol 6 ignore `sync.adaptive` in gossip, so it counts only beside a key
-        # that keeps them out.
+        # that keeps them out: `inner.autoscale`, `inner.muon_momentum` or the linear schedule.
         gossip_can_adapt=has_inner_key_of_protocol_6(run),
         can_autoscale=can_autoscale,
         autoscales=autoscales,
@@ -72,7 +72,10 @@ def rounds_of(run: Run) -> Rounds:
 
 
 def plans_rounds(run: Run) -> bool:
-    """Returns `Rounds.are_planned`. The run's features depend on it, so it asks only the rules."""
+    """Returns `Rounds.are_planned`.
+
+    `run.features` is computed from this value, so asking it here would recurse.
+    """
     rules_plan_rl = features_of(rules=run.sync.rules).plans_rl
     is_planned_rl = run.task_definition.traits.rolls_out and rules_plan_rl
     return run.sync.adaptive and (_overlaps_merges(run) or is_planned_rl)

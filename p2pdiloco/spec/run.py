@@ -97,6 +97,10 @@ class RunSpec(Section):
     genesis: GenesisSpec | None = None
 
     # ---------------------------------------------------------------- validation
+    #
+    # A draft is validated twice: as its owner wrote it, and after its recipe has filled it in. The
+    # first pass must not refuse what the recipe will mend. Ask `is_final` about a key that every
+    # recipe sets, and `_awaits_recipe` about one that only later recipes set.
 
     @field_validator("defaults", mode="before")
     @classmethod
@@ -259,7 +263,7 @@ class RunSpec(Section):
         """Refuses `end.epochs` unless the data is shared, or members announce their data's size."""
         if not self.end.epochs or self.shares_data or self.keeps_roster:
             return self
-        # From 0.7 on, a recipe sets the rules under which they do, unless the draft has its own.
+        # From 0.7 on, a recipe chooses rules that make members announce it.
         has_own_rules = "rules" in self.sync.model_fields_set
         recipe_may_set_rules = self._awaits_recipe(since="0.7") and not has_own_rules
         if recipe_may_set_rules and self._members_read_own_files:
@@ -268,10 +272,7 @@ class RunSpec(Section):
         raise ValueError(f"end.epochs cannot be counted, because {reason}; set end.tokens instead")
 
     def _awaits_recipe(self, since: str) -> bool:
-        """Returns whether this is a draft for the recipe of that release or of a later one.
-
-        Such a draft is validated again once the recipe has filled it in.
-        """
+        """Returns whether this is a draft for the recipe of that release or of a later one."""
         return self.defaults in KNOWN_DEFAULTS[KNOWN_DEFAULTS.index(since) :]
 
     # ---------------------------------------------------------------- the task

@@ -133,7 +133,7 @@ def _train(claim: Claim, control: Controller) -> None:
     The two blocks are nested so that things happen in this order:
 
     1. The forkserver starts before `runner.run` creates the event loop, whose files it must not
-       inherit.
+       inherit. The runner is wrapped in `closing`, because entering it would create the loop.
     2. The forkserver ends before the next process takes over, since an exec skips all cleanup. Any
        further resource belongs beside the forkserver.
     3. The runner is closed last, because that waits for downloads in threads.
