@@ -402,6 +402,8 @@ class Checkers:
         self.merged_since(since)
         for machine in self.world.learners:
             learner = machine.learner
+            if _is_excused_by_rest(machine, since=self.world.now):
+                continue
             if not learner.stepping or learner.next_boundary > self.world.now + 2 * learner.step_s:
                 raise self.broken(machine.name, "its learner does not train at its pace")
             if self.world.node(machine.name).dealer and not learner.dealt:
@@ -469,15 +471,10 @@ class Checkers:
         self.hold("swarm", f"{unsettled} do not settle" if unsettled else None)
 
     def kept_pace(self, before: Sequence[Sight]) -> None:
-        """Checks that no learner has waited for anything since the observations `before`.
-
-        A faulty learner may rest. Merges leave it out, so it soon has more tokens than the next
-        merge could count.
-        """
+        """Checks that no learner has waited for anything since the observations `before`."""
         for earlier in before:
             machine = self.world.machines[PeerId(earlier.name)]
-            has_rested = machine.learner.rests or machine.learner.rest_ended_at > earlier.at
-            if machine.is_observer or (machine.is_faulty and has_rested):
+            if machine.is_observer or _is_excused_by_rest(machine, since=earlier.at):
                 continue
             step_s = machine.learner.step_s * machine.learner.slowdown
             # Steps are counted when their update ends, so one update may be missing.
@@ -515,3 +512,12 @@ class Checkers:
     def totals(machine: Machine) -> Totals:
         assert machine.node
         return machine.node.state.ledger.totals()
+
+
+def _is_excused_by_rest(machine: Machine, since: float) -> bool:
+    """Returns whether a faulty member's learner has rested after this time, which it may do.
+
+    Merges leave such a member out, so it soon has more tokens than the next merge could count.
+    """
+    has_rested = machine.learner.rests or machine.learner.rest_ended_at > since
+    return machine.is_faulty and has_rested

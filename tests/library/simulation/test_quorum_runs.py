@@ -3,6 +3,8 @@
 import os
 import subprocess
 import sys
+from contextlib import nullcontext
+from functools import partial
 
 import pytest
 from seeds import seeds
@@ -15,6 +17,7 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX, Left
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.byzantine import InvalidRecordSender, InvalidSender
+from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.disk import State
 from p2pdiloco.simulation.faults import (
     ClockJump,
@@ -98,11 +101,22 @@ def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
     simulate_defaults(seed)
 
 
-def test_a_banned_member_may_rest_for_a_part_of_the_watched_time() -> None:
-    world = simulate_defaults(27)
-    banned = world.machines[name(0)]
-    assert banned.is_faulty
-    assert banned.learner.rest_ended_at > 0
+@pytest.mark.parametrize("is_faulty", [True, False])
+def test_only_a_faulty_member_may_rest_after_the_faults(is_faulty: bool) -> None:
+    world = world_of(3)
+    world.run(until=20.0)
+    machine = world.machines[name(0)]
+    machine.is_faulty = is_faulty
+    verdict = nullcontext if is_faulty else partial(pytest.raises, PromiseBroken, match=name(0))
+    before = world.checkers.sights()
+    world.training.limit(machine, 0)
+    world.run(until=30.0)
+    with verdict():
+        world.checkers.resumed_since(20.0)
+    world.training.limit(machine, None)
+    world.run(until=35.0)
+    with verdict():
+        world.checkers.kept_pace(before)
 
 
 @pytest.mark.parametrize("seed", [1012, 1050, 1060])
