@@ -5,6 +5,7 @@ DIR/relay.json   the options of its last start
 Its key, its run and its certificate are stored as a node's are; see `storage.node_directory`.
 """
 
+import threading
 import time
 from pathlib import Path
 from typing import BinaryIO
@@ -76,8 +77,17 @@ def remember_settings(directory: Path, settings: RelaySettings) -> None:
         write_whole(path, content, ())
 
 
+_JOINING = threading.Lock()
+"""A claim's thread outlives a cancelled request, so the repeated claim can overlap with it."""
+
+
 def join_run(directory: Path, text: str) -> None:
     """Makes the relay a member of the invite's run. Raises UserError if it serves another."""
+    with _JOINING:
+        _join_run(directory, text)
+
+
+def _join_run(directory: Path, text: str) -> None:
     invite = read_invite(text)
     served = joined_run(directory)
     if served is None:

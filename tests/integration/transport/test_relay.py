@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -27,8 +28,10 @@ from p2pdiloco_daemon.relay.directory import (
     RelaySettings,
     join_run,
     lock_relay_directory,
+    relay_identity,
     remember_settings,
 )
+from p2pdiloco_daemon.storage.node_directory import joined_run
 from p2pdiloco_daemon.storage.order_file import empty_log
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
@@ -151,3 +154,16 @@ def test_no_command_takes_a_relay_for_a_node(
         join_run(directory, make_invite(OWNER, RUN, [address], time.time() + 3600))
     assert main([*words.split(), str(directory)]) == 2
     assert "belongs to a relay" in capsys.readouterr().err
+
+
+def test_claims_that_overlap_all_succeed(relay: RelayProcess, tmp_path: Path) -> None:
+    ticket = read_ticket(relay.ticket)
+    directory = tmp_path / "overlapping"
+    directory.mkdir()
+    relay_identity(directory)
+    invites = [invite_to(RUN, ticket) for _ in range(32)]
+    with ThreadPoolExecutor(8) as threads:
+        for joining in [threads.submit(join_run, directory, invite) for invite in invites]:
+            joining.result()
+    run = joined_run(directory)
+    assert run and run.run_id == RUN
