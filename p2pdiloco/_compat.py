@@ -215,6 +215,7 @@ RENAMED = {
     "spec.run:RunSpec.can_autoscale": "rounds.can_autoscale",
     "spec.run:RunSpec.has_forecast": "rounds.has_forecast",
     "spec.run:RunSpec.needs_protocol_3": "spec._compat:needs_protocol_3",
+    "spec.run:RunSpec.needs_protocol_8": "spec._compat:needs_protocol_8",
     "spec.run:RunSpec.overlaps_merges": "rounds.overlaps_merges",
     "spec.run:RunSpec.plans_rounds": "rounds.are_planned",
     "spec.run:RunSpec.protocol_version_with": "spec._compat:protocol_version_with",
@@ -222,6 +223,8 @@ RENAMED = {
     "spec.run:RunSpec.scales_outer_only": "rounds.scales_outer_only",
     "spec.run:RunSpec.steers_learners": "spec._compat:steers_learners",
     "spec.run:RunSpec.stores_momentum": "rounds.stores_momentum",
+    # This one is added by way of `spec.run`, because `spec._compat` imports `spec.sync`.
+    "spec.run:SyncSpec.has_newer_rules": "spec._compat:has_newer_rules",
     "strategies.gossip.rounds:Gossiper.look_around": "poll",
     "strategies.quorum.state:QuorumState.is_of_use": "is_eligible",
     "strategies.quorum.state:QuorumState.post": "synchronizer_of",

@@ -95,7 +95,8 @@ def has_inner_key_of_protocol_6(run: Run) -> bool:
     return inner.schedule == "linear" or inner.autoscale or has_own_momentum
 
 
-def _has_key_of_protocol_8(run: Run) -> bool:
+def has_key_of_protocol_8(run: Run) -> bool:
+    """Returns whether the run has `wait_for`, `trend_decay`, or an adapter to start from."""
     resumes_adapter = run.adapter and run.adapter.start
     return bool(run.sync.wait_for or run.outer.trend_decay or resumes_adapter)
 
@@ -106,7 +107,7 @@ def _must_skip_protocol_8(run: Run) -> bool:
     0.4.0 follows TRL's conventions in any run of protocol 8, whatever its rules. A run that was
     signed with 8 has that feature already, and so stays at 8.
     """
-    return run.rl is not None and _has_key_of_protocol_8(run) and not run.features.follows_trl
+    return run.rl is not None and has_key_of_protocol_8(run) and not run.features.follows_trl
 
 
 TRAINING_REQUIREMENTS = (
@@ -131,7 +132,7 @@ TRAINING_REQUIREMENTS = (
     Requirement(
         COMMON_START_PROTOCOL_VERSION,
         "`sync.wait_for`, `outer.trend_decay` or `adapter.start`",
-        _has_key_of_protocol_8,
+        has_key_of_protocol_8,
     ),
     Requirement(8, '`sync.rules = "0.4"`', lambda run: run.sync.rules == "0.4"),
     Requirement(9, '`sync.rules = "0.5"`', lambda run: run.sync.rules == "0.5"),

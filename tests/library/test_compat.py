@@ -123,6 +123,18 @@ def test_a_spec_has_its_old_members(
     assert attrgetter("protocol_version_with")(draft)(genesis=genesis) == signed_version
 
 
+@pytest.mark.parametrize(
+    ("sync", "has_newer_rules", "needs_protocol_8"),
+    [({}, False, False), ({"wait_for": 2}, False, True), ({"rules": "0.4"}, True, True)],
+)
+def test_a_spec_has_the_members_of_0_4_0(
+    sync: dict[str, object], has_newer_rules: bool, needs_protocol_8: bool
+) -> None:
+    draft = RunSpec.model_validate({"name": "old", "sync": sync})
+    assert attrgetter("sync.has_newer_rules")(draft) is has_newer_rules
+    assert attrgetter("needs_protocol_8")(draft) is needs_protocol_8
+
+
 def test_an_enum_member_is_found_by_its_old_name() -> None:
     assert Reason["WRONG_STORY"] is Reason.WRONG_TRANSCRIPT
 
