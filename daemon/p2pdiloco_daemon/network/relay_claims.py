@@ -45,12 +45,11 @@ async def claim(host: Host, ticket: RelayTicket, invite: str) -> None:
 async def answer_claims(host: Host, join: Callable[[str], None]) -> asyncio.Event:
     """Starts answering claims, and passes the invite of each valid one to `join`.
 
-    `join` blocks, and refuses the claim by raising. The returned event is set once a claim has
-    succeeded and its sender has the answer.
+    `join` blocks, may be called by several threads at once, and refuses the claim by raising. The
+    returned event is set once a claim has succeeded and its sender has the answer.
     """
     claimed = asyncio.Event()
     slots = asyncio.Semaphore(CLAIMS_MAX)
-    writing = asyncio.Lock()
 
     def is_our_secret(secret: bytes) -> bool:
         return hmac.compare_digest(secret, secret_of(host.identity))
@@ -60,8 +59,7 @@ async def answer_claims(host: Host, join: Callable[[str], None]) -> asyncio.Even
         match unpack_or_none(request):
             case [bytes(secret), str(invite)] if is_our_secret(secret):
                 try:
-                    async with writing:
-                        await asyncio.to_thread(join, invite)
+                    await asyncio.to_thread(join, invite)
                 except P2PDilocoError as error:
                     logger.warning("a claim was refused: %s", error)
                     return str(error)

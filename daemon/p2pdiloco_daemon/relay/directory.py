@@ -78,7 +78,7 @@ def remember_settings(directory: Path, settings: RelaySettings) -> None:
 
 
 _JOINING = threading.Lock()
-"""A claim's thread outlives a cancelled request, so the repeated claim can overlap with it."""
+"""Of two claims for different runs that overlap, only the first may find the relay unclaimed."""
 
 
 def join_run(directory: Path, text: str) -> None:

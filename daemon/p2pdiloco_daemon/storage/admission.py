@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -26,10 +25,6 @@ from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 POLL_S = 0.5
-
-_SAVING = threading.Lock()
-"""A relay may save a countersignature while a repeated claim saves a certificate. Both writes use
-the same temporary file."""
 
 NEEDS_INVITE = "give `p2pdiloco join` an invite; the node keeps its key and its model"
 
@@ -67,7 +62,7 @@ def open_gate(
         if certificate and _peers_keep_old_invite(node_dir, new, certificate, orders):
             _warn_that_old_invite_stays(certificate)
         certificate = new
-        _save_certificate(path, certificate)
+        write_whole(path, certificate.pack(), ())
     if certificate is None:
         return None
     gate = Gate(identity, node_dir.owner, certificate, orders)
@@ -110,7 +105,7 @@ async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:
         certificate = gate.certificate
         if certificate != saved:
             try:
-                await asyncio.to_thread(_save_certificate, path, certificate)
+                await asyncio.to_thread(write_whole, path, certificate.pack(), ())
                 saved = certificate
             except StoreError as error:
                 logger.log(logging.DEBUG if has_failed else logging.WARNING, "%s", error)
@@ -171,8 +166,3 @@ def _warn_that_old_invite_stays(saved: Certificate) -> None:
         "%s, and join with that. If the owner has revoked the old invite, ignore this",
         time.strftime("%Y-%m-%d %H:%M %Z", expiry),
     )
-
-
-def _save_certificate(path: Path, certificate: Certificate) -> None:
-    with _SAVING:
-        write_whole(path, certificate.pack(), ())

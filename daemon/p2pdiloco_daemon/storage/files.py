@@ -17,6 +17,7 @@ import logging
 import os
 import shutil
 import struct
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ from errno import EDQUOT, EINVAL, ENOLCK, ENOSPC, ENOSYS, ENOTSUP
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO
+from weakref import WeakValueDictionary
 
 import numpy as np
 
@@ -45,6 +47,10 @@ body, and digest of the body. For a snapshot, that digest is the state's. A blak
 header and record follows, then the record, and then the body."""
 _CHECKSUM_BYTES = 32
 _UNFINISHED = "unfinished-export-"
+
+_write_locks: WeakValueDictionary[Path, threading.Lock] = WeakValueDictionary()
+"""The lock of each file that is being written. An entry disappears with its last writer."""
+_write_locks_guard = threading.Lock()
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,9 +212,12 @@ def _checksum(header: bytes, record: bytes) -> bytes:
 
 
 def write_whole(path: Path, head: bytes, body: Sequence[Buffer]) -> None:
-    """Writes `head` and then `body` to a file, atomically. Raises StoreError if the disk fails."""
+    """Writes `head` and then `body` to a file, atomically. Raises StoreError if the disk fails.
+
+    Threads that write the same file take turns, because they share its temporary name.
+    """
     temporary = path.with_suffix(path.suffix + ".tmp")
-    with disk_access(path):
+    with _write_lock(path), disk_access(path):
         try:
             with temporary.open("wb") as file:
                 for part in (head, *body):
@@ -222,6 +231,11 @@ def write_whole(path: Path, head: bytes, body: Sequence[Buffer]) -> None:
             temporary.unlink(missing_ok=True)
             raise
         _sync_folder(path.parent)
+
+
+def _write_lock(path: Path) -> threading.Lock:
+    with _write_locks_guard:
+        return _write_locks.setdefault(path.absolute(), threading.Lock())
 
 
 def _sync_folder(folder: Path) -> None:

@@ -1,15 +1,30 @@
-"""What a shared folder refuses: to sync a directory, and to lock a file."""
+"""Writes that overlap, and what a shared folder refuses: to sync a directory, and to lock."""
 
 import errno
 import fcntl
 import os
 import stat
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco_daemon.storage.files import lock_directory, write_whole
+
+
+def test_writes_of_one_file_may_overlap_and_leave_it_whole(tmp_path: Path) -> None:
+    path = tmp_path / "file"
+    contents = [bytes([number]) * (1000 * number) for number in range(1, 65)]
+
+    def write_and_read(content: bytes) -> bytes:
+        write_whole(path, content, ())
+        return path.read_bytes()
+
+    with ThreadPoolExecutor(8) as threads:
+        seen = set(threads.map(write_and_read, contents))
+    assert seen <= set(contents)
+    assert list(tmp_path.iterdir()) == [path]
 
 
 def refuse_to_sync_folders(monkeypatch: pytest.MonkeyPatch, number: int) -> None:

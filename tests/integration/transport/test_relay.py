@@ -28,6 +28,7 @@ from p2pdiloco_daemon.relay.directory import (
     RelaySettings,
     join_run,
     lock_relay_directory,
+    relay_gate,
     relay_identity,
     remember_settings,
 )
@@ -167,3 +168,22 @@ def test_claims_that_overlap_all_succeed(relay: RelayProcess, tmp_path: Path) ->
             joining.result()
     run = joined_run(directory)
     assert run and run.run_id == RUN
+
+
+def test_of_claims_for_different_runs_that_overlap_one_succeeds(
+    relay: RelayProcess, tmp_path: Path
+) -> None:
+    ticket = read_ticket(relay.ticket)
+    directory = tmp_path / "contested"
+    directory.mkdir()
+    relay_identity(directory)
+    invites = {run: invite_to(run, ticket) for run in (digit * 32 for digit in "01234567")}
+    with ThreadPoolExecutor(8) as threads:
+        claims = {run: threads.submit(join_run, directory, invites[run]) for run in invites}
+    (winner,) = [run for run, claim in claims.items() if claim.exception() is None]
+    for run in claims.keys() - {winner}:
+        with pytest.raises(UserError, match="serves another run"):
+            claims[run].result()
+    served = joined_run(directory)
+    assert served and served.run_id == winner
+    assert relay_gate(served)
