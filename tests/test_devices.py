@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[1]
 
 @pytest.mark.essential
 @pytest.mark.slow
-@pytest.mark.timeout(3600)  # This covers the whole folder; each test in it has its own limit.
+@pytest.mark.timeout(7200)  # This covers the whole folder; each test in it has its own limit.
 def test_every_device_path_works_on_the_stand_in(
     request: pytest.FixtureRequest, pytestconfig: pytest.Config, tmp_path: Path
 ) -> None:
