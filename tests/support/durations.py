@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 ROOT = Path(__file__).parents[2]
 STORED = ROOT / "tests/durations.json"
 
-COSTLY_S = 1.0
+COSTLY_S = 0.5
 """A test that takes this long is costly. Nine in ten are quicker, and are not stored."""
 
 
