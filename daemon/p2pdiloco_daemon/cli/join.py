@@ -20,7 +20,7 @@ from p2pdiloco_daemon.cli.options.own_data_flags import add_own_data_options
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
 from p2pdiloco_daemon.member.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
-from p2pdiloco_daemon.network.ports import host_and_port, port_number
+from p2pdiloco_daemon.network.ports import listen_host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
 from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.system.processes.command import take_invite
@@ -142,7 +142,7 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("among the other nodes")
     group.add_argument(
         "--listen",
-        type=host_and_port,
+        type=listen_host_and_port,
         metavar="HOST:PORT",
         help="address for the other nodes (default: every interface, IPv4 and IPv6, any free port)",
     )

@@ -40,7 +40,7 @@ from p2pdiloco_daemon.member.option_checks import (
 )
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.place import place_for_member
-from p2pdiloco_daemon.network.ports import announced_addresses, require_free
+from p2pdiloco_daemon.network.ports import announced_addresses, collides_with_loopback, require_free
 from p2pdiloco_daemon.status.app import listen_for_page
 from p2pdiloco_daemon.storage.admission import open_gate
 from p2pdiloco_daemon.storage.directories import is_owners, remember_last_node
@@ -265,10 +265,16 @@ def _require_ports(options: JoinOptions, soon_free: Container[int | None] = ()) 
 
     The ports in `soon_free` count as free, because the process that holds them is about to stop.
     """
-    if _insists_on_port(options) and options.port not in soon_free:
+    needs_page_port = _insists_on_port(options) and options.port not in soon_free
+    if needs_page_port:
         require_free("127.0.0.1", options.port, "--port")
     host, port = options.listen
     require_free(host, 0 if port in soon_free else port, "--listen")
+    if needs_page_port and port == options.port != 0 and collides_with_loopback(host, port):
+        raise UserError(
+            f"--listen and --port both name port {port}; --listen is for the other nodes, and "
+            "--port for this node's status page, so change one of them"
+        )
     if announced_addresses(options.announce) and not port:
         raise UserError(
             "--announce names a port that leads to this node, so the node needs a fixed one; "

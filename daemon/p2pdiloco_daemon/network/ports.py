@@ -4,11 +4,13 @@ import argparse
 import errno
 import ipaddress
 import re
+import socket
 from collections.abc import Sequence
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 
+LOOPBACK = "127.0.0.1"
 PORT_MAX = 65535
 ANNOUNCED_MAX = 16
 """The most addresses of `--announce`. An invite and a DHT record have no room for more."""
@@ -37,14 +39,34 @@ def host_and_port(text: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), port_number(port)
 
 
+def listen_host(text: str) -> str:
+    """Parses the address to listen on: an IP address, which may be in brackets, or `localhost`."""
+    if text.lower() == "localhost":
+        return LOOPBACK
+    host = text.removeprefix("[").removesuffix("]")
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not an IP address; give one of this machine's, or 0.0.0.0 for all"
+        ) from None
+    return host
+
+
+def listen_host_and_port(text: str) -> tuple[str, int]:
+    """Parses the HOST:PORT to listen on."""
+    host, port = host_and_port(text)
+    return listen_host(host), port
+
+
 def host_without_port(text: str) -> str:
     """Parses a `--listen` that has a `--port` beside it, and refuses the HOST:PORT of `join`."""
     if re.fullmatch(r"([^:]+|\[.+\]):[0-9]+", text):
-        host, port = host_and_port(text)
+        host, port = listen_host_and_port(text)
         raise argparse.ArgumentTypeError(
             f"expected an address without a port, got {text!r}; write --listen {host} --port {port}"
         )
-    return text
+    return listen_host(text)
 
 
 def announcement(text: str) -> str:
@@ -93,3 +115,16 @@ def require_free(host: str, port: int, option: str) -> None:
         raise UserError(
             f"port {port} on {host} cannot be used ({error.strerror}); {remedy}"
         ) from error
+
+
+def collides_with_loopback(host: str, port: int) -> bool:
+    """Returns whether a server on this free port of the loopback address would block `host`.
+
+    For a wildcard address that depends on the operating system, so it is tried.
+    """
+    try:
+        with socket.create_server((LOOPBACK, port)):
+            probe_port(host, port)
+    except OSError:
+        return True
+    return False

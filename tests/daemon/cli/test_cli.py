@@ -15,10 +15,11 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.simulation.goodput_mixed import Mixed
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.cli import demo, goodput_plot, simulate
 from p2pdiloco_daemon.cli import main as main_module
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.network.ports import host_and_port, require_free
+from p2pdiloco_daemon.network.ports import collides_with_loopback, host_and_port, require_free
 from p2pdiloco_daemon.status.view import (
     JsonObject,
     Learner,
@@ -259,6 +260,19 @@ def test_status_says_when_what_answers_speaks_no_http(
         told = complaint(capsys, "status", "--port", str(server.getsockname()[1]))
         thread.join()
     assert "something other than HTTP" in told
+
+
+def test_the_page_and_the_other_nodes_cannot_share_a_port(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    port = probe_port("127.0.0.1", 0)
+    options = [f"--dir={tmp_path}", f"--listen=127.0.0.1:{port}", f"--port={port}"]
+    assert f"--listen and --port both name port {port}" in complaint(capsys, "join", *options)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems have one loopback address")
+def test_the_port_of_the_page_is_free_on_another_address() -> None:
+    assert not collides_with_loopback("127.0.0.2", probe_port("127.0.0.1", 0))
 
 
 def test_a_node_may_listen_on_ipv6() -> None:

@@ -80,7 +80,10 @@ def test_train_gives_its_node_each_option_that_is_for_it() -> None:
 
 
 @pytest.mark.parametrize("command", ["train", "bootstrap run.toml", "relay"])
-@pytest.mark.parametrize(("address", "host"), [("0.0.0.0:80", "0.0.0.0"), ("[::1:2]:80", "::1:2")])
+@pytest.mark.parametrize(
+    ("address", "host"),
+    [("0.0.0.0:80", "0.0.0.0"), ("[::1:2]:80", "::1:2"), ("localhost:80", "127.0.0.1")],
+)
 def test_an_address_in_the_form_of_join_leads_to_the_right_flags(
     command: str, address: str, host: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -89,6 +92,29 @@ def test_an_address_in_the_form_of_join_leads_to_the_right_flags(
     advice = f"--listen {host} --port 80"
     assert advice in capsys.readouterr().err
     assert parsed_names(f"{command} {advice}")
+
+
+LISTENING = {"train": "", "bootstrap run.toml": "", "relay": "", "join": ":80"}
+"""The commands that listen, with what follows the host in their `--listen`."""
+
+
+@pytest.mark.parametrize("command", LISTENING)
+@pytest.mark.parametrize(("given", "host"), [("LocalHost", "127.0.0.1"), ("[::1]", "::1")])
+def test_a_usual_name_of_this_machine_can_be_listened_on(
+    command: str, given: str, host: str
+) -> None:
+    line = f"{command} --listen {given}{LISTENING[command]}"
+    assert build_parser().parse_args(line.split()).listen in (host, (host, 80))
+
+
+@pytest.mark.parametrize("command", LISTENING)
+@pytest.mark.parametrize("given", ["http://127.0.0.1", "127.0.0.1:80:1", "127.0.0", "my-pc"])
+def test_listening_on_what_is_no_ip_address_is_refused_at_once(
+    command: str, given: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        parsed_names(f"{command} --listen {given}{LISTENING[command]}")
+    assert f"{given!r} is not an IP address" in capsys.readouterr().err
 
 
 def test_a_successor_does_not_apply_the_options_of_one_start_again() -> None:
