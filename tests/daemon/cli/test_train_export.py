@@ -5,11 +5,17 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
+    MemberEntry,
+    MembersFile,
+    write_members,
+)
 from p2pdiloco_daemon.system.processes import forked_command, watchdog
 from p2pdiloco_daemon.workflows.train import export as train_export
 
@@ -74,3 +80,17 @@ def test_train_suggests_only_exports_that_the_run_has(
     spec = RunSpec(name="run").model_copy(update={"task": task, "adapter": adapter})
     words = train_export._further_exports("p2pdiloco export DIR", spec).split()
     assert [word for word in words if word.startswith("--")] == flags
+
+
+@pytest.mark.parametrize(
+    ("invite_name", "connected_relays", "is_named"),
+    [("anna", (), True), ("relay", (), False), ("anna", ("peer",), False)],
+)
+def test_only_a_member_that_is_no_relay_may_hold_the_final_model(
+    invite_name: str, connected_relays: tuple[str, ...], is_named: bool, tmp_path: Path
+) -> None:
+    member = MemberEntry(peer="peer", invite_name=invite_name, last_seen=1.0)
+    write_members(tmp_path, MembersFile(members=(member,), relays=connected_relays))
+    export = train_export.FinalExport(file=tmp_path / "a.toml", directory=tmp_path, out=None)
+    warning = "".join(export._absent())
+    assert (f"not seen with this model: {invite_name}." in warning) is is_named

@@ -31,7 +31,11 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
     write_model,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import ID_CHARS, OWNER_INVITE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    ID_CHARS,
+    OWNER_INVITE,
+    RELAY_INVITE,
+)
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.files import (
     logging_store_errors,
@@ -210,9 +214,11 @@ class FinalExport:
         """Returns a warning line that other members may hold the final model, or no line.
 
         There is no warning if one of them has ended with this model, or if none has taken part.
+        Relays hold no model, and do not count.
         """
-        members = (read_members(self.directory) or MembersFile()).members
-        others = [each for each in members if each.invite_name != OWNER_INVITE]
+        known = read_members(self.directory) or MembersFile()
+        nodes = [each for each in known.members if each.peer not in known.relays]
+        others = [each for each in nodes if each.invite_name not in (OWNER_INVITE, RELAY_INVITE)]
         if any(each.has_final_model for each in others):
             return []
         names = dict.fromkeys(
