@@ -80,7 +80,7 @@ class Learner:
             "Tokens per second",
             "count",
             "headline",
-            "{step_s:duration} per step",
+            "on this node, at {step_s:duration} per step",
             unless="learning",
         ),
     ] = None
@@ -88,7 +88,7 @@ class Learner:
     tokens_per_s: Annotated[
         float | None,
         Metric("tokens_per_second", "Tokens trained on per second."),
-        Figure("Target tokens per second", note="{step_s:duration} per step", optional=True),
+        Figure("Target tokens per second", note="at {step_s:duration} per step", optional=True),
     ] = None
     """It covers only the tokens that the run counts, which in chats are the answers."""
     step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None
