@@ -52,6 +52,8 @@ class BootstrapPeerOptions:
     """Whether the peer keeps running after its supervisor has ended, while the run has members."""
     exports: bool = False
     """Whether the command exports the final model and then exits, as `train` does."""
+    only_shows_result: bool = False
+    """Whether that command has found the run finished, and will not stay for late members."""
     omits_node: bool = False
     """Whether that command leaves the training to the other members."""
     node_directory: Path | None = None

@@ -51,7 +51,9 @@ class InviteAddresses:
             for ticket in options.relays:
                 invite = await self._invite(RELAY_INVITE, ticket.addresses[:1])
                 tasks.create_task(claim(host, ticket, invite), name="claim")
-            if self._audience is None:
+            if options.only_shows_result:  # No newcomer will come, so no relay is waited for.
+                self._record_audience(host, await present_audience(host))
+            elif self._audience is None:
                 relays = [ticket.peer for ticket in options.relays]
                 self._record_audience(host, await wait_for_audience(host, options.say, relays))
             while True:

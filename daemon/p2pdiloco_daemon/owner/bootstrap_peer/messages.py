@@ -29,6 +29,7 @@ _TO_STOP = (
     "Ctrl-C stops this peer; members continue without it if they have a relay or dial each other"
 )
 _NO_INVITES = "the run has ended, so no invites are printed"
+_INVITES_NEED_STAY = "the run has ended; add --stay to let friends fetch its model with an invite"
 _TO_RESUME = "Ctrl-C stops this machine's part; type the same command again to resume"
 
 
@@ -41,18 +42,14 @@ def welcome(
     """Returns the full start message. `duties` are the lines that say what this peer does."""
     spec = options.signed.spec
     commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.by_invite else OWNERS_COMMANDS
-    inviting = [
-        *_listed(invites, f", good for {INVITE_DAYS} days; whoever has it can join:"),
-        *_who_can_use(options, audience),
-        *([SHARED_INVITE] if spec.security.by_invite and DEFAULT_INVITE in invites else []),
-        f"next: {_how_to_join(options)}",
-    ]
+    is_shared = spec.security.by_invite and DEFAULT_INVITE in invites
+    inviting = _inviting(options, invites, audience, "join", [SHARED_INVITE] if is_shared else [])
     lines = [
         f"run {spec.name}, id {options.signed.run_id}",
         f"reached at {', '.join(audience.addresses)}",
         f"data: {sharing_of(spec)}",
         *duties,
-        *(inviting if invites else [_NO_INVITES]),
+        *inviting,
         *([commands] if spec.security.members_only else []),
         _TO_RESUME if options.exports else _TO_STOP,
     ]
@@ -68,13 +65,8 @@ def brief_welcome(
     """Returns the short start message of `train`, which begins with the invites."""
     spec = options.signed.spec
     may = "join and read the data" if spec.manifest and spec.data.source != "own" else "join"
-    inviting = [
-        *_listed(invites, f", good for {INVITE_DAYS} days; whoever has it can {may}:"),
-        *_who_can_use(options, audience),
-        f"next: {_how_to_join(options)}",
-    ]
     lines = [
-        *(inviting if invites else [_NO_INVITES]),
+        *_inviting(options, invites, audience, may),
         *(line for line in duties if not isinstance(line, Detail)),
         *([f"the full log is in {log_file_path()}"] if log_file_path() else []),
         _TO_RESUME,
@@ -96,6 +88,22 @@ def renewed_invites(invites: Mapping[str, str]) -> str:
     """Returns the message with new copies of unused invites, which now name members."""
     after = ", who has not joined yet; unlike the first, it also works while this machine is off:"
     return "\n".join(_listed(invites, after, before="new "))
+
+
+def _inviting(
+    options: BootstrapPeerOptions,
+    invites: Mapping[str, str],
+    audience: Audience,
+    may: str,
+    notes: Sequence[str] = (),
+) -> list[str]:
+    """Returns a welcome's lines about the invites. `may` says what their holders can do."""
+    if not invites:
+        return [_NO_INVITES]
+    listed = _listed(invites, f", good for {INVITE_DAYS} days; whoever has it can {may}:")
+    if options.only_shows_result:
+        return [*listed, _INVITES_NEED_STAY]
+    return [*listed, *_who_can_use(options, audience), *notes, f"next: {_how_to_join(options)}"]
 
 
 def _listed(invites: Mapping[str, str], after: str, before: str = "") -> Iterator[str]:

@@ -168,7 +168,13 @@ def _serve(
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         prints_invites = _prints_invites(options, peer.directory)
         invitees = _invitees(options.invitees, peer, num_own) if prints_invites else ()
-        peer = replace(peer, exports=True, omits_node=node is None, invitees=invitees)
+        peer = replace(
+            peer,
+            exports=True,
+            only_shows_result=_only_shows_result(options, peer.directory),
+            omits_node=node is None,
+            invitees=invitees,
+        )
         serve(peer, part.run)
 
 
@@ -257,7 +263,11 @@ def _reserve_node(peer: "BootstrapPeerOptions") -> Path:
 
 def _prints_invites(options: TrainOptions, directory: Path) -> bool:
     """Returns whether a friend can still join, or a program may be waiting for an invite."""
-    return options.stay or not sys.stdout.isatty() or not _has_finished(directory)
+    return not sys.stdout.isatty() or not _only_shows_result(options, directory)
+
+
+def _only_shows_result(options: TrainOptions, directory: Path) -> bool:
+    return not options.stay and _has_finished(directory)
 
 
 def _has_finished(directory: Path) -> bool:

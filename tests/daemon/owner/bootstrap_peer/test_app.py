@@ -38,6 +38,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
+from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, secret_of
 from p2pdiloco_daemon.network import network
 from p2pdiloco_daemon.network.client import Exchange, Refused
 from p2pdiloco_daemon.network.ports import announced_address
@@ -137,6 +138,26 @@ def test_the_first_list_of_unused_invites_has_those_that_are_printed(
     welcome_of(replace(options, invitees=("Anna", "Bert")))
     lists = [event for event in posted if isinstance(event, InvitesListed)]
     assert lists[0].unused == ("Anna", "Bert")
+
+
+@pytest.mark.parametrize("invitees", [(), ("anna",)])
+def test_a_finished_run_waits_for_no_relay_and_asks_for_no_invite_to_be_sent(
+    invitees: tuple[str, ...], tmp_path: Path
+) -> None:
+    """A wait would be announced before the welcome, and so be taken for it."""
+    relay = Identity.generate()
+    address = f"/ip4/127.0.0.1/tcp/{probe_port('127.0.0.1', 0)}"
+    options = replace(
+        options_of(MEMBERS_ONLY, tmp_path),
+        relays=(RelayTicket(relay.peer_id, (address,), secret_of(relay)),),
+        exports=True,
+        only_shows_result=True,
+        invitees=invitees,
+    )
+    welcome = welcome_of(options)
+    assert "the run has ended" in welcome
+    assert "next:" not in welcome and "does not answer" not in welcome
+    assert ("\n\np2pdiloco:" in welcome) == ("--stay" in welcome) == bool(invitees)
 
 
 def test_a_small_machine_is_a_bootstrap_peer_and_says_what_it_lacks(
