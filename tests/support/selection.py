@@ -32,7 +32,7 @@ class Distance(enum.IntEnum):
     ELSEWHERE = 2
 
 
-BUDGETS_S = {Pool.TRAIN: 110.0, Pool.SEEDS: 30.0, Pool.DEVICES: 50.0, Pool.OTHERS: 150.0}
+BUDGETS_S = {Pool.TRAIN: 80.0, Pool.SEEDS: 30.0, Pool.DEVICES: 50.0, Pool.OTHERS: 110.0}
 """The time for each pool. `.ci/run` should take at most 15 minutes on two cores."""
 
 QUICKEST_OF_FILE_MAX_S = 6.0
