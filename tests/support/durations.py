@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 STORED = ROOT / "tests/durations.json"
 
 COSTLY_S = 0.5
-"""A test that takes this long is costly. Nine in ten are quicker, and are not stored."""
+"""A test that takes this long is costly. Most tests are quicker, and are not stored."""
 
 
 def read_durations(path: Path = STORED) -> dict[str, float]:
