@@ -46,6 +46,8 @@ class ChatConventions(BaseModel, frozen=True):
     row_opening: str | None = added(None)
     """The text between question and answer in a prompt, if the model has learnt conversations as
     plain rows."""
+    has_labels: bool = added(False)
+    """Whether the answers are labels, of which the likeliest is wanted rather than a sample."""
 
     def write(self, files: RunFiles) -> None:
         """Adds the conventions to the run's files, unless there are none."""
