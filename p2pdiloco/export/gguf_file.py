@@ -60,6 +60,8 @@ class _Quantization(NamedTuple):
 _QUANTIZATIONS = {
     "f16": _Quantization(GGMLQuantizationType.F16, gguf.LlamaFileType.MOSTLY_F16),
     "q8_0": _Quantization(GGMLQuantizationType.Q8_0, gguf.LlamaFileType.MOSTLY_Q8_0),
+    "q5_0": _Quantization(GGMLQuantizationType.Q5_0, gguf.LlamaFileType.MOSTLY_Q5_0),
+    "q4_0": _Quantization(GGMLQuantizationType.Q4_0, gguf.LlamaFileType.MOSTLY_Q4_0),
 }
 
 
@@ -81,18 +83,20 @@ def write_gguf(
     *,
     lineage: Mapping[str, Any] | None = None,
     system: str | None = None,
+    context_tokens: int | None = None,
     texts: Sequence[str] = (),
     file_stem: str | None = None,
 ) -> list[str]:
     """Writes `name`-`kind`.gguf and the Modelfiles from the export in `source`. Returns warnings.
 
     Args:
-        kind: The quantization, "f16" or "q8_0".
+        kind: One of `GGUF_TYPES`.
         merged: A model whose adapter is merged into its base, and the function that yields the
             values of its tensors. With it, `source` needs no weights.
         progress: Gets the bytes written and their total. It is first called with 0.
         lineage: The licence and the base model, under the keys of a model card.
         system: The system message for the Modelfiles.
+        context_tokens: The context for the Modelfiles.
         texts: Samples on which our tokens are compared with llama.cpp's.
         file_stem: Replaces `name` in the file's name, but not in its content.
     """
@@ -125,7 +129,7 @@ def write_gguf(
         path.unlink()
         write(types | dict.fromkeys(overflowing, GGMLQuantizationType.F32))
 
-    warnings = write_modelfile(path, tokenizer, settings, system)
+    warnings = write_modelfile(path, tokenizer, settings, system, context_tokens)
     chat = rendered(tokenizer, system, _TEST_CHAT_QUESTIONS) if tokenizer.chat_template else None
     warnings += compare_with_llama_cpp(tokenizer, [*texts, chat or ""])
     is_multimodal = config is not model.config  # Such a model nests the config of its text model.

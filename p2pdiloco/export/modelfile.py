@@ -69,8 +69,13 @@ def write_modelfile(
     tokenizer: PreTrainedTokenizerBase,
     settings: GenerationConfig,
     system: str | None = None,
+    context_tokens: int | None = None,
 ) -> list[str]:
-    """Writes the Modelfile beside the GGUF file, and one for its 4-bit copy. Returns warnings."""
+    """Writes the Modelfile beside the GGUF file, and returns warnings.
+
+    A second Modelfile serves the copy that llama-quantize can make of that file. A temperature of 0
+    in `settings` means greedy decoding. Without `context_tokens`, Ollama chooses the context.
+    """
     # A Modelfile has no escape sequences, and its parser drops unprintable characters. A Go
     # template has escapes, so a system message that needs them goes into the template.
     is_plain = system and '"""' not in system and re.sub("[\n\t]", "", system).isprintable()
@@ -85,6 +90,8 @@ def write_modelfile(
         if value is not None:
             lines.append(f"PARAMETER {key} {value}")
     lines.append(f"PARAMETER repeat_penalty {settings.repetition_penalty or 1.0}")  # Ollama: 1.1
+    if context_tokens:
+        lines.append(f"PARAMETER num_ctx {context_tokens}")
     for file, modelfile in ((weights, weights.with_name("Modelfile")), in_four_bits(weights)):
         modelfile.write_text("\n".join([f"FROM ./{file.name}", *lines, ""]), encoding="utf-8")
     return warnings

@@ -16,11 +16,13 @@ from transformers import AutoConfig, GenerationConfig
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export.card import lineage_of
+from p2pdiloco.export.context import context_tokens
 from p2pdiloco.export.conventions import texts_of
 from p2pdiloco.export.modelfile import adds_bos, write_modelfile
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
 from p2pdiloco.export.settings import editing
 from p2pdiloco.export.streaming import trained_model
+from p2pdiloco.models.checkpoint import read_config
 from p2pdiloco.models.earlier import ADAPTER_CONFIG
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.optim.merge import Vector
@@ -103,6 +105,7 @@ def _write(
         task.on_export,
         lineage=lineage_of(origin),
         system=system,
+        context_tokens=_context_of(task, source),
         texts=texts_of(examples, task.tokenizer) if examples else (),
         file_stem=file_stem,
     )
@@ -145,10 +148,18 @@ def _convert(
     if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
         _require_head(file)
     settings = GenerationConfig.from_pretrained(source)
-    warnings += write_modelfile(file, tokenizer, settings, system)
+    warnings += write_modelfile(file, tokenizer, settings, system, _context_of(task, source))
     if config.get_text_config() is not config:
         warnings.append(TEXT_ALONE)
     return warnings
+
+
+def _context_of(task: Task, source: Path) -> int | None:
+    """Returns the context for the Modelfile, or None for a script, whose examples are unknown."""
+    if task.spec.model.module:
+        return None
+    config = read_config(str(source)).get_text_config()
+    return context_tokens(task.spec, getattr(config, "max_position_embeddings", None))
 
 
 def _require_head(file: Path) -> None:
