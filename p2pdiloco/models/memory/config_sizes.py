@@ -27,6 +27,11 @@ class ConfigSizes:
     """The length of a language model's context."""
     has_windows: bool = False
     """Whether some layers attend only within a window or a chunk, for which they need a mask."""
+    window_tokens: int = 0
+    """The length of a sliding window."""
+    layer_types: tuple[str, ...] = ()
+    """The type of each layer, such as "sliding_attention", if the config lists them."""
+    model_type: str = ""
 
     @property
     def num_end_values(self) -> int:
@@ -51,6 +56,7 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
     num_heads = size("num_attention_heads", "n_head", "attention_heads")
     width = size("hidden_size", "n_embd", "d_model")
     table_values = size("vocab_size_per_layer_input") * size("hidden_size_per_layer_input")
+    layer_types = sizes.get("layer_types")
     return ConfigSizes(
         vocabulary_size=size("vocab_size"),
         width=width,
@@ -64,4 +70,7 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
         num_table_values=size("num_hidden_layers") * table_values,
         num_positions=size("max_position_embeddings", "n_positions"),
         has_windows=bool(size("sliding_window", "attention_chunk_size")),
+        window_tokens=size("sliding_window"),
+        layer_types=tuple(map(str, layer_types)) if isinstance(layer_types, list) else (),
+        model_type=str(sizes.get("model_type", "")),
     )

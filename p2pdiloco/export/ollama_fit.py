@@ -1,0 +1,82 @@
+"""Chooses the GGUF type with which Ollama holds a run's model entirely on a graphics card.
+
+Ollama puts the layers that do not fit into the host's memory, where they are several times slower.
+The estimate needs only the signed spec, so it is known before the training.
+"""
+
+from dataclasses import dataclass
+
+from p2pdiloco.export.context import context_tokens
+from p2pdiloco.export.gguf_types import GGUF_TYPES, estimated_bytes
+from p2pdiloco.models.memory.config_sizes import config_sizes
+from p2pdiloco.spec import RunSpec
+
+RESERVED_BYTES = 1 << 30
+"""The part of a card that a model cannot use. Ollama sets aside 457 MiB for its driver's context,
+and a desktop takes about as much."""
+
+BATCH_TOKENS = 512
+"""The tokens of a prompt that Ollama computes at once, by default."""
+
+_CACHE_VALUE_BYTES = 2
+_ACTIVATION_BYTES = 4
+_LAYERS_WITHOUT_CACHE = ("linear_attention", "mamba", "conv")
+"""The layer types whose state does not grow with the context."""
+
+
+@dataclass(frozen=True, slots=True)
+class OllamaNeeds:
+    """The memory that Ollama takes to run a model from a GGUF file of the type `kind`."""
+
+    kind: str
+    context_tokens: int
+    file_bytes: int
+    cache_bytes: int
+    overhead_bytes: int
+
+    @property
+    def total_bytes(self) -> int:
+        return self.file_bytes + self.cache_bytes + self.overhead_bytes
+
+    def fits(self, card_bytes: int | None) -> bool:
+        """Returns whether a card of this size holds it all. None stands for no card."""
+        return card_bytes is not None and self.total_bytes <= card_bytes
+
+
+def best_fit(spec: RunSpec, card_bytes: int | None) -> OllamaNeeds:
+    """Returns the needs of the most accurate type that fits the card, or else of the smallest."""
+    candidates = [needs_of(spec, kind) for kind in GGUF_TYPES]
+    return next((each for each in candidates if each.fits(card_bytes)), candidates[-1])
+
+
+def needs_of(spec: RunSpec, kind: str) -> OllamaNeeds:
+    """Estimates Ollama's memory for one request that fills the export's context."""
+    sizes = config_sizes(spec)
+    context = context_tokens(spec)
+    values_per_token = 2 * sizes.num_key_value_heads * sizes.head_size  # keys and values
+    # A batch's largest tensor is its logits, or one layer's scores if attention is not fused.
+    largest_row = max(sizes.vocabulary_size, sizes.num_heads * context)
+    return OllamaNeeds(
+        kind=kind,
+        context_tokens=context,
+        file_bytes=estimated_bytes(kind, num_parameters(spec), sizes.vocabulary_size * sizes.width),
+        cache_bytes=_cached_tokens(spec, context) * values_per_token * _CACHE_VALUE_BYTES,
+        overhead_bytes=RESERVED_BYTES + BATCH_TOKENS * largest_row * _ACTIVATION_BYTES,
+    )
+
+
+def num_parameters(spec: RunSpec) -> int:
+    """Returns the number of parameters of a signed run's model, with any adapter merged."""
+    assert spec.genesis
+    num_frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
+    return num_frozen if spec.adapter else num_frozen + spec.genesis.num_parameters
+
+
+def _cached_tokens(spec: RunSpec, context: int) -> int:
+    """Returns the number of tokens in the KV cache, summed over the layers."""
+    sizes = config_sizes(spec)
+    in_window = min(context, sizes.window_tokens + BATCH_TOKENS)
+    by_type = {"sliding_attention": in_window} | dict.fromkeys(_LAYERS_WITHOUT_CACHE, 0)
+    if not sizes.layer_types:
+        return sizes.num_layers * context
+    return sum(by_type.get(layer, context) for layer in sizes.layer_types)

@@ -1,0 +1,56 @@
+"""Names and releases are judged as Ollama judges them."""
+
+import pytest
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.export.ollama_rules import (
+    full_name,
+    name_for_earlier,
+    require_release,
+    require_runnable_name,
+    require_valid_name,
+)
+
+NAMES = ["a", "_a", "My.Model-2", "ada/tuned:v2.1", "hf.co/ada/tuned", "my-cloud", "a" * 80]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_name_and_that_of_its_earlier_model_are_taken(name: str) -> None:
+    require_runnable_name(name)
+    require_runnable_name(name_for_earlier(name, "2980e547991b"))
+
+
+@pytest.mark.parametrize(
+    "name", ["", "my model", "-h", "a\n", "ä", "a:", "a:b:c", "a.b/c", "a/b/c/d", "./a", "a" * 81]
+)
+def test_a_name_that_ollama_cannot_create_is_refused(name: str) -> None:
+    with pytest.raises(UserError, match="takes a name"):
+        require_valid_name(name)
+
+
+@pytest.mark.parametrize("name", ["a:cloud", "a:8b-cloud", "a:CLOUD", "a:local"])
+def test_a_name_that_ollama_would_look_for_elsewhere_is_refused(name: str) -> None:
+    with pytest.raises(UserError, match="another tag"):
+        require_runnable_name(name)
+
+
+@pytest.mark.parametrize("name", ["Tuned", "library/tuned", "registry.ollama.ai/library/tuned"])
+def test_all_spellings_of_a_name_mean_one_model(name: str) -> None:
+    assert full_name(name) == full_name("tuned:latest")
+
+
+@pytest.mark.parametrize("name", ["tuned:v2", "ada/tuned", "tuned-2", "host:5000/library/tuned"])
+def test_another_part_of_a_name_means_another_model(name: str) -> None:
+    assert full_name(name) != full_name("tuned")
+
+
+def test_a_release_from_before_the_architecture_is_refused() -> None:
+    with pytest.raises(UserError, match=r"no release before 0\.6\.6"):
+        require_release("qwen3", "0.6.5")
+
+
+@pytest.mark.parametrize(
+    ("model_type", "release"), [("qwen3", "0.6.6"), ("qwen3", "0.10.0"), ("bloom", "0.1.0")]
+)
+def test_a_release_that_may_run_the_architecture_is_taken(model_type: str, release: str) -> None:
+    require_release(model_type, release)
