@@ -5,6 +5,7 @@ This module defines the flags, most of which `train` shares. Their defaults are 
 """
 
 import argparse
+from collections.abc import Sequence
 from pathlib import Path
 
 from p2pdiloco.spec import WAIT_FOR_MAX
@@ -54,9 +55,14 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.set_defaults(run=run)
 
 
-def add_peer_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options of the bootstrap peer, which `bootstrap` and `train` share."""
-    _add_run_options(parser.add_argument_group("the bootstrap peer"))
+def add_peer_options(parser: argparse.ArgumentParser, also_remembered: Sequence[str] = ()) -> None:
+    """Adds the options of the bootstrap peer, which `bootstrap` and `train` share.
+
+    `also_remembered` names the command's other options that `--forget` takes back.
+    """
+    group = parser.add_argument_group("the bootstrap peer")
+    _add_run_options(group)
+    add_forget_option(group, BootstrapOptions, also_remembered)
     _add_network_options(parser.add_argument_group("how the members reach this machine"))
 
 
@@ -93,7 +99,6 @@ def _add_run_options(parser: argparse._ActionsContainer) -> None:
         metavar="PORT",
         help=f"port of the status page on 127.0.0.1 (default: {PAGE_PORT}, or else a free one)",
     )
-    add_forget_option(parser, BootstrapOptions)
 
 
 def _add_network_options(parser: argparse._ActionsContainer) -> None:

@@ -65,6 +65,7 @@ _LIMITS = {
 _ANNOUNCE = {"--announce HOST:PORT": "the outer address of a rented machine or forwarded port"}
 _VERBOSE = {"--verbose": "print everything that the log file gets"}
 _PUBLISH = {
+    "--ollama NAME": "give the model to Ollama under this name",
     "--gguf": "export for llama.cpp and Ollama",
     "--push REPO": "upload the export to the Hugging Face hub",
 }
@@ -282,7 +283,6 @@ COMMANDS = {
             "--best": "write the model with the best held-out loss or reward",
             "--adapter": "write the LoRA adapter alone (default: merged into the base)",
             **_PUBLISH,
-            "--ollama NAME": "give the model to Ollama under this name",
             **_RUN,
         },
         example="my-model --best",

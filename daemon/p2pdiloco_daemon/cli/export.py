@@ -10,6 +10,8 @@ has ended with a model that is clearly worse than the best, the best is the defa
 """
 
 import argparse
+import asyncio
+import re
 import shlex
 import sys
 import time
@@ -19,6 +21,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
+from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.rollback import kept_version
@@ -42,14 +46,17 @@ from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.terminal import TERSE_FLAG, Detail, is_brief, say
+from p2pdiloco_daemon.workflows.export import ollama
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress, why_not_final
-from p2pdiloco_daemon.workflows.export.ollama import create_model, require_ollama
+from p2pdiloco_daemon.workflows.export.ollama import in_shell
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.workflows.export.checkpoint import Exported
 
-GGUF_TYPES = ("f16", "q8_0")
 DTYPES = ("float32", "bf16")
+
+REQUANTIZED_BITS_MIN = 8
+"""A file with fewer bits is no source for llama-quantize, which would round its weights twice."""
 
 WEIGHT_MIN = 0.5
 """Below this weight of the running average, the user is told that a better model may exist.
@@ -98,10 +105,11 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     form.add_argument(
         "--gguf",
         nargs="?",
-        const="f16",
+        const=DEFAULT_GGUF_TYPE,
         type=gguf_type,
         choices=GGUF_TYPES,
-        help="write one GGUF file for llama.cpp, and a Modelfile for Ollama (default type: f16)",
+        help="write one GGUF file for llama.cpp, and a Modelfile for Ollama (default type: "
+        "%(const)s)",
     )
     form.add_argument(
         "--adapter",
@@ -194,8 +202,7 @@ def run(arguments: argparse.Namespace) -> int:
     _tell_what_it_needs(arguments.directory)
     _tell_how_to_use(arguments, exported.is_state_dict)
     if arguments.ollama is not None:
-        create_model(arguments.ollama, arguments.directory)
-        print(f"it is in Ollama: ollama run {arguments.ollama}")
+        _give_to_ollama(arguments.ollama, arguments.directory)
     if arguments.push is not None:
         _push(arguments.directory, arguments.push, num_merges)
     return 0
@@ -206,8 +213,10 @@ def _require_usable_flags(arguments: argparse.Namespace) -> None:
     if arguments.ollama is not None:
         if arguments.adapter:
             raise UserError("--ollama takes the merged model; leave out --adapter")
-        require_ollama(arguments.ollama)
-        arguments.gguf = arguments.gguf or GGUF_TYPES[0]
+        require_valid_name(arguments.ollama)
+        if asyncio.run(ollama.require_ollama(arguments.ollama)):
+            print(f"this export will replace Ollama's model {arguments.ollama}", file=sys.stderr)
+        arguments.gguf = arguments.gguf or DEFAULT_GGUF_TYPE
     if arguments.gguf and arguments.dtype != "float32":
         raise UserError("--gguf names the type of its own file; leave out --dtype")
     if arguments.push is not None:
@@ -220,8 +229,8 @@ def gguf_type(word: str) -> str:
     """Parses a GGUF type in either case, since llama.cpp spells them in capitals."""
     if word.lower() not in GGUF_TYPES:
         raise argparse.ArgumentTypeError(
-            f"takes {' or '.join(GGUF_TYPES)}, not {word!r}. If that is DIR, put it before --gguf; "
-            "for 4-bit, write f16 and run the command that is then printed"
+            f"takes {', '.join(GGUF_TYPES)}, not {word!r}. If that is DIR, put it before --gguf; "
+            "for another type, write f16 and give that file to llama-quantize"
         )
     return word.lower()
 
@@ -281,7 +290,11 @@ def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None
     """
     directory: Path = arguments.directory
     if arguments.gguf:
-        _tell_how_to_serve(next(directory.absolute().glob("*.gguf")), arguments.gguf)
+        weights = next(directory.absolute().glob("*.gguf"))
+        _tell_how_to_serve(weights)
+        # `train` ends with a command of its own for Ollama.
+        if arguments.ollama is None and not is_brief():
+            _tell_how_to_import(weights, arguments.gguf)
     elif is_state_dict and arguments.adapter:
         print(f"load it: peft.PeftModel.from_pretrained(base_model, {str(directory)!r})")
     elif is_state_dict:
@@ -290,31 +303,58 @@ def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None
     elif classifies_images(directory):
         _tell_how_to_classify(directory, arguments.adapter)
     elif has_learnt_pictures(directory):
-        print(f"try it: p2pdiloco sample {shlex.quote(str(directory))} --image FILE")
+        _tell_how_to_show_a_picture(directory)
     else:
-        print(f"try it: p2pdiloco sample {shlex.quote(str(directory))}")
+        print(f"try it: {_sample_command(directory)}")
 
 
-def _tell_how_to_serve(weights: Path, kind: str) -> None:
-    """Prints the commands that run a GGUF file, and that quantize it to 4 bits.
+def _tell_how_to_show_a_picture(directory: Path) -> None:
+    print(f"to try it, add --image and a picture's path to: {_sample_command(directory)}")
+
+
+def _sample_command(directory: Path) -> str:
+    path = str(directory.absolute() if str(directory).startswith("-") else directory)
+    return shlex.join(["p2pdiloco", "sample", path])
+
+
+def _tell_how_to_serve(weights: Path) -> None:
+    """Prints the command with which llama.cpp runs a GGUF file, in its Modelfile's context.
+
+    Without that, llama.cpp would make room for the longest context that the model has.
+    """
+    modelfile = weights.with_name("Modelfile").read_text(encoding="utf-8")
+    contexts = re.findall(r"^PARAMETER num_ctx (\d+)$", modelfile, re.MULTILINE)
+    flags = ["-c", contexts[-1]] if contexts else []
+    print(f"try it: {shlex.join(['llama-cli', '-m', str(weights), *flags])}")
+
+
+def _tell_how_to_import(weights: Path, kind: str) -> None:
+    """Prints the command that gives a GGUF file to Ollama, and those that first make it smaller.
 
     They do not use Ollama's own quantizer, since its newer releases refuse GGUF files.
     """
     from p2pdiloco.export.modelfile import FOUR_BITS, in_four_bits
 
+    print(f"or: {in_shell(ollama.create_command(weights.stem, weights.parent))}")
+    if GGUF_TYPES[kind].bits < REQUANTIZED_BITS_MIN:
+        return
     small, modelfile = in_four_bits(weights)
     flags = [] if kind == "f16" else ["--allow-requantize"]
-    quantize = ["llama-quantize", *flags, weights, small, FOUR_BITS]
-    create_small = ["ollama", "create", small.stem, "-f", modelfile]
-    create = ["ollama", "create", weights.stem, "-f", weights.with_name("Modelfile")]
-    print(f"try it: {_command(['llama-cli', '-m', weights])}")
-    print(f"or: {_command(create)}")
-    print(f"for 4-bit: {_command(quantize, create_small)}")
+    quantize = ["llama-quantize", *flags, str(weights), str(small), FOUR_BITS]
+    print(
+        f"for 4-bit: {in_shell(quantize, ['ollama', 'create', small.stem, '-f', str(modelfile)])}"
+    )
 
 
-def _command(*steps: Sequence[object]) -> str:
-    """Returns a shell command line that runs the steps one after another."""
-    return " && ".join(shlex.join(map(str, step)) for step in steps)
+def _give_to_ollama(name: str, directory: Path) -> None:
+    try:
+        asyncio.run(ollama.create_model(name, directory))
+    except ollama.OllamaFailed as error:
+        raise UserError(
+            f"{directory} is written, but Ollama could not import it ({error}); once that is "
+            f"mended, try again with: {in_shell(ollama.create_command(name, directory))}"
+        ) from error
+    print(f"it is in Ollama: {in_shell(ollama.run_command(name))}")
 
 
 def _push(directory: Path, repository: str, num_merges: int) -> None:
@@ -346,7 +386,7 @@ def _tell_how_to_classify(directory: Path, is_adapter: bool) -> None:
             "load it with peft, on the base with this config.json; docs/how-to/vision.md shows how"
         )
         return
-    print(f"try it: p2pdiloco sample {shlex.quote(str(directory))} --image FILE")
+    _tell_how_to_show_a_picture(directory)
     print(f'or in Python: transformers.pipeline("image-classification", model={str(directory)!r})')
 
 

@@ -7,8 +7,9 @@ This module defines the flags, which are for the spec, the bootstrap peer and th
 import argparse
 from pathlib import Path
 
+from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
 from p2pdiloco_daemon.cli import bootstrap, join
-from p2pdiloco_daemon.cli.export import GGUF_TYPES, gguf_type
+from p2pdiloco_daemon.cli.export import gguf_type
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.options.draft_flags import add_draft_options
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
@@ -56,10 +57,17 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--gguf",
         nargs="?",
-        const=GGUF_TYPES[0],
+        const=DEFAULT_GGUF_TYPE,
         type=gguf_type,
         choices=GGUF_TYPES,
-        help="also export it for llama.cpp and Ollama, beside the model (default type: f16)",
+        help="also export it for llama.cpp and Ollama, beside the model (default type: %(const)s)",
+    )
+    parser.add_argument(
+        "--ollama",
+        metavar="NAME",
+        help="also give the model to Ollama under this name, in the best type that fits this "
+        "machine's graphics card, unless --gguf names one; it is checked before the training, and "
+        "remembered until it is done",
     )
     parser.add_argument(
         "--push",
@@ -81,7 +89,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     add_verbose_option(parser)
     add_draft_options(parser, default_adapter_help="lora, with --model")
-    bootstrap.add_peer_options(parser)
+    bootstrap.add_peer_options(parser, also_remembered=["ollama"])
     _add_node_options(parser)
     add_supervisor_option(parser)
     parser.set_defaults(run=run)

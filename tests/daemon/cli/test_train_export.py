@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.spec import AdapterSpec, RunSpec
+from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import write_model
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
@@ -67,19 +69,33 @@ def test_what_a_killed_export_has_left_is_not_taken_for_the_model(tmp_path, monk
 @pytest.mark.parametrize(
     ("task", "adapter", "flags"),
     [
-        ("chat", AdapterSpec(), ["--gguf", "--adapter"]),
-        ("chat", None, ["--gguf"]),
+        ("chat", AdapterSpec(), ["--adapter", "--gguf", "--ollama"]),
+        ("chat", None, ["--gguf", "--ollama"]),
         ("pictures", AdapterSpec(), ["--adapter"]),
         ("vision", AdapterSpec(), ["--adapter"]),
         ("vision", None, []),
     ],
 )
 def test_train_suggests_only_exports_that_the_run_has(
-    task: str, adapter: AdapterSpec | None, flags: list[str]
+    task: str, adapter: AdapterSpec | None, flags: list[str], tmp_path: Path
 ) -> None:
     spec = RunSpec(name="run").model_copy(update={"task": task, "adapter": adapter})
-    words = train_export._further_exports("p2pdiloco export DIR", spec).split()
-    assert [word for word in words if word.startswith("--")] == flags
+    export = train_export.FinalExport(file=tmp_path / "a.toml", directory=tmp_path, out=None)
+    words = export._further_exports("0" * 32, tmp_path / "a-model", spec).split()
+    assert [word for word in words if word.startswith("--") and word != "--run"] == flags
+
+
+def test_the_suggested_exports_can_be_pasted_and_name_free_folders(tmp_path: Path) -> None:
+    model = tmp_path / 'Ada\'s "$(model)"'
+    Path(f"{model}-adapter", "taken").mkdir(parents=True)
+    spec = RunSpec(name="run").model_copy(update={"task": "chat", "adapter": AdapterSpec()})
+    export = train_export.FinalExport(file=tmp_path / "My Chats.toml", directory=tmp_path, out=None)
+    lines = export._further_exports("0" * 32, model, spec).splitlines()
+    commands = [shlex.split(line.partition(": p2pdiloco ")[2]) for line in lines]
+    for_peft, for_ollama = map(build_parser().parse_args, commands)
+    assert for_peft.directory == Path(f"{model}-adapter-2")
+    assert for_ollama.directory == Path(f"{model}-gguf-q4_0")
+    assert for_ollama.ollama == "my-chats"
 
 
 @pytest.mark.parametrize(

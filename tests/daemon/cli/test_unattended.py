@@ -118,6 +118,7 @@ def write_scans(model_type: str = "idefics3") -> None:
         "--data gone.jsonl",
         "--data scans.jsonl --adapter none",
         "--data scans.jsonl --gguf",
+        "--data scans.jsonl --ollama scans",
     ],
 )
 def test_the_text_is_learnt_if_its_pictures_cannot_be(

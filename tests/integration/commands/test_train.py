@@ -252,7 +252,7 @@ def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
         while not re.search(b"press Enter.*1 of 2", said, re.DOTALL):
             said += os.read(keyboard, 1 << 16)
         os.write(keyboard, b"\n")
-        while not re.search(b"training loss.*--gguf or --adapter", said, re.DOTALL):
+        while not re.search(b"training loss.*for peft: .*for Ollama: ", said, re.DOTALL):
             said += os.read(keyboard, 1 << 16)
         assert owner.wait(PATIENCE_S) == 0
     assert (tmp_path / "sums-model" / "model.safetensors").exists()

@@ -30,7 +30,7 @@ class DraftOptions:
     end_tokens: int | None = None
     epochs: float | None = None
     needs_text_model: bool = field(default=False, compare=False)
-    """Whether `train` has `--gguf` or `--rollouts`, which take no pictures."""
+    """Whether `train` has `--gguf`, `--ollama` or `--rollouts`, which take no pictures."""
     expects_friends: bool = field(default=False, compare=False)
     """Whether `train` will wait for friends, because of `--invite` or `--wait-for`."""
     settings: Mapping[str, Any] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class DraftOptions:
             prompts=values["prompts"],
             end_tokens=values["end_tokens"],
             epochs=values["epochs"],
-            needs_text_model=any(values.get(name) for name in ("gguf", "rollouts")),
+            needs_text_model=any(values.get(name) for name in ("gguf", "ollama", "rollouts")),
             expects_friends=awaits_invites or (values.get("wait_for") or 0) > 1,
             settings=MappingProxyType(settings),
         )

@@ -182,7 +182,7 @@ def _obstacle(options: DraftOptions, choice: PictureChoice) -> str | None:
     if options.adapter == "none":
         return "pictures cannot be learnt with --adapter none"
     if options.needs_text_model:
-        return "--gguf and --rollouts take no pictures"
+        return "--gguf, --ollama and --rollouts take no pictures"
     folder = Path(os.path.expanduser(str(options.model)))
     if folder.is_dir() and not any(folder.glob("*processor_config.json")):
         return "the model's folder has no image processor"

@@ -126,13 +126,14 @@ SURVEY = ChildFunction("p2pdiloco_daemon.owner.preflight.survey", SurveyRequest,
 GGUF_CHECK = ChildFunction("p2pdiloco_daemon.owner.preflight.gguf_check", Path, NoneType, GgufFacts)
 
 
-def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> None:
-    """Raises UserError if `export --gguf` would fail for the run of this bootstrap peer."""
+def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> GgufFacts:
+    """Returns what `export --gguf` needs for this peer's run. Raises UserError if it would fail."""
     timeouts = Timeouts(total_s=2 * START_S)
     with interruptible():
         facts = asyncio.run(call_in_child(GGUF_CHECK, directory, timeouts, forkserver=forkserver))
     if facts.problem:
         raise UserError(facts.problem)
+    return facts
 
 
 def check_draft(request: CheckRequest, forkserver: Forkserver | None = None) -> Checked:

@@ -2,5 +2,5 @@
 
 Start with `job.py`. `spec.py` finds the spec file or has it drafted, and `owner/start.py` signs and
 serves the run. Beside the bootstrap peer, `own_part.py` runs the owner's node, and then
-`export.py`.
+`export.py`. `ollama.py` checks `--ollama` before the training, and carries it out at the end.
 """

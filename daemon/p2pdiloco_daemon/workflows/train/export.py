@@ -5,7 +5,7 @@ records the last export, so that repeating the command does not export the same 
 
 The model is written to `--out`, or else to NAME-model beside the spec file. An earlier model is
 never overwritten: the new one goes to a numbered folder, such as NAME-model-2. `--gguf` adds a
-second export, and `--push` uploads the folders.
+second export, `--ollama` gives that one to Ollama, and `--push` uploads the folders.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ from pydantic import BaseModel
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.export.architectures import why_no_gguf
+from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
@@ -43,6 +44,7 @@ from p2pdiloco_daemon.storage.files import (
     require_free_directory,
 )
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, run_of
+from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.output import queuing_children
 from p2pdiloco_daemon.system.processes.call import call_in_child
 from p2pdiloco_daemon.system.processes.forked_command import start_command
@@ -52,6 +54,8 @@ from p2pdiloco_daemon.system.terminal import TERSE_FLAG, is_brief, say
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress
 from p2pdiloco_daemon.workflows.export.launch import PUSH
+from p2pdiloco_daemon.workflows.export.ollama import create_command, in_shell
+from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.spec import numbered
 
 
@@ -86,19 +90,28 @@ class _Model:
 class FinalExport:
     """The export of the run whose spec is `file` and whose bootstrap peer uses `directory`.
 
-    `out`, `gguf` and `repository` are the values of `--out`, `--gguf` and `--push`.
+    `out`, `gguf` and `repository` are the values of `--out`, `--gguf` and `--push`. With
+    `ollama`, the caller sets `gguf` to the type that was chosen for it.
     """
 
     file: Path
     directory: Path
     out: Path | None
     gguf: str | None = None
+    ollama: OllamaDelivery | None = None
     repository: str | None = None
     device: str = "auto"
     """The device on which the export evaluates a model that has no stored held-out loss."""
     get_forkserver: GetForkserver = no_forkserver
     exit_code: int | None = None
     """The exit code for `train`, or None until `write` has ended."""
+    last_words: str = ""
+    """The command that runs the model in Ollama or gets it there, if there is a GGUF file."""
+
+    @property
+    def place(self) -> Path:
+        """The folder in which the exports' folders are made."""
+        return (self.out or self.file).absolute().parent
 
     def require_place(self) -> None:
         """Raises UserError before the training if the export's folder would be refused after it.
@@ -117,9 +130,8 @@ class FinalExport:
             say(f"{taken} holds an earlier model, so this one will be in {self.out}")
         elif self.out:
             require_free_directory(self.out)
-        place = (self.out or self.file).absolute()
         # The nearest existing parent is tested by making a folder in it.
-        parent = next(folder for folder in place.parents if os.path.lexists(folder))
+        parent = next(each for each in (self.place, *self.place.parents) if os.path.lexists(each))
         try:
             TemporaryDirectory(dir=parent).cleanup()
         except OSError as error:
@@ -144,16 +156,26 @@ class FinalExport:
         failed = "the model is not exported, but kept"
         if await _export(model.folder, options, self.get_forkserver()):
             failed = await self._pass_on(model, options)
-        self.exit_code = 1 if failed else 0
+        lacks_import = self.ollama is not None and not self.ollama.is_done
+        self.exit_code = 1 if failed or lacks_import else 0
         if failed:
             closing = f"{failed}; type the same command again to retry"
         absent = await asyncio.to_thread(self._absent)
         say("\n".join([closing, *absent]))
 
-    async def _pass_on(self, model: _Model, options: list[str]) -> str:
-        """Converts the exported model to GGUF and uploads it, as far as the options ask for that.
+    async def write_and_stay(self, may_evaluate: bool = True) -> None:
+        """Does `write` for a command that goes on running, whose last words cannot wait."""
+        await self.write(may_evaluate)
+        self.say_last_words()
 
-        Returns a message about the steps that failed, or an empty string.
+    def say_last_words(self) -> None:
+        if self.last_words:
+            say(self.last_words)
+
+    async def _pass_on(self, model: _Model, options: list[str]) -> str:
+        """Converts the exported model, gives it to Ollama and uploads it, as the options ask.
+
+        Returns a message if the conversion or the upload has failed, or else an empty string.
         """
         folders = [model.folder]
         failed = []
@@ -161,6 +183,7 @@ class FinalExport:
             folder = await asyncio.to_thread(_place_after, model.folder, f"gguf-{self.gguf}")
             if await _export(folder, [*options, f"--gguf={self.gguf}"], self.get_forkserver()):
                 folders.insert(0, folder)  # The hub keeps the model card that is uploaded last.
+                self.last_words = await self._give_to_ollama(folder)
             else:
                 failed.append("converted to GGUF")
         if self.repository:
@@ -173,6 +196,12 @@ class FinalExport:
                 say(f"p2pdiloco: {error}", file=sys.stderr)
                 failed.append("uploaded")
         return f"the model is in {model.folder}, but not {' or '.join(failed)}" if failed else ""
+
+    async def _give_to_ollama(self, folder: Path) -> str:
+        """Imports the GGUF export if that is asked for, and returns the command to type next."""
+        if self.ollama:
+            return await self.ollama.deliver(folder)
+        return f"for Ollama: {in_shell(create_command(name_from(self.file), folder))}"
 
     def _prepare(self) -> tuple[_Model, str]:
         """Chooses the model and its folder, and returns them with the command's closing message.
@@ -195,10 +224,26 @@ class FinalExport:
         with logging_store_errors():
             new_note = _Note(path=str(out.absolute()), merges=merges, tokens=model.tokens)
             write_model(self._note_path, new_note)
-        again = f"p2pdiloco export DIR --run {run.id[:ID_DIGITS]}"
         signed = read_signed_spec(self.directory)
-        closing = _further_exports(again, signed.spec if signed else None)
+        closing = self._further_exports(run.id, out, signed.spec if signed else None)
         return _Model(source.directory, out, model.num_merges), closing
+
+    def _further_exports(self, run_id: str, model: Path, spec: RunSpec | None) -> str:
+        """Gives the commands that export the folder `model` in the other forms that its run has."""
+
+        def command(ending: str, *flags: str) -> str:
+            folder = _first_free(Path(f"{os.path.abspath(model)}-{ending}"))
+            words = ["p2pdiloco", "export", str(folder), "--run", run_id[:ID_DIGITS], *flags]
+            return shlex.join(words)
+
+        lines = []
+        if spec and spec.adapter:
+            lines.append(f"for peft: {command('adapter', '--adapter')}")
+        if spec and why_no_gguf(spec) is None and not self.gguf:
+            *_, smallest = GGUF_TYPES
+            flags = ["--gguf", smallest, "--ollama", name_from(self.file)]
+            lines.append(f"for Ollama: {command(f'gguf-{smallest}', *flags)}")
+        return "\n".join(lines) or f"to export it again: {command('again')}"
 
     def _is_exported(self, model: SavedProgress, note: _Note) -> bool:
         """Returns whether the noted export is of this model, still exists, and is where wanted."""
@@ -290,19 +335,6 @@ def _is_numbered(path: Path, first: Path) -> bool:
     """Returns whether `path` is `first`, or a numbered variant of it such as NAME-2."""
     stem_without_number = re.sub(r"(?<=.)-\d+$", "", path.stem)
     return first in (path, path.with_stem(stem_without_number))
-
-
-def _further_exports(command: str, spec: RunSpec | None) -> str:
-    """Says how to export the model again with `command`, in the forms that this run has."""
-    has_adapter = spec is not None and spec.adapter is not None
-    has_gguf = spec is not None and why_no_gguf(spec) is None
-    if has_adapter and has_gguf:
-        return f"for Ollama or peft: {command}, with --gguf or --adapter"
-    if has_adapter:
-        return f"for peft: {command} --adapter"
-    if has_gguf:
-        return f"for Ollama: {command} --gguf"
-    return f"to export it again: {command}"
 
 
 def _place_after(model: Path, ending: str) -> Path:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.ollama_rules import require_runnable_name
 from p2pdiloco.limits.settings import Limits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -47,6 +48,7 @@ from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboar
 from p2pdiloco_daemon.training.node_options import require_servable
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.train.export import FinalExport
+from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 from p2pdiloco_daemon.workflows.train.spec import changed_data, leaves_length_open, spec_file_for
 
@@ -69,6 +71,8 @@ def run_train(options: TrainOptions) -> int:
     if options.no_train and options.node.rollouts:
         raise UserError("--rollouts needs the node that --no-train leaves out; choose one of them")
     require_valid_variable()  # This checks the environment variable that names the relays.
+    if options.ollama is not None:
+        require_runnable_name(options.ollama)
     if options.push is not None:
         from p2pdiloco_daemon.workflows.export.push import require_account
 
@@ -97,6 +101,7 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
         directory=directory,
         out=options.out,
         gguf=options.gguf,
+        ollama=OllamaDelivery.wanted(directory, options.ollama, options.gguf, options.peer.forget),
         repository=options.push,
         get_forkserver=get_forkserver,
     )
@@ -105,17 +110,20 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
     if changed:
         warn(
             f"{changed} has changed since the run began, which keeps the data that it "
-            "had; for a new run, name a new file: p2pdiloco train NEW.toml --model ... --data ..."
+            "had; for a new run, give `train` a new file's name together with --model and --data"
         )
     # A file that differs from a run that has started was edited, so its length is the owner's.
     chooses_length = leaves_length_open(path, options.draft) and not changes
     node = _own_node(options, chooses_length=chooses_length)
     with suppress(KeyboardInterrupt):
+        if export.ollama:
+            export.ollama.require_ollama()
         options = replace(options, peer=settled(replace(options.peer, dir=directory)))
         _serve(options, SpecFile(path, draft, owner), node, export, get_forkserver)
     if export.exit_code is None:
         say("stopped before the export; type the same command again to resume", file=sys.stderr)
         return 130
+    export.say_last_words()
     return export.exit_code
 
 
@@ -138,7 +146,12 @@ def _serve(
     hardware = Hardware(device=_device_in(options.node), precision=precision, node=node)
     with opened_run(file, options.peer, num_members, hardware, get_forkserver) as peer:
         forkserver = get_forkserver()
-        if export.gguf:
+        if export.ollama:
+            has_finished = _has_finished(peer.directory)
+            export.gguf = export.ollama.prepare(
+                peer.signed.spec, export.place, forkserver, has_finished=has_finished
+            )
+        elif export.gguf:
             require_gguf(peer.directory, forkserver)
         if export.repository:
             from p2pdiloco_daemon.workflows.export.push import require_repository
@@ -158,7 +171,7 @@ def _serve(
         part = OwnPart(
             join,
             forkserver,
-            export.write,
+            export.write_and_stay if options.stay else export.write,
             stays=options.stay,
             must_train_here=options.must_train_here,
             trains=node is not None,

@@ -24,6 +24,7 @@ class TrainOptions:
     invitees: tuple[str, ...]
     out: Path | None
     gguf: str | None
+    ollama: str | None
     push: str | None
     stay: bool
     no_train: bool
@@ -39,6 +40,7 @@ class TrainOptions:
             invitees=tuple(values["invite"]),
             out=values["out"],
             gguf=values["gguf"],
+            ollama=values["ollama"],
             push=values["push"],
             stay=values["stay"],
             no_train=values["no_train"],

@@ -1,0 +1,226 @@
+"""Does the part of `train --ollama NAME` that concerns Ollama, before and after the training.
+
+Before it, the request is checked, the GGUF type is chosen, and a note in the bootstrap peer's
+directory records the request. That note stays until the model is in Ollama, so a run that is
+resumed without the flag still ends there. A noted request never keeps the run from resuming: what
+the checks find then is a warning, since the job can be finished later.
+"""
+
+import asyncio
+import shlex
+import sys
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from pydantic import BaseModel
+from rich.filesize import decimal
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.export import ollama_rules
+from p2pdiloco.export.ollama_fit import OllamaNeeds, best_fit, needs_of
+from p2pdiloco.models.memory.config_sizes import config_sizes
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
+    OLLAMA_FILE,
+    read_model,
+    write_model,
+)
+from p2pdiloco_daemon.owner.preflight.launch import require_gguf
+from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
+from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.signals import interruptible
+from p2pdiloco_daemon.system.terminal import say, warn
+from p2pdiloco_daemon.workflows.export import ollama
+from p2pdiloco_daemon.workflows.train.ollama_card import FIND_CARD
+from p2pdiloco_daemon.workflows.train.ollama_space import require_space
+
+CARD_S = 300.0
+"""The time limit for finding the card, which includes importing torch from a cold disk."""
+
+
+class _Request(BaseModel, frozen=True):
+    name: str
+    gguf: str | None = None
+    """The value of `--gguf`, or None if the type is ours to choose."""
+    earlier_id: str | None = None
+    """The ID of the model that had this name when Ollama was last asked."""
+
+
+@dataclass(slots=True)
+class OllamaDelivery:
+    """The request to put the model of the run in the bootstrap peer's `directory` into Ollama."""
+
+    directory: Path
+    request: _Request
+    is_noted: bool
+    """Whether an earlier start has checked and accepted the request for this name."""
+    is_done: bool = False
+
+    @classmethod
+    def wanted(
+        cls, directory: Path, name: str | None, gguf: str | None, forget: Collection[str]
+    ) -> Self | None:
+        """Returns the request of `--ollama` and `--gguf`, or else the one that is still open."""
+        if "ollama" in forget or "all" in forget:
+            _remove_note(directory)
+        noted = read_model(directory / OLLAMA_FILE, _Request)
+        if noted is None or name not in (None, noted.name):
+            request = _Request(name=name, gguf=gguf) if name else None
+            return cls(directory, request, is_noted=False) if request else None
+        if name is None:
+            gguf = gguf or noted.gguf
+            flags = shlex.join(["--ollama", noted.name, *(["--gguf", gguf] if gguf else [])])
+            say(f"as at the last start: {flags} (--forget ollama takes it back)", file=sys.stderr)
+        return cls(directory, noted.model_copy(update={"gguf": gguf}), is_noted=True)
+
+    def require_ollama(self) -> None:
+        """Raises UserError if Ollama does not answer. This needs no signed run, and is quick."""
+        with self._checking(), interruptible():
+            self._found(asyncio.run(ollama.require_ollama(self.request.name)))
+
+    def prepare(
+        self, spec: RunSpec, place: Path, forkserver: Forkserver | None, *, has_finished: bool
+    ) -> str:
+        """Checks and notes the request for the signed run, and returns the GGUF type.
+
+        `place` is the folder in which the exports are written. A run that `has_finished` has no
+        training to lose, and its exports may be there already. Raises UserError.
+        """
+        uses_converter = False
+        with self._checking():
+            uses_converter = require_gguf(self.directory, forkserver).uses_converter
+        with self._checking():
+            _require_architecture(spec)
+        needs = self._choose_type(spec, forkserver)
+        if not has_finished:
+            with self._checking():
+                require_space(spec, place, needs.file_bytes, uses_converter=uses_converter)
+            if self._earlier_name:
+                warn(
+                    f"Ollama has a model {self.request.name} already. The new one will take that "
+                    f"name, and the earlier one will be kept as {self._earlier_name}"
+                )
+        with logging_store_errors():
+            write_model(self.directory / OLLAMA_FILE, self.request)
+        return needs.kind
+
+    async def deliver(self, folder: Path) -> str:
+        """Imports the GGUF export, and returns the command that runs it or finishes the job."""
+        name = self.request.name
+        say(f"giving the model to Ollama as {name} ...", file=sys.stderr)
+        try:
+            await self._import(folder)
+        except ollama.OllamaFailed as error:
+            commands = [ollama.create_command(name, folder), ollama.run_command(name)]
+            if self._earlier_name:
+                commands.insert(0, ollama.copy_command(name, self._earlier_name))
+            return (
+                f"Ollama has not taken the model ({error}), but its files are in {folder}\n"
+                f"once that is mended, this finishes the job: {ollama.in_shell(*commands)}"
+            )
+        await asyncio.to_thread(_remove_note, self.directory)
+        self.is_done = True
+        return f"it is in Ollama: {ollama.in_shell(ollama.run_command(name))}"
+
+    async def _import(self, folder: Path) -> None:
+        """Creates the model, and keeps a different one that had its name under another tag."""
+        name = self.request.name
+        self._found(await ollama.model_id(name))
+        kept = self._earlier_name
+        if kept is None:
+            await ollama.create_model(name, folder)
+            return
+        was_kept = await ollama.model_id(kept) is not None
+        await ollama.copy_model(name, kept)
+        await ollama.create_model(name, folder)
+        if await ollama.model_id(name) != self.request.earlier_id:
+            say(f"Ollama's earlier model {name} is kept as {kept}")
+        elif not was_kept:  # Only the import shows that it was this very model.
+            await ollama.remove_model(kept)
+
+    def _choose_type(self, spec: RunSpec, forkserver: Forkserver | None) -> OllamaNeeds:
+        """Returns the needs of the type that is given or fits best, and says which and why."""
+        card_bytes = _card_bytes(forkserver)
+        given = self.request.gguf
+        needs = needs_of(spec, given) if given else best_fit(spec, card_bytes)
+        choice = describe_choice(needs, card_bytes, is_given=bool(given))
+        say(f"Ollama will get the model as {self.request.name}, {choice}", file=sys.stderr)
+        if card_bytes and not needs.fits(card_bytes):
+            warn("the model will not fit the card, so Ollama will run a part of it more slowly")
+        return needs
+
+    def _found(self, earlier_id: str | None) -> None:
+        self.request = self.request.model_copy(update={"earlier_id": earlier_id})
+
+    @property
+    def _earlier_name(self) -> str | None:
+        """The name under which to keep the model that has the requested name, if there is one."""
+        name, earlier_id = self.request.name, self.request.earlier_id
+        return ollama_rules.name_for_earlier(name, earlier_id) if earlier_id else None
+
+    @contextmanager
+    def _checking(self) -> Iterator[None]:
+        """Turns the refusal of a check into a warning, if the request was accepted before."""
+        try:
+            yield
+        except UserError as error:
+            if not self.is_noted:
+                raise
+            warn(f"{error}. The run resumes all the same")
+
+
+def describe_choice(needs: OllamaNeeds, card_bytes: int | None, *, is_given: bool) -> str:
+    """Says which type the file has and why, with the figures behind that."""
+    if is_given:
+        reason = "as --gguf says"
+    elif needs.fits(card_bytes):
+        reason = "the best type that fits the card"
+    elif card_bytes:
+        reason = "the smallest type, since none fits the card"
+    else:
+        reason = "the smallest type, since no graphics card was found for it"
+    figures = f"a file of about {decimal(needs.file_bytes)}"
+    context = f"a context of {needs.context_tokens:,} tokens"
+    if card_bytes is None:
+        return f"in {needs.kind} ({reason}): {figures}, with {context}"
+    return (
+        f"in {needs.kind} ({reason}): {figures}, {decimal(needs.cache_bytes)} for {context} and "
+        f"{decimal(needs.overhead_bytes)} of overhead take {decimal(needs.total_bytes)}, and the "
+        f"card has {decimal(card_bytes)}"
+    )
+
+
+def _require_architecture(spec: RunSpec) -> None:
+    """Raises UserError if this Ollama is too old for the model, and warns if nobody can tell."""
+    model_type = config_sizes(spec).model_type
+    release = None
+    with suppress(ollama.OllamaFailed), interruptible():  # `require_ollama` has reported that.
+        release = asyncio.run(ollama.server_release())
+    if release:
+        ollama_rules.require_release(model_type, release)
+    if model_type and not ollama_rules.is_tried(model_type):
+        warn(
+            f"the architecture {model_type} has not been tried in Ollama. If Ollama cannot load "
+            "the model, update it, or give the GGUF file to llama.cpp"
+        )
+
+
+def _card_bytes(forkserver: Forkserver | None) -> int | None:
+    """Returns the memory of the card, or None if there is none or it does not answer."""
+    finding = call_in_child(FIND_CARD, None, Timeouts(total_s=CARD_S), forkserver=forkserver)
+    try:
+        with interruptible():
+            return asyncio.run(finding).total_bytes
+    except ChildFailed as error:
+        warn(f"the graphics card could not be asked for its size: {error}")
+        return None
+
+
+def _remove_note(directory: Path) -> None:
+    path = directory / OLLAMA_FILE
+    with logging_store_errors(), disk_access(path):
+        path.unlink(missing_ok=True)
