@@ -121,9 +121,8 @@ def test_no_pin_holds_a_mac_to_a_faulty_torch(system: str, kernel: str, allowed:
 
 @pytest.mark.essential
 def test_what_a_module_imports_at_its_top_is_a_dependency(wheel: dict[str, bytes]) -> None:
-    """The modules of `export --gguf` are imported only once its extra is known to be there, and
-    the logits processor only by vLLM."""
-    apart = re.compile(r"/export/gguf_|/vllm/processor\.py")
+    """The logits processor is imported only by vLLM."""
+    apart = re.compile(r"/vllm/processor\.py")
     names = (name for name in wheel if name.endswith(".py") and not apart.search(name))
     texts = (wheel[name].decode() for name in names)
     imported = {first or second for text in texts for first, second in IMPORT.findall(text)}

@@ -3,7 +3,7 @@
     pip install --no-deps --target old transformers==4.57.6 'huggingface-hub<1' 'tokenizers<0.23'
     python -m benchmarks.finetuning.exports old
 
-It needs the extra `gguf`, and `llama-server` and `ollama` on the PATH; conda-forge has both.
+It needs `llama-server` and `ollama` on the PATH; conda-forge has both.
 Install them in two environments: Ollama crashes beside llama.cpp's libraries.
 
 A bootstrap peer and a member train on loopback. Each program gets the bare messages and applies the

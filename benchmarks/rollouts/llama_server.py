@@ -2,7 +2,7 @@
 
     python -m benchmarks.rollouts.llama_server PATH_OF_LLAMA_SERVER [MODEL]
 
-It needs the package `gguf`, and a Llama with SmolLM's tokenizer. Both decode greedily and without
+It needs a Llama with SmolLM's tokenizer. Both decode greedily and without
 drafts. Each load is asked twice: for one token, which times the prompts, and then for many, with
 the prompts cached. Flash attention is off. With it, at 2,049 tokens, llama.cpp prefilled twice as
 fast but decoded at less than a third of the speed.

@@ -60,11 +60,12 @@ def require_tools(why_converter: str | None = None) -> None:
 
     `why_converter` says why this model needs llama.cpp's converter, if it does.
     """
-    packages = ("gguf", "sentencepiece") if why_converter else ("gguf",)
-    lacking = {
-        f"the package {each}": install_command(each) for each in packages if not find_spec(each)
-    }
-    if why_converter and _find_script() is None:
+    if not why_converter:
+        return
+    lacking = {}
+    if not find_spec("sentencepiece"):
+        lacking["the package sentencepiece"] = install_command("sentencepiece")
+    if _find_script() is None:
         lacking[f"llama.cpp's converter for this model, since {why_converter}"] = _fetch_command()
     if lacking:
         raise UserError(f"--gguf needs {' and '.join(lacking)}: {' && '.join(lacking.values())}")

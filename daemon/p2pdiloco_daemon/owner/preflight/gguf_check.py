@@ -2,7 +2,6 @@
 
 import json
 from copy import deepcopy
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -10,6 +9,7 @@ from transformers import GenerationConfig, PretrainedConfig
 
 from p2pdiloco.errors import NotConvertibleError, UserError, one_line
 from p2pdiloco.export.architectures import require_architecture, why_no_gguf
+from p2pdiloco.export.gguf_file import require_writable
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing
 from p2pdiloco.models.presets import any_config
@@ -61,10 +61,7 @@ def why_converter(task: Task) -> str | None:
     config = _config_of(task).get_text_config()
     try:
         require_architecture(config.model_type)
-        if find_spec("gguf"):
-            from p2pdiloco.export.gguf_file import require_writable
-
-            require_writable(config, task.tokenizer)
+        require_writable(config, task.tokenizer)
     except NotConvertibleError as error:
         return str(error)
     return None
