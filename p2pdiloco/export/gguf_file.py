@@ -3,15 +3,11 @@
 The package `gguf` has the format, the names of the tensors and the quantizer, but converts no
 models. This module converts the few architectures in `ARCHITECTURES`, each compared with llama.cpp
 by `benchmarks.finetuning.gguf_families`.
-
-A tensor is passed around some rows at a time, so that a large one need not be in memory at once.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
-from math import prod
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import gguf
 import torch
@@ -30,6 +26,7 @@ from p2pdiloco.data.records import Progress
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export import architectures
+from p2pdiloco.export.gguf_tensors import EMBEDDING, HEAD, file_type, tensor_types, write_file
 from p2pdiloco.export.gguf_vocabulary import add_vocabulary, compare_with_llama_cpp
 from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, rendered, write_modelfile
 from p2pdiloco.export.settings import editing
@@ -44,25 +41,9 @@ TEXT_ALONE = "the GGUF file has the text model alone, without towers for images 
 ARCHITECTURES = {
     model_type: gguf.MODEL_ARCH[name] for model_type, name in architectures.ARCHITECTURES.items()
 }
-_KEPT_IN_FLOAT32 = ("ffn_gate_inp.weight", "position_embd.weight")
 _CONFIGS = ("config.json", "adapter_config.json")
 _TEST_CHAT_QUESTIONS = 2
 """The questions in the made-up chat on which our tokens are compared with llama.cpp's."""
-
-
-class _Quantization(NamedTuple):
-    """The type in which most tensors are stored, and the name of that choice in the header."""
-
-    tensor_type: GGMLQuantizationType
-    file_type: gguf.LlamaFileType
-
-
-_QUANTIZATIONS = {
-    "f16": _Quantization(GGMLQuantizationType.F16, gguf.LlamaFileType.MOSTLY_F16),
-    "q8_0": _Quantization(GGMLQuantizationType.Q8_0, gguf.LlamaFileType.MOSTLY_Q8_0),
-    "q5_0": _Quantization(GGMLQuantizationType.Q5_0, gguf.LlamaFileType.MOSTLY_Q5_0),
-    "q4_0": _Quantization(GGMLQuantizationType.Q4_0, gguf.LlamaFileType.MOSTLY_Q4_0),
-}
 
 
 def require_writable(config: PretrainedConfig, tokenizer: PreTrainedTokenizerBase) -> None:
@@ -110,20 +91,20 @@ def write_gguf(
     # The header lists every tensor's shape before any data. The meta device gives them for free.
     meta_tensors = _tensors(model, lambda tensor: [tensor.to("meta")])
     shapes = {key: joined(blocks).shape for key, blocks in meta_tensors}
-    quantization = _QUANTIZATIONS[kind]
 
     def write(types: Mapping[str, GGMLQuantizationType]) -> list[str]:
         """Writes the whole file, and returns the names of the tensors that overflow float16."""
         writer = GGUFWriter(path, gguf.MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
         writer.add_name(name)
         _add_lineage(writer, lineage or {})
-        writer.add_file_type(quantization.file_type)
+        writer.add_file_type(file_type(kind))
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
+        _add_sampling(writer, settings)
         _add_hyperparameters(writer, config)
         add_vocabulary(writer, tokenizer, config.vocab_size, ends, adds_bos(tokenizer))
-        return _write_file(writer, shapes, types, _tensors(model, blocks_of), progress)
+        return write_file(writer, shapes, types, _tensors(model, blocks_of), progress)
 
-    types = {key: _type(key, shape, quantization.tensor_type) for key, shape in shapes.items()}
+    types = tensor_types(shapes, kind)
     overflowing = write(types)
     if overflowing:  # They need float32. That changes the header and all offsets, so start again.
         path.unlink()
@@ -184,6 +165,18 @@ def _add_lineage(writer: GGUFWriter, lineage: Mapping[str, Any]) -> None:
         writer.add_base_model_count(1)
         writer.add_base_model_name(0, base)
         writer.add_base_model_repo_url(0, f"https://huggingface.co/{base}")
+
+
+def _add_sampling(writer: GGUFWriter, settings: GenerationConfig) -> None:
+    """Adds the settings with which llama.cpp answers a request that has none of its own."""
+    if settings.temperature is not None:
+        writer.add_sampling_temp(settings.temperature)
+    if settings.top_k is not None:
+        writer.add_sampling_top_k(int(settings.top_k))
+    if settings.top_p is not None:
+        writer.add_sampling_top_p(settings.top_p)
+    if settings.min_p is not None:
+        writer.add_sampling_min_p(settings.min_p)
 
 
 def _add_hyperparameters(writer: GGUFWriter, config: PretrainedConfig) -> None:
@@ -283,7 +276,7 @@ def _tensors(model: PreTrainedModel, blocks_of: BlocksOf) -> Iterator[tuple[str,
         prefix = "model."
     embedding = model.get_input_embeddings().weight
     head = model.get_output_embeddings().weight
-    yield "token_embd.weight", blocks_of(embedding)
+    yield EMBEDDING, blocks_of(embedding)
     for local_name, parameter in decoder.named_parameters():
         if parameter is embedding:
             continue
@@ -295,7 +288,7 @@ def _tensors(model: PreTrainedModel, blocks_of: BlocksOf) -> Iterator[tuple[str,
                 raise NotConvertibleError(f"it has the tensor {local_name}")
             yield gguf_name, [tensor]
     if head is not embedding:
-        yield "output.weight", blocks_of(head)
+        yield HEAD, blocks_of(head)
     if getattr(config, "rope_parameters", {}).get("rope_type") == "llama3":
         steps = torch.arange(0, _head_size(config), 2) / _head_size(config)
         unscaled = config.rope_parameters["rope_theta"] ** -steps
@@ -325,49 +318,3 @@ def _converted(
         yield name, tensor.T
     else:
         yield name, tensor
-
-
-def _type(name: str, shape: torch.Size, wanted: GGMLQuantizationType) -> GGMLQuantizationType:
-    """Returns the type in which a tensor is stored, which is `wanted` if that suits the tensor."""
-    if len(shape) == 1 or name.endswith(_KEPT_IN_FLOAT32):
-        return GGMLQuantizationType.F32
-    values_per_scale = gguf.GGML_QUANT_SIZES[wanted][0]
-    rows_divide_evenly = shape[-1] % values_per_scale == 0
-    return wanted if rows_divide_evenly else GGMLQuantizationType.F16
-
-
-def _write_file(
-    writer: GGUFWriter,
-    shapes: Mapping[str, torch.Size],
-    types: Mapping[str, GGMLQuantizationType],
-    tensors: Iterable[tuple[str, Iterable[Tensor]]],
-    progress: Progress,
-) -> list[str]:
-    """Writes the GGUF file, and returns the names of the tensors that overflow float16.
-
-    The tensors' data is appended here in blocks, because `GGUFWriter` takes only whole tensors.
-    """
-    total_bytes = 0
-    for name, shape in shapes.items():
-        num_bytes = prod(gguf.quant_shape_to_byte_shape(shape, types[name]))
-        writer.add_tensor_info(name, shape, None, num_bytes, types[name])
-        total_bytes += num_bytes
-    written_bytes = 0
-    progress(written_bytes, total_bytes)
-    with closing(writer):
-        writer.write_header_to_file()
-        writer.write_kv_data_to_file()
-        writer.write_ti_data_to_file()
-    overflowing = []
-    with writer.path.open("ab") as file:
-        for name, blocks in tensors:
-            writer.write_padding(file, file.tell())
-            for block in blocks:
-                is_half = types[name] == GGMLQuantizationType.F16
-                values = (block.half() if is_half else block.float()).contiguous()
-                if is_half and not torch.stack(values.aminmax()).isfinite().all():
-                    overflowing.append(name)
-                written_bytes += file.write(gguf.quantize(values.numpy(), types[name]))
-                progress(written_bytes, total_bytes)
-        writer.write_padding(file, file.tell())
-    return overflowing

@@ -26,6 +26,11 @@ from p2pdiloco.export.origin import TEMPLATES_FOLDER
 SENTENCEPIECE_FILE = "tokenizer.model"
 """transformers does not save this file again, but llama.cpp's converter needs it."""
 
+_SAMPLING_KEYS = (
+    *("temperature", "top_k", "top_p", "min_p", "top_h", "typical_p"),
+    *("epsilon_cutoff", "eta_cutoff", "repetition_penalty", "no_repeat_ngram_size"),
+)
+"""The generation settings that can make a model choose another token than its likeliest."""
 
 Table = dict[str, Any]
 
@@ -89,6 +94,17 @@ def add_end_tokens(folder: Path, settings: GenerationConfig, tokens: Sequence[in
             table["eos_token_id"] = [*known, *added]
             table.pop("_from_model_config", None)  # transformers 4 may prefer config.json then
     return added
+
+
+def set_greedy(folder: Path) -> None:
+    """Makes the generation config in `folder` ask for greedy decoding.
+
+    It gets no temperature of 0, with which transformers would refuse a caller's `do_sample=True`.
+    """
+    with editing(folder / "generation_config.json") as table:
+        table["do_sample"] = False
+        for key in (*_SAMPLING_KEYS, "_from_model_config"):
+            table.pop(key, None)
 
 
 def set_classes(table: Table, model: PreTrainedModel) -> None:

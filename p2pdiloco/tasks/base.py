@@ -310,6 +310,8 @@ class Task(ABC):
         tokenizer = copy.deepcopy(self.asking_tokenizer)
         ends = self.end_tokens()
         new_ends = settings.add_end_tokens(folder, generation, ends)
+        if self.conventions.has_labels:
+            settings.set_greedy(folder)
         # This is a token that ends the model's answers, but is not the tokenizer's end of text.
         end_of_turn = next((each for each in ends if each != tokenizer.eos_token_id), None)
         if end_of_turn in new_ends and "eos_token" not in str(tokenizer.chat_template):

@@ -24,6 +24,7 @@ from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
 from p2pdiloco.export.asking import private_system_message
 from p2pdiloco.export.card import CARD_FILE, Outcome, write_card
 from p2pdiloco.export.conventions import SYSTEM_FILE
+from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import dtype_of
 from p2pdiloco.models.attached.module_file import read_layout
@@ -154,7 +155,7 @@ def export_checkpoint(
         # The size of a merged base is checked in `progress` instead.
         if adapter_only or not spec.adapter:
             num_values = sum(map(len, anchors))
-            _require_space(folder, directory, num_values * _bytes_per_value(precision, gguf))
+            _require_space(folder, directory, round(num_values * _bytes_per_value(precision, gguf)))
         if gguf:
             file_stem = run_of(node_directory).local_name if spec.name == OWN_DATA_NAME else None
             warnings = export_gguf(task, anchors, folder, gguf, system, file_stem)
@@ -309,13 +310,10 @@ def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
                 )
 
 
-def _bytes_per_value(precision: Precision, gguf: str | None) -> int:
+def _bytes_per_value(precision: Precision, gguf: str | None) -> float:
     """Returns the disk space that one value takes in the checkpoint, and in any GGUF file."""
-    checkpoint_bytes = dtype_of(precision).itemsize
-    if gguf is None:
-        return checkpoint_bytes
-    gguf_bytes = 1 if gguf == "q8_0" else 2
-    return checkpoint_bytes + gguf_bytes
+    gguf_bytes = GGUF_TYPES[gguf].bits / 8 if gguf else 0
+    return dtype_of(precision).itemsize + gguf_bytes
 
 
 def _require_space(folder: Path, directory: Path, needed: int) -> None:

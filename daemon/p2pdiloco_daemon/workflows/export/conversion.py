@@ -11,24 +11,29 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from transformers import AutoConfig, GenerationConfig
+from transformers import AutoConfig, GenerationConfig, PreTrainedModel
 
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export.card import lineage_of
 from p2pdiloco.export.context import context_tokens
 from p2pdiloco.export.conventions import texts_of
+from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export, write_gguf
+from p2pdiloco.export.gguf_requantizing import SOURCE_TYPE, requantize
+from p2pdiloco.export.gguf_types import estimated_bytes
 from p2pdiloco.export.modelfile import adds_bos, write_modelfile
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
 from p2pdiloco.export.settings import editing
 from p2pdiloco.export.streaming import trained_model
-from p2pdiloco.models.checkpoint import read_config
 from p2pdiloco.models.earlier import ADAPTER_CONFIG
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.owner.preflight.gguf_check import use_older_names, why_converter
 from p2pdiloco_daemon.system.gguf_converter import convert, require_tools
+
+_CONVERTER_TYPES = ("f16", "q8_0")
+"""The types that llama.cpp's converter writes itself. Its file is requantized for the others."""
 
 _HEAD = len(b"output.weight").to_bytes(8, "little") + b"output.weight"
 """The name of the head's tensor, as a GGUF file encodes it. We search for these bytes, because the
@@ -83,8 +88,6 @@ def _write(
     file_stem: str,
 ) -> list[str]:
     """Writes the GGUF file with our own writer, and returns the warnings."""
-    from p2pdiloco.export.gguf_file import write_gguf  # needs the extra
-
     origin = Origin(task.spec, task.files)
     examples = task.stored_examples()
     merged = None
@@ -96,6 +99,7 @@ def _write(
         merged = built.merged(blocks_of)
     else:
         warnings = _export(task, anchors, source)
+    _set_temperature(task, source)
     return warnings + write_gguf(
         source,
         folder,
@@ -121,30 +125,30 @@ def _convert(
     file_stem: str,
 ) -> list[str]:
     """Exports a checkpoint, runs llama.cpp's converter on it, and returns the warnings."""
-    from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export  # needs the extra
-
     warnings = _export(task, anchors, source)
     origin = Origin(task.spec, task.files)
     # A script's run exports a state dict or an adapter, and the converter needs a checkpoint.
     if task.spec.model.module:
         model = load_export(source)
-        for path in (*source.glob("*.safetensors*"), source / ADAPTER_CONFIG):
-            path.unlink(missing_ok=True)
+        _remove_weights(source)
         model.save_pretrained(source)
     tokenizer = load_tokenizer(str(source))
     # Unless these keys are set, each program applies its own default.
     with editing(source / "tokenizer_config.json") as table:
         table |= {"add_bos_token": adds_bos(tokenizer), "add_eos_token": False}
     use_older_names(origin, source)
+    _set_temperature(task, source)
     (source / "README.md").write_text(f"---\n{json.dumps(lineage_of(origin))}\n---\n")
     config = AutoConfig.from_pretrained(source, trust_remote_code=False)
     model = meta_model(config)
-    value_bytes = 2 if kind == "f16" else 34 / 32  # q8_0 stores 32 values in 34 bytes
-    size = round(model.num_parameters() * value_bytes)
-    task.on_export(0, size)
     file = folder / f"{file_stem}-{kind}.gguf"
-    convert(source, file, f"--outtype={kind}", f"--model-name={task.spec.name}")
-    task.on_export(size, size)
+    if kind in _CONVERTER_TYPES:
+        _run_converter(task, model, source, file, kind)
+    else:
+        larger_file = source / file.name
+        _run_converter(task, model, source, larger_file, SOURCE_TYPE)
+        _remove_weights(source)  # That frees more room than the smaller file takes.
+        requantize(larger_file, file, kind, task.on_export)
     if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
         _require_head(file)
     settings = GenerationConfig.from_pretrained(source)
@@ -154,11 +158,36 @@ def _convert(
     return warnings
 
 
+def _run_converter(task: Task, model: PreTrainedModel, source: Path, file: Path, kind: str) -> None:
+    """Converts the checkpoint in `source`, whose shapes `model` has, and reports the progress."""
+    size = estimated_bytes(
+        kind, model.num_parameters(), model.get_output_embeddings().weight.numel()
+    )
+    task.on_export(0, size)
+    convert(source, file, f"--outtype={kind}", f"--model-name={task.spec.name}")
+    task.on_export(size, size)
+
+
+def _remove_weights(source: Path) -> None:
+    for path in (*source.glob("*.safetensors*"), source / ADAPTER_CONFIG):
+        path.unlink(missing_ok=True)
+
+
+def _set_temperature(task: Task, source: Path) -> None:
+    """Gives a model of labels the temperature 0, which is how llama.cpp and Ollama say greedy.
+
+    Both writers take the GGUF file's and the Modelfile's sampling settings from `source`.
+    """
+    if task.conventions.has_labels:
+        with editing(source / "generation_config.json") as table:
+            table["temperature"] = 0
+
+
 def _context_of(task: Task, source: Path) -> int | None:
     """Returns the context for the Modelfile, or None for a script, whose examples are unknown."""
     if task.spec.model.module:
         return None
-    config = read_config(str(source)).get_text_config()
+    config = AutoConfig.from_pretrained(source, trust_remote_code=False).get_text_config()
     return context_tokens(task.spec, getattr(config, "max_position_embeddings", None))
 
 
