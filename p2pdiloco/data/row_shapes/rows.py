@@ -50,6 +50,7 @@ from p2pdiloco.data.records import (
     Record,
     Role,
 )
+from p2pdiloco.data.row_shapes.choices import ChoiceCheck, names_choices
 from p2pdiloco.data.row_shapes.lost_fields import content_of, lost_fields
 from p2pdiloco.data.row_shapes.pair_rows import (
     CHOSEN,
@@ -150,7 +151,8 @@ class Shapes:
         """Returns whether a column could matter, so that its values need to be read."""
         name = column_name(name)
         is_group_id = self.has_rules_of_0_7 and bool(_GROUP_ID.fullmatch(name))
-        return self.takes_any or name in self.columns or is_group_id or could_matter(name)
+        is_known = name in self.columns or is_group_id or names_choices(name)
+        return self.takes_any or is_known or could_matter(name)
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
         """Returns the shapes whose columns are all among `names`, in order of preference."""
@@ -232,6 +234,7 @@ class RowConverter:
         """Whether the column `label` has held a number that is neither yes nor no."""
         self._has_message_answers = False
         """Whether an answer has been a list of messages. An empty list is then a missing answer."""
+        self._choices = ChoiceCheck(report)
 
     def records(self, rows: Iterable[Row]) -> Iterator[Record]:
         """Yields the record of each usable row.
@@ -270,6 +273,7 @@ class RowConverter:
             else:
                 num_good += 1
                 yield record
+        self._choices.conclude()
         if not self._described_columns:
             raise NotDataError(self._place, first_error or "the file has no rows")
         if num_bad > num_good:
@@ -312,6 +316,8 @@ class RowConverter:
         else:
             warnings += self._unused_columns(others, record)
             record = _with_subjects(record, cells, used)
+            if len(shape) > 1 and not rejected:
+                self._choices.add(cells, shape, used, record)
         count_unseen(others, record, self._report.columns)
         # A rejected side that cannot be read is reported with its cause.
         unread = rejected if isinstance(record.rejected, str) else None
