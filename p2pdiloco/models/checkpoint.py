@@ -39,6 +39,7 @@ from p2pdiloco.models.frozen_base.frozen_ends import (
     upcast_products,
 )
 from p2pdiloco.models.frozen_base.frozen_experts import packing_experts
+from p2pdiloco.models.gguf_names import hint_for_missing
 from p2pdiloco.models.hardware.accelerators import float_type, has_native_bf16, traits_of
 from p2pdiloco.models.loader import load_model, sparing_device, unmapped_files
 from p2pdiloco.models.memory.fit import Precision
@@ -314,10 +315,15 @@ def loading(source: str) -> Iterator[None]:
     except (OSError, ValueError, KeyError, ImportError, StrictDataclassError) as error:
         if isinstance(error.__cause__, GatedRepoError):
             _refuse(source, f"cannot be loaded; {advice_for_gated(source)}")
-        _refuse(source, refusals.objection_to_files(_files_on_hub(source)))
-        raise UserError(
-            f"model.checkpoint {source!r} cannot be loaded: {one_line(error)}"
-        ) from error
+        refuse_other_formats(source)
+        problem = f"model.checkpoint {source!r} cannot be loaded: {one_line(error)}"
+        hint = None if Path(source).exists() else hint_for_missing(source)
+        raise UserError(f"{problem}\n{hint}" if hint else problem) from error
+
+
+def refuse_other_formats(source: str) -> None:
+    """Raises UserError if a repository on the hub has its weights in a format such as GGUF."""
+    _refuse(source, refusals.objection_to_files(_files_on_hub(source)))
 
 
 def _refuse(source: str, objection: str | None) -> None:

@@ -17,16 +17,14 @@ from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.installation import upgrade_command
 from p2pdiloco.models.earlier import ADAPTER_CONFIG, adapter_config, model_below
 from p2pdiloco.models.frozen_base.four_bit import is_4bit, quantization_of
+from p2pdiloco.models.gguf_names import IS_GGUF, ORIGINAL, objection_to_name
 
 _WEIGHTS = "model*.safetensors"
 _NEEDED = (_WEIGHTS, "*config.json", "*.index.json", "tokenizer.*")
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 
-_ORIGINAL = "name the checkpoint that it was made from (on the hub, its base model)"
-_GGUF = f"is in GGUF, the format of llama.cpp and Ollama, which cannot be trained; {_ORIGINAL}"
-
 _OTHER_FORMATS = {
-    "*.gguf": _GGUF,
+    "*.gguf": IS_GGUF,
     "pytorch_model*.bin": (
         "cannot be loaded: its weights are pickled, which can run code; if you trust it, load it "
         "with transformers and save_pretrained it as safetensors"
@@ -35,8 +33,8 @@ _OTHER_FORMATS = {
         "is in the format of Mistral's or Meta's own code; name its version for transformers, "
         "which has config.json and model.safetensors"
     ),
-    "*.onnx": f"is in ONNX, which cannot be trained; {_ORIGINAL}",
-    "*.npz": f"is in the format of MLX, which only MLX can train; {_ORIGINAL}",
+    "*.onnx": f"is in ONNX, which cannot be trained; {ORIGINAL}",
+    "*.npz": f"is in the format of MLX, which only MLX can train; {ORIGINAL}",
 }
 
 _UNPACKING_CONFIGS = {"mxfp4": "Mxfp4Config", "fp8": "FineGrainedFP8Config"}
@@ -45,11 +43,11 @@ them, so the user has no original to name."""
 
 
 def objection_to_path(path: Path) -> str | None:
-    """Returns the objection to a file or folder on this machine."""
+    """Returns the objection to a file or folder on this machine, or to a name of Ollama's."""
     if path.is_file():
-        return _GGUF if path.suffix == ".gguf" else "is a file; name the folder with config.json"
+        return IS_GGUF if path.suffix == ".gguf" else "is a file; name the folder with config.json"
     if not path.is_dir():
-        return None
+        return objection_to_name(str(path))
     files = sorted(each.name for each in path.glob("*") if each.is_file())
     needed = (name for pattern in _NEEDED for name in matching(files, pattern))
     pointer = next((name for name in needed if _is_lfs_pointer(path / name)), None)
@@ -114,11 +112,11 @@ def objection_to_quantization(config: PretrainedConfig) -> str | None:
     method = str(table.get("quant_method") or "")
     # MLX writes a table that has `bits`, but no `quant_method`.
     if not method and "bits" in (getattr(config, "quantization", None) or table):
-        return f"is quantized for MLX, which only MLX can train; {_ORIGINAL}"
+        return f"is quantized for MLX, which only MLX can train; {ORIGINAL}"
     if not table:
         return None
     name = "8 bits of bitsandbytes" if table.get("load_in_8bit") else method.upper()
-    way_out = f"{_ORIGINAL}, or a 4-bit bitsandbytes copy (QLoRA)"
+    way_out = f"{ORIGINAL}, or a 4-bit bitsandbytes copy (QLoRA)"
     unpacking = _UNPACKING_CONFIGS.get(method)
     if unpacking:
         way_out = (

@@ -15,12 +15,16 @@ from pathlib import Path
 
 from p2pdiloco.data.classification.folders import LAYOUT, look_like_images
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.models.gguf_names import IS_GGUF, has_only_gguf, hint_for_missing, objection_to_name
 from p2pdiloco.recipes.drafts import fine_tuning, for_images, for_rl, new_model, sequence_length_for
 from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, Preset, RunSpec
 from p2pdiloco_daemon.system.import_failures import import_failure
 
-_HUB_URL = re.compile(r"^(https?://(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")
+LISTING_TIMEOUT_S = 5.0
+"""How long a draft waits for the hub's list of a model's files, without which it can be made."""
+
+_HUB_URL = re.compile(r"^((https?://)?(huggingface|hf)\.co/|hf://)(datasets/)?|(/tree/main)?/?$")
 """Matches the parts of a hub page's URL that come before and after the name."""
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 _FILE_ENDING = re.compile(r"\.[A-Za-z]\w{1,6}$")
@@ -35,6 +39,9 @@ def pretrained_draft(
     """
     checkpoint = checkpoint_of(model, base)
     folder = Path(os.path.expanduser(model))
+    if has_only_gguf(_files_in(folder) if folder.is_dir() else _files_on_hub(checkpoint)):
+        raise UserError(f"--model {model} {IS_GGUF}")
+    hint = None
     try:
         config = _read_config(folder / "config.json" if folder.is_dir() else _fetch(checkpoint))
         problem = "names no width"
@@ -43,6 +50,7 @@ def pretrained_draft(
             raise
         config = {}
         problem = f"cannot be read ({one_line(error)})"
+        hint = None if folder.is_dir() else hint_for_missing(checkpoint)
     width = width_in(config)
     if width is None:
         print(
@@ -50,6 +58,8 @@ def pretrained_draft(
             "small model; lower it for a large one",
             file=sys.stderr,
         )
+    if hint:
+        print(hint, file=sys.stderr)
     return fine_tuning(name, checkpoint, data, adapter, sequence_length_for(config), width)
 
 
@@ -62,6 +72,9 @@ def checkpoint_of(model: str, base: Path | None) -> str:
         raise UserError(
             f"--model {model}: GGUF cannot be trained; name the checkpoint that it was made from"
         )
+    objection = objection_to_name(model)
+    if objection:
+        raise UserError(f"--model {model} {objection}")
     hub_name = hub_name_in(model)
     if os.path.exists(folder) or hub_name is None:
         raise UserError(
@@ -189,6 +202,20 @@ def _config_in(folder: str) -> Mapping[str, object]:
     with suppress(OSError, ValueError):
         return _read_config(Path(os.path.expanduser(folder), "config.json"))
     return {}
+
+
+def _files_in(folder: Path) -> list[str]:
+    return [path.name for path in folder.glob("*")]
+
+
+def _files_on_hub(hub_name: str) -> list[str]:
+    """Returns the names of a model's files, or none if the hub does not tell them."""
+    from huggingface_hub import model_info  # imported late: most commands do without
+
+    with suppress(Exception):  # whichever HTTP library the hub client uses
+        files = model_info(hub_name, timeout=LISTING_TIMEOUT_S).siblings
+        return [file.rfilename for file in files or ()]
+    return []
 
 
 def _read_config(path: Path) -> Mapping[str, object]:

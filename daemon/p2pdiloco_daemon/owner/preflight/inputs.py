@@ -16,7 +16,7 @@ from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.conventions import recorded_system_message
-from p2pdiloco.models.checkpoint import load_config
+from p2pdiloco.models.checkpoint import load_config, refuse_other_formats
 from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE
@@ -169,6 +169,7 @@ class Inputs:
             own = load_tokenizer(checkpoint, template)
         except UserError:
             if not asks_for_bytes and vocabulary_size != 256:
+                refuse_other_formats(checkpoint)  # A GGUF file has its tokenizer inside.
                 raise
             self.warnings.append("the checkpoint has no tokenizer; it is fed one token per byte")
             return load_tokenizer("bytes", template)
