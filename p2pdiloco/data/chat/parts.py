@@ -11,7 +11,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import as_text, column_name, take
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.marks import read_marks
-from p2pdiloco.data.records import Message, Piece
+from p2pdiloco.data.records import Change, Message, Piece
 from p2pdiloco.data.unused import unused_in_chat
 
 _TEXTS = ("text", "input_text", "output_text", "refusal")
@@ -20,6 +20,8 @@ _CALLS = ("tool_use", "tool_call", "function_call", "functioncall")
 _RESULTS = ("tool_result", "function_response", "functionresponse")
 PICTURE_TYPES = ("image", "image_url", "input_image")
 _TEXT_KEYS = ("text", "value", "content", "thinking", "reasoning", "summary", "refusal")
+_RESULT_AS_JSON = Change("a tool's result is written as JSON")
+_RESULT_AS_PARTS = Change("a tool's result is read as the parts of a message")
 
 
 @dataclass(slots=True)
@@ -44,8 +46,8 @@ def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
         return Content([(as_text(value, "a message"), True)])
     parts = value if isinstance(value, list) else [value]
     if is_tool and not (parts and all(map(_is_known_part, parts))):
-        return Content([(json.dumps(value, ensure_ascii=False), True)])
-    content = Content()
+        return Content([(json.dumps(value, ensure_ascii=False), True)], warnings=[_RESULT_AS_JSON])
+    content = Content(warnings=[_RESULT_AS_PARTS] if is_tool else [])
     for part in parts:
         if isinstance(part, str):
             content.texts.append((part, True))
@@ -127,4 +129,5 @@ def _add_result(content: Content, part: Message) -> None:
     names = {"tool_call_id": take(part, "tool_use_id", "id"), "name": part.get("name")}
     known = {key: value for key, value in names.items() if value is not None}
     content.results += [{"role": "tool", "content": inner.text, **known}, *inner.results]
-    content.warnings += inner.warnings
+    # The formats that have such parts define how a result is read, so that is no change.
+    content.warnings += [each for each in inner.warnings if not isinstance(each, Change)]

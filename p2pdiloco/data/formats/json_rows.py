@@ -17,11 +17,12 @@ from itertools import chain, islice, pairwise
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import JSON_DECODER, Row, column_name, json_problem, parse_json
+from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.turns import is_message
 from p2pdiloco.data.formats.decoding import split_lines
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.records import Change, DataReport
 from p2pdiloco.data.row_shapes.nested_rows import has_subject, nests_rows
 from p2pdiloco.data.row_shapes.rows import PASSAGES, PROMPTS, Shapes
 from p2pdiloco.errors import UserError
@@ -131,6 +132,7 @@ class JsonRows:
             start = cursor.offset
             if not self._is_row(fields) and self._is_at_list_of_rows(key, cursor):
                 is_wrapper = True
+                self._note_unwrapped(key, cursor.peek_item()[0])
                 yield from self._in_split(key, cursor.items())
             else:
                 fields[key] = cursor.value()
@@ -154,14 +156,26 @@ class JsonRows:
         if may_be_row and nests_rows(value, self._shapes):
             return [value]  # Its other keys belong to each of the rows in its list.
         lists = {
-            key: self._in_split(key, items)
+            key: items
             for key, items in value.items()
             if isinstance(items, list) and self._is_list_of_rows(key, items)
         }
         if not lists:
             return [value]
         self._report_unused([key for key in value if key not in lists])
-        return chain(*lists.values())
+        for key, items in lists.items():
+            self._note_unwrapped(key, items[0])
+        return chain(*(self._in_split(key, items) for key, items in lists.items()))
+
+    def _note_unwrapped(self, key: str, first_item: JsonValue) -> None:
+        """Notes that a list is taken for rows, unless its items show that by their own form."""
+        if isinstance(first_item, dict) or holds_messages(first_item):
+            return
+        change = Change(
+            f"each item of the list {shown(key[:60])} is read as a row of its own (if the items "
+            "are the turns of a chat, convert them to a list messages, with role and content)"
+        )
+        self._report.note([change], self._place)
 
     def _report_unused(self, keys: list[str]) -> None:
         if keys:

@@ -32,6 +32,7 @@ from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.system.processes.call import displayable, serve
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.training.preview import Preview
+from p2pdiloco_daemon.training.reading import reading_rows
 
 RECEIPT_FILE = "own-shards.json"
 """Records which files the shards were made from. It is written after the shards."""
@@ -97,12 +98,9 @@ def _write_tokens(
 
 
 def _preview_lines(preview: Preview, report: DataReport) -> list[str]:
-    rows = {
-        "reads": preview.what_is_read(report),
-        "learns": preview.what_is_learnt(report),
-        "left out": ", ".join(report.columns_with("left out")),
-    }
-    return [f"{label}: {text}" for label, text in rows.items() if text]
+    rows = reading_rows(preview, report)
+    in_report = ("changed", "unseen")  # The report's own lines say that, and in which rows.
+    return [f"{label}: {text}" for label, text in rows.items() if label not in in_report]
 
 
 def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress: Progress) -> str:

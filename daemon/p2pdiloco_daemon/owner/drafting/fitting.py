@@ -13,6 +13,7 @@ from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.signals import interruptible
+from p2pdiloco_daemon.system.terminal import Detail
 from p2pdiloco_daemon.training.column_choice.columns import SURVEY_S
 
 
@@ -48,7 +49,8 @@ def fitted(
         adapter = adapter.model_copy(update={"targets": found.targets})
     end = EndSpec(epochs=found.epochs)
     changes = {"data": data, "adapter": adapter, "end": end, "task": found.task}
-    return draft.model_copy(update=changes), found.notes
+    notes = [*found.notes, *map(Detail, found.reading)]  # `train` has them in its summary.
+    return draft.model_copy(update=changes), notes
 
 
 def has_config(checkpoint: str, base: Path) -> bool:

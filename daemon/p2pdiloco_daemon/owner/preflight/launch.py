@@ -119,6 +119,8 @@ class Survey(BaseModel):
     """The new value of `adapter.targets`. It is empty if the draft's value needs no change."""
     epochs: int
     notes: list[str]
+    reading: list[str] = []
+    """The first example as it is read and learnt, if the reader has interpreted the rows."""
 
 
 SURVEY = ChildFunction("p2pdiloco_daemon.owner.preflight.survey", SurveyRequest, NoneType, Survey)

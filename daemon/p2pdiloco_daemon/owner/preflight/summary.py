@@ -7,6 +7,7 @@ from p2pdiloco_daemon.owner.preflight.machines import gpus_that_join
 from p2pdiloco_daemon.owner.preflight.report import DataFacts, Report, from_chats
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.training.preview import Preview, what_is_trained
+from p2pdiloco_daemon.training.reading import reading_rows
 
 
 def summary_rows(report: Report, draft: RunSpec, *, trains_here: bool = True) -> dict[str, str]:
@@ -15,9 +16,7 @@ def summary_rows(report: Report, draft: RunSpec, *, trains_here: bool = True) ->
         "model": what_is_trained(draft),
         "data": _amount_of_data(report),
         "split": report.data.files.long_chats.summary() if report.data else "",
-        "reads": _what_is_read(report),
-        "learns": _what_is_learnt(report),
-        "left out": ", ".join(report.data.files.columns_with("left out")) if report.data else "",
+        **_reading(report),
         "classes": _classes(report),
         "device": _device(report),
         "memory": _what_fits(report),
@@ -58,18 +57,17 @@ def _amount_of_data(report: Report) -> str:
     return f"{amount}; {num_held_out:,} more{held_out_chats} are held out"
 
 
-def _what_is_read(report: Report) -> str:
-    return _preview(report.data).what_is_read(report.data.files) if report.data else ""
-
-
-def _what_is_learnt(report: Report) -> str:
+def _reading(report: Report) -> dict[str, str]:
+    """Returns the rows that say what the model reads and learns."""
     if report.images:
-        return f"to tell {len(report.images.classes):,} classes of images apart"
+        left_out = report.data.files.columns_with("left out") if report.data else []
+        return {
+            "learns": f"to tell {len(report.images.classes):,} classes of images apart",
+            "left out": ", ".join(left_out),
+        }
     if report.code:
-        return f"from the rewards of {shown(report.code.name)}"
-    if report.data is None:
-        return ""
-    return _preview(report.data).what_is_learnt(report.data.files)
+        return {"learns": f"from the rewards of {shown(report.code.name)}"}
+    return reading_rows(_preview(report.data), report.data.files) if report.data else {}
 
 
 def _preview(data: DataFacts) -> Preview:

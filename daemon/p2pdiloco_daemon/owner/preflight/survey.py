@@ -35,6 +35,8 @@ from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
+from p2pdiloco_daemon.training.preview import Preview
+from p2pdiloco_daemon.training.reading import is_interpreted, reading_rows
 
 SEQUENCE_LENGTH_MAX = 4096
 """The longest sequence that the survey chooses. Every member needs memory for the longest example,
@@ -74,13 +76,15 @@ def survey(request: SurveyRequest) -> Survey:
             "empty line and the answer; an instruct model would learn the answers alone"
         )
     wanted = draft.data_format if draft.task else None
-    records = _sampled_records(data, wanted, inputs)
+    first, records = _sampled_records(data, wanted, inputs)
     if CLASS_NUMBERS in inputs.report.warnings and "data.class_names" not in request.fixed:
         data = data.model_copy(update={"class_names": True})
-        records = _sampled_records(data, wanted, inputs)
+        inputs.report.restore(DataReport())
+        first, records = _sampled_records(data, wanted, inputs)
         notes.append("classes are learnt by their names in the data (data.class_names)")
     sample = _even_sample(records)
     report = inputs.report
+    reader_warnings = list(report.warnings)
     task, encoder, _ = choose_encoder(zip(repeat(0), sample), data, wanted, tokenizer, report)
     judge = Judge(task, tokenizer)
     encoded = encoder.examples(encoder.pieces(sample))
@@ -93,6 +97,13 @@ def survey(request: SurveyRequest) -> Survey:
         verb = "splits" if TRAITS[task].splits_chats and _num_answers(sample[0]) > 1 else "cuts"
         notes.append(_length_note(length, longest, limit, positions, verb))
     targets, target_notes = _choose_targets(request, inputs, config, judge)
+    reading = []
+    if is_interpreted(report):
+        example = next(encoder.examples(encoder.pieces([first])), None)
+        if example:
+            rows = reading_rows(Preview.of(example, tokenizer.decode, TRAITS[task]), report)
+            reading = [f"{label}: {text}" for label, text in rows.items()]
+        reading += [f"warning: {each}" for each in reader_warnings]
     return Survey(
         task=draft.task,
         sequence_length=length,
@@ -100,6 +111,7 @@ def survey(request: SurveyRequest) -> Survey:
         targets=targets,
         epochs=_choose_epochs(records, task, length),
         notes=[*notes, *target_notes],
+        reading=reading,
     )
 
 
@@ -150,8 +162,13 @@ def _choose_epochs(records: list[Record], task: DataFormat, length: int) -> int:
     return epochs_for(len(records))
 
 
-def _sampled_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) -> list[Record]:
-    """Returns all records of small data, or else some from all over it, the longest first."""
+def _sampled_records(
+    data: DataSpec, task: DataFormat | None, inputs: Inputs
+) -> tuple[Record, list[Record]]:
+    """Returns the data's first record, and a sample that begins with the longest.
+
+    The sample has all records of small data, or else some from all over it.
+    """
     reader = reader_for(task, data, inputs.tokenizer)
     sources = reader.sources(inputs.base, inputs.report)
 
@@ -161,6 +178,7 @@ def _sampled_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) ->
         return list(until_full(records, num_characters, factor * CHARACTERS_READ))
 
     records = read(sources, 1)
+    first = records[0]
     has_more = (
         len(records) == reader.rows_surveyed or sum(map(num_characters, records)) > CHARACTERS_READ
     )
@@ -168,7 +186,7 @@ def _sampled_records(data: DataSpec, task: DataFormat | None, inputs: Inputs) ->
     if has_more and not (data.dataset or data.max_tokens):
         with suppress(UserError):  # The check reports a later fault, with its true line.
             records = read(as_sample(sources), SAMPLE_FACTOR_MAX)
-    return sorted(records, key=num_characters, reverse=True)
+    return first, sorted(records, key=num_characters, reverse=True)
 
 
 def _even_sample(records: list[Record]) -> list[Record]:

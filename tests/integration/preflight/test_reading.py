@@ -1,0 +1,86 @@
+"""Each command shows the first example where the reader has interpreted the rows."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tiny_checkpoint import tiny_model, write_checkpoint
+
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.member.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.owner.preflight.summary import summary_rows, summary_warnings
+
+NEW = ["new", "run.toml", "--model", "base", "--adapter", "lora", "--data", "rows.jsonl"]
+ULTRACHAT = {"id": "0", "data": ["Why is it red?", "It is painted.", "By whom?", "By Anna."]}
+MMLU = {"question": "Which?", "choices": ["red", "blue"], "answer": 1}
+
+
+def chat_with(result: object) -> dict[str, Any]:
+    messages = [("user", "Which?"), ("assistant", "Wait."), ("tool", result), ("assistant", "Red.")]
+    return {"messages": [{"role": role, "content": content} for role, content in messages]}
+
+
+@pytest.fixture(autouse=True)
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_checkpoint(Path("base"), tiny_model(max_position_embeddings=1024))
+
+
+def write(row: object) -> None:
+    Path("rows.jsonl").write_text(f"{json.dumps(row)}\n" * 3)
+
+
+@pytest.mark.parametrize(
+    ("row", "change", "text"),
+    [
+        (ULTRACHAT, "each item of the list data is read as a row", 'such as "Why is it red?'),
+        (MMLU, "options are taken apart", r"Which?\n\n- red\n- blue"),
+        (chat_with({"hull": "red"}), "result is written as JSON", '{"hull": "red"}'),
+        (chat_with({"type": "text", "text": "hull", "size": 3}), "parts of a message", "hull"),
+        (chat_with([{"type": "text", "text": "hull", "size": 3}]), "content[].size", "hull"),
+    ],
+)
+def test_new_shows_how_a_row_was_interpreted(
+    row: object, change: str, text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write(row)
+    assert main(NEW) == 0
+    said = capsys.readouterr().out
+    assert change in said
+    assert text in said
+
+
+def test_new_shows_no_example_of_an_ordinary_chat(capsys: pytest.CaptureFixture[str]) -> None:
+    write(chat_with("red"))
+    assert main(NEW) == 0
+    assert "learns:" not in capsys.readouterr().out
+
+
+def test_the_summary_shows_the_example_and_warns_of_its_mark(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    write(MMLU | {"question": "Which boat? " * 12})
+    assert main(NEW) == 0
+    assert "warning: column answer only points" in capsys.readouterr().out
+    assert main(["check", "run.toml", "--json"]) == 0
+    report = Report.model_validate_json(capsys.readouterr().out)
+    rows = summary_rows(report, read_spec_file(Path("run.toml")))
+    assert "options are taken apart" in rows["changed"]
+    assert "Which boat? " * 12 + r"\n\n- red\n- blue" in rows["example"]
+    assert "only points to one of the choices" in "".join(summary_warnings(report))
+
+
+def test_a_member_sees_the_tools_result_in_its_own_example(tmp_path: Path) -> None:
+    write(chat_with({"hull": "red"}))
+    assert main([*NEW, "--own-data"]) == 0
+    run = with_defaults(read_spec_file(Path("run.toml")))
+    local = {"paths": (str(tmp_path / "rows.jsonl"),), "tokenizer": "base"}
+    data = run.data.model_copy(update=local)
+    lines = update_shards(data, "chat", RunFiles(tmp_path / "node"), lambda _done, _total: None)
+    [example] = [line for line in lines if line.startswith("example: ")]
+    assert '{"hull": "red"}' in example
