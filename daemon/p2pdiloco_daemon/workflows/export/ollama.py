@@ -53,7 +53,7 @@ async def create_model(name: str, directory: Path) -> None:
 
 async def copy_model(name: str, new_name: str) -> None:
     """Gives a model a further name, which takes no disk space."""
-    await _output_of(copy_command(name, new_name))
+    await _output_of(["ollama", "cp", name, new_name])
 
 
 async def remove_model(name: str) -> None:
@@ -62,10 +62,6 @@ async def remove_model(name: str) -> None:
 
 def create_command(name: str, directory: Path) -> list[str]:
     return ["ollama", "create", name, "-f", str(directory.absolute() / "Modelfile")]
-
-
-def copy_command(name: str, new_name: str) -> list[str]:
-    return ["ollama", "cp", name, new_name]
 
 
 def run_command(name: str) -> list[str]:

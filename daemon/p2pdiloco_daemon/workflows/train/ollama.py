@@ -46,8 +46,6 @@ class _Request(BaseModel, frozen=True):
     name: str
     gguf: str | None = None
     """The value of `--gguf`, or None if the type is ours to choose."""
-    earlier_id: str | None = None
-    """The ID of the model that had this name when Ollama was last asked."""
 
 
 @dataclass(slots=True)
@@ -75,12 +73,12 @@ class OllamaDelivery:
             gguf = gguf or noted.gguf
             flags = shlex.join(["--ollama", noted.name, *(["--gguf", gguf] if gguf else [])])
             say(f"as at the last start: {flags} (--forget ollama takes it back)", file=sys.stderr)
-        return cls(directory, noted.model_copy(update={"gguf": gguf}), is_noted=True)
+        return cls(directory, _Request(name=noted.name, gguf=gguf), is_noted=True)
 
     def require_ollama(self) -> None:
         """Raises UserError if Ollama does not answer. This needs no signed run, and is quick."""
         with self._checking(), interruptible():
-            self._found(asyncio.run(ollama.require_ollama(self.request.name)))
+            asyncio.run(ollama.require_ollama(self.request.name))
 
     def prepare(
         self, spec: RunSpec, place: Path, forkserver: Forkserver | None, *, has_finished: bool
@@ -99,11 +97,8 @@ class OllamaDelivery:
         if not has_finished:
             with self._checking():
                 require_space(spec, place, needs.file_bytes, uses_converter=uses_converter)
-            if self._earlier_name:
-                warn(
-                    f"Ollama has a model {self.request.name} already. The new one will take that "
-                    f"name, and the earlier one will be kept as {self._earlier_name}"
-                )
+            with self._checking(), interruptible():
+                asyncio.run(self._keep_earlier_model())
         with logging_store_errors():
             write_model(self.directory / OLLAMA_FILE, self.request)
         return needs.kind
@@ -116,8 +111,6 @@ class OllamaDelivery:
             await self._import(folder)
         except ollama.OllamaFailed as error:
             commands = [ollama.create_command(name, folder), ollama.run_command(name)]
-            if self._earlier_name:
-                commands.insert(0, ollama.copy_command(name, self._earlier_name))
             return (
                 f"Ollama has not taken the model ({error}), but its files are in {folder}\n"
                 f"once that is mended, this finishes the job: {ollama.in_shell(*commands)}"
@@ -126,18 +119,35 @@ class OllamaDelivery:
         self.is_done = True
         return f"it is in Ollama: {ollama.in_shell(ollama.run_command(name))}"
 
-    async def _import(self, folder: Path) -> None:
-        """Creates the model, and keeps a different one that had its name under another tag."""
+    async def _keep_earlier_model(self) -> None:
+        """Gives a model that has the requested name a second one, and tells the user.
+
+        This is done before the training, so that it holds even if the user finishes the job.
+        """
         name = self.request.name
-        self._found(await ollama.model_id(name))
-        kept = self._earlier_name
-        if kept is None:
+        earlier_id = None
+        with suppress(ollama.OllamaFailed):  # `require_ollama` has reported that.
+            earlier_id = await ollama.model_id(name)
+        if earlier_id:
+            kept = ollama_rules.name_for_earlier(name, earlier_id)
+            warn(
+                f"Ollama has a model {name} already. The new one will take that name, so the "
+                f"earlier one is kept as {kept}"
+            )
+            await ollama.copy_model(name, kept)
+
+    async def _import(self, folder: Path) -> None:
+        """Creates the model, and keeps a different one that has its name under another tag."""
+        name = self.request.name
+        earlier_id = await ollama.model_id(name)
+        if earlier_id is None:
             await ollama.create_model(name, folder)
             return
+        kept = ollama_rules.name_for_earlier(name, earlier_id)
         was_kept = await ollama.model_id(kept) is not None
         await ollama.copy_model(name, kept)
         await ollama.create_model(name, folder)
-        if await ollama.model_id(name) != self.request.earlier_id:
+        if await ollama.model_id(name) != earlier_id:
             say(f"Ollama's earlier model {name} is kept as {kept}")
         elif not was_kept:  # Only the import shows that it was this very model.
             await ollama.remove_model(kept)
@@ -152,15 +162,6 @@ class OllamaDelivery:
         if card_bytes and not needs.fits(card_bytes):
             warn("the model will not fit the card, so Ollama will run a part of it more slowly")
         return needs
-
-    def _found(self, earlier_id: str | None) -> None:
-        self.request = self.request.model_copy(update={"earlier_id": earlier_id})
-
-    @property
-    def _earlier_name(self) -> str | None:
-        """The name under which to keep the model that has the requested name, if there is one."""
-        name, earlier_id = self.request.name, self.request.earlier_id
-        return ollama_rules.name_for_earlier(name, earlier_id) if earlier_id else None
 
     @contextmanager
     def _checking(self) -> Iterator[None]:

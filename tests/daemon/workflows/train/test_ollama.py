@@ -86,12 +86,6 @@ def test_without_ollama_the_request_stays_open_and_one_command_finishes_it(noted
     assert OllamaDelivery.wanted(noted, None, None, ()) is not None
 
 
-def test_the_command_that_finishes_the_job_keeps_the_earlier_model(tmp_path: Path) -> None:
-    write_model(tmp_path / OLLAMA_FILE, _Request(name="tuned:v2", earlier_id="0123"))
-    said = asyncio.run(OllamaDelivery.wanted(tmp_path, None, None, ()).deliver(tmp_path))
-    assert "the job: ollama cp tuned:v2 tuned:earlier-0123 && ollama create" in said
-
-
 @pytest.mark.parametrize(
     ("card_bytes", "is_given", "words"),
     [
