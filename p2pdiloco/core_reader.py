@@ -282,7 +282,7 @@ class CoreReader:
         attendance = self._attendance
         return views.AttendanceView(
             absent=tuple(attendance.absent),
-            awaited=tuple(attendance.awaited),
+            awaited=tuple(attendance.awaited) if self._state.wait.reason else (),
             left_behind=tuple(attendance.left_behind),
             why_waiting=self._state.wait.reason,
         )

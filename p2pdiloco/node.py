@@ -332,7 +332,7 @@ class Node:
             steering.steer(state, self.strategy.tokens_merged)
         is_allowance_due = isinstance(event, _ALLOWANCE_EVENTS) or heartbeats.is_due
         if is_allowance_due or has_ending_changed:
-            self.attendance.update()
+            self.attendance.update(self.strategy.tokens_merged)
         # The allowance is the learner's share of the remaining tokens. `update` returns whether the
         # learner has begun or stopped resting because of it.
         if (is_allowance_due or has_ending_changed) and self.allowance.update():

@@ -171,7 +171,7 @@ class AttendanceView:
     awaited: tuple[RosterEntry, ...]
     """The absent members for which the learners rest."""
     left_behind: tuple[RosterEntry, ...]
-    """The absent members that the run has stopped waiting for."""
+    """The absent members without which the run has trained, and for which it does not wait."""
     why_waiting: str
 
 

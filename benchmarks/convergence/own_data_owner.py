@@ -20,14 +20,25 @@ PATIENCE_S = 20.0
 
 
 class Owner:
-    """Adds the roster and the kept models to the swarm's bootstrap peer, which must be running."""
+    """Adds the roster and the kept models to the swarm's bootstrap peer, which must be running.
 
-    def __init__(self, swarm: VirtualSwarm, names: Sequence[str], *, ends_waits: bool) -> None:
+    With `epochs`, the run ends after so many epochs, and therefore waits for absent members.
+    """
+
+    def __init__(
+        self,
+        swarm: VirtualSwarm,
+        names: Sequence[str],
+        *,
+        ends_waits: bool,
+        epochs: float | None = None,
+    ) -> None:
         self._swarm = swarm
         self._peer = swarm.nodes[BOOTSTRAP_PEER]
         self._invites = [swarm.identity(f"{name}'s").public_key for name in names]
         self._log = swarm.order_log()
         self._ends_waits = ends_waits
+        self._epochs = epochs
         self._files = OwnerFiles(swarm.directory / "owner", swarm.signed)
         self._files.directory.mkdir()
         self._retention = CheckpointRetention(self._files, self._peer.node, self._peer.storage)
@@ -49,7 +60,7 @@ class Owner:
         state = self._peer.node.state
         waited_s = 0.0
         while True:
-            roster = next_roster(state, self._invites, epochs=None, sample_tokens=0)
+            roster = next_roster(state, self._invites, self._epochs, sample_tokens=0)
             if roster:
                 self._issue(roster)
             waited_s = waited_s + POLL_S if state.wait.reason else 0.0

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.convergence.own_data_cells import EXAMPLE_S, OVERHEAD_S, UPLINK_MBIT_S, Cell
+from benchmarks.convergence.own_data_cells import EPOCHS, EXAMPLE_S, OVERHEAD_S, UPLINK_MBIT_S, Cell
 from benchmarks.convergence.own_data_job import OwnDataJob
 from benchmarks.convergence.own_data_owner import Owner
 from benchmarks.convergence.workloads import install
@@ -94,7 +94,8 @@ class _Run:
             return None
         await asyncio.sleep(0)  # The node exists once its task has begun.
         loses_member = any(each.end is None for each in self._cell.absences)
-        owner = Owner(self.swarm, self._names, ends_waits=loses_member)
+        epochs = EPOCHS if self._cell.absences else None
+        owner = Owner(self.swarm, self._names, ends_waits=loses_member, epochs=epochs)
         owner.start()
         return owner
 

@@ -109,6 +109,8 @@ class Standstill:
 class Wait:
     """The wait for absent members that have their own data. `Attendance` maintains it."""
 
+    head_start: int | None = None
+    """The merged tokens at which the learners begin to rest, or None if nobody is awaited."""
     reason: str = ""
     """Tells the user whom the learner rests for, and how long. It is empty if for nobody."""
     left_s: tuple[tuple[int, int], ...] = ()

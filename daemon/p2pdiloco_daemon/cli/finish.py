@@ -94,7 +94,8 @@ def _finish(owned: OwnedRun) -> None:
 def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
     """Amends the run to end after `length` more tokens, unless it ends by then anyway.
 
-    A Fraction is a share of the tokens merged so far.
+    A Fraction is a share of the tokens merged so far. An end that follows from the roster is always
+    amended, because it could still move, or be put off for an absent member.
     """
     reason = _why_no_cool_down(owned.spec)
     if reason:
@@ -112,10 +113,11 @@ def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
         merged = _tokens_merged(known)
         more_tokens = math.ceil(length * merged) if isinstance(length, Fraction) else length
         end = merged + more_tokens
-        if current_end and current_end <= end:
+        if current_end and current_end <= end and not log.ends_by_roster:
             print(f"the run ends after {current_end:,} tokens anyway, so nothing is changed")
             print(_time_left(current_end, known))
             return
+        end = min(end, current_end or end)
         order = owned.files.issue(log, owned.owner, replace(log.amendment, end_tokens=end))
     print(f"the learning rate falls to zero, and the run ends after {end:,} tokens")
     print(_time_left(end, known))

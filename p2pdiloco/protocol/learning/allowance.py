@@ -3,8 +3,8 @@
 A run ends when enough tokens have been merged, but a fast learner could train a short run several
 times over while a single merge is under way. The learner therefore rests once it has trained its
 share. Its work is then merged at once, and if that does not reach the end, the remaining tokens are
-shared out again. The learner also rests while the run waits for a member; see
-`presence/attendance.py`.
+shared out again. While the run waits for a member, only the tokens of its head start are shared
+out; see `presence/attendance.py`.
 
 The learner enforces the limit itself, because it reports its steps only a few times a second.
 """
@@ -81,7 +81,8 @@ class Allowance:
             return 0
         hurries = node.config.features.hurries_at_rest and not node.config.gossip
         surplus = SURPLUS if hurries else SURPLUS_UNHURRIED
-        left = max(0, math.ceil(self._progress.share_left((1 + surplus) * node.end_tokens)))
+        tokens = node.wait.head_start or node.end_tokens
+        left = max(0, math.ceil(self._progress.share_left((1 + surplus) * tokens)))
         return left if left or self._may_rest() else None
 
     def _may_rest(self) -> bool:

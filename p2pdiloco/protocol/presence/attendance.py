@@ -1,7 +1,9 @@
 """Waits for the absent members of a run in which each has its own data.
 
-A model soon forgets the data of a member that no longer trains. The learners therefore rest (see
-`learning/allowance.py`) while a member of the owner's roster is absent. Other runs have no roster.
+An epoch covers the data of all members of the owner's roster, and a model soon forgets the data of
+one that no longer trains. While a member is absent, a run that ends by its epochs therefore trains
+no further than a *head start*, after which the learners rest (see `learning/allowance.py`). A run
+that ends at a number of tokens, or has no end, waits for nobody. Other runs have no roster.
 
 Each node keeps the time itself, so a wait begins and ends without the owner's machine. Heartbeats
 carry the time that is left, and the shortest wins. A faulty member can thus end a wait early, but
@@ -30,6 +32,8 @@ One that keeps coming and going therefore slows the run by at most this share.
 """
 GAP_MAX_S = 30.0
 """A longer gap between two updates means that this machine has slept, and counts as this."""
+HEAD_START_SHARE_MAX = 0.5
+"""A head start is at most this share of the run, so that the rates are still high after it."""
 
 
 class Attendance:
@@ -40,31 +44,26 @@ class Attendance:
         self.absent: list[RosterEntry] = []
         """The expected members that cannot train now, whether or not they are waited for."""
         self.awaited: list[RosterEntry] = []
-        """Those of them for whom the learners rest."""
+        """Those of them for whom the run puts off its end."""
         self.invite_names: Mapping[str, str] = {}
         """At the bootstrap peer: the name that the owner gave to each invite."""
         self._left_s: dict[str, float] = {}
         self._joined: set[str] = set()
         self._merged: set[str] = set()
+        self._tokens_merged = 0
         self._updated_at = node.now
 
     @property
     def left_behind(self) -> list[RosterEntry]:
-        """The absent members that the run has stopped waiting for."""
-        has_end = self._node.end_tokens is not None
-        return [
-            each
-            for each in self.absent
-            if self._is_excused(each)
-            or not self._left_s[each.invite]
-            or (each.size and not has_end)
-        ]
+        """The absent members without which the run has trained, and for which it does not wait."""
+        return list(filter(self._is_left_behind, self.absent)) if self._tokens_merged else []
 
-    def update(self) -> None:
+    def update(self, tokens_merged: int) -> None:
         """Advances the waits to the present. At the run's end, members may leave unnoticed."""
         node = self._node
         elapsed_s = min(node.now - self._updated_at, GAP_MAX_S)
         self._updated_at = node.now
+        self._tokens_merged = tokens_merged
         if not (node.orders and (node.orders.roster.entries or self._left_s)):
             return
         if not node.is_ending:
@@ -140,20 +139,50 @@ class Attendance:
         """Decides whom to wait for, and tells the user when that changes."""
         node = self._node
         could_train = bool(present_invites(node)) and not node.pauses_learner
-        may_wait = could_train and node.end_tokens is not None
-        missed = [each for each in self.absent if may_wait and not self._is_excused(each)]
-        node.wait.left_s = self._announced_waits(missed)
-        before = self.awaited
-        self.awaited = [each for each in missed if self._left_s[each.invite] > 0]
-        node.wait.reason = self._reason() if self.awaited else ""
-        if self.awaited != before and could_train:
-            outcome = f"without {self.names(self.absent)}" if self.absent else "with all members"
-            node.note(node.wait.reason or f"the run continues {outcome}")
+        has_end = node.end_tokens is not None
+        missed = [each for each in self.absent if not self._is_excused(each)]
+        left_s = {each.invite: self._time_for(each) for each in missed if could_train and has_end}
+        node.wait.left_s = self._announced_waits(left_s)
+        before = self.awaited, bool(node.wait.reason)
+        self.awaited = [each for each in missed if left_s.get(each.invite)]
+        node.wait.head_start = self._head_start() if self.awaited else None
+        must_rest = node.wait.head_start is not None and self._tokens_merged >= node.wait.head_start
+        node.wait.reason = self._reason() if must_rest else ""
+        if (self.awaited, must_rest) != before and could_train:
+            node.note(node.wait.reason or self._how_it_continues())
 
-    def _announced_waits(self, missed: Collection[RosterEntry]) -> tuple[tuple[int, int], ...]:
+    def _time_for(self, entry: RosterEntry) -> int:
+        """Returns the seconds for which the run may still wait for an absent member.
+
+        Nodes of 0.7.0 wait whatever the end is, until a heartbeat tells them that no time is left.
+        """
+        log = self._node.orders
+        assert log
+        return math.ceil(self._left_s[entry.invite]) if log.ends_by_roster else 0
+
+    def _head_start(self) -> int:
+        """Returns the tokens up to which the run trains while it awaits a member.
+
+        That is one epoch of those who are present, which gives `finish` a trained model, and does
+        not overfit their data. Only the owner goes ahead of a member that has joined a run under
+        way: that member would refuse anybody else's unwitnessed work for forgetting its data.
+        """
+        node = self._node
+        assert node.orders and node.end_tokens
+        present = present_invites(node)
+        credentials = filter(None, map(node.credential_of, (node.me, *node.ready_peers)))
+        is_owner_present = any(each.is_owners and each.invite in present for each in credentials)
+        if self._tokens_merged and any(each.size for each in self.awaited) and not is_owner_present:
+            return 0
+        roster = node.orders.roster
+        sizes = [each.size for each in roster.entries if each.invite in present]
+        epoch_tokens = sum(size.tokens for size in sizes if size) or roster.epoch_tokens
+        return min(epoch_tokens, math.ceil(HEAD_START_SHARE_MAX * node.end_tokens))
+
+    def _announced_waits(self, waits: Mapping[str, int]) -> tuple[tuple[int, int], ...]:
         """Returns our heartbeat's `waits`. A node with too slow an uplink ends the wait for it."""
         node = self._node
-        left_s = {each.invite: math.ceil(self._left_s[each.invite]) for each in missed}
+        left_s = dict(waits)
         own_invite = node.invite_of(node.me)
         # Where all keys share one wait, this would end it for every absent member.
         if node.cannot_help and node.config.by_invite and own_invite in self._left_s:
@@ -165,6 +194,21 @@ class Attendance:
         log = self._node.orders
         assert log
         return entry.is_excused or log.last_start > log.roster.last_start
+
+    def _is_left_behind(self, entry: RosterEntry) -> bool:
+        node = self._node
+        assert node.orders
+        if self._is_excused(entry) or node.orders.has_finish:
+            return True
+        if node.end_tokens is None:  # An invited friend can still come at any time.
+            return bool(entry.size)
+        return not self._time_for(entry)
+
+    def _how_it_continues(self) -> str:
+        if self.awaited:
+            return f"the run trains up to one epoch without {self.names(self.awaited)}"
+        outcome = f"without {self.names(self.absent)}" if self.absent else "with all members"
+        return f"the run continues {outcome}"
 
     def _reason(self) -> str:
         longest_s = max(self._left_s[each.invite] * _stretch(each) for each in self.awaited)

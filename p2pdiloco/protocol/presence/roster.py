@@ -64,9 +64,7 @@ def next_roster(
     epoch_tokens = max(sample_tokens, sum(counted_tokens(entries, sample_tokens).values()))
     end_tokens = log.roster.end_tokens
     if epochs and epoch_tokens != log.roster.epoch_tokens:
-        earliest = min(end_tokens, COOL_DOWN_FACTOR * node.learner.run_tokens)
-        wanted = min(epochs * epoch_tokens, ROSTER_MAX * DATA_SIZE_MAX)
-        end_tokens = math.ceil(max(earliest, wanted))
+        end_tokens = _end_for(log.roster, epochs, epoch_tokens, node.learner.run_tokens)
     roster = Roster(entries, epoch_tokens, end_tokens, log.last_start)
     return None if roster == log.roster else roster
 
@@ -82,6 +80,18 @@ def counted_tokens(entries: Sequence[RosterEntry], sample_tokens: int) -> dict[s
     median = statistics.median_low if sample_tokens else statistics.median_high
     typical = max(sample_tokens, median(claims.values() or [0]))
     return {invite: min(tokens, SIZE_RATIO_MAX * typical) for invite, tokens in claims.items()}
+
+
+def _end_for(before: Roster, epochs: float, epoch_tokens: int, run_tokens: float) -> int:
+    """Returns the run's end once an epoch has changed to `epoch_tokens`.
+
+    New data gets all its epochs, so a head start that was trained without it does not count.
+    """
+    has_grown = epoch_tokens > before.epoch_tokens
+    head_start = min(run_tokens, before.epoch_tokens) if has_grown else 0
+    wanted = min(head_start + epochs * epoch_tokens, ROSTER_MAX * DATA_SIZE_MAX)
+    earliest = min(before.end_tokens, COOL_DOWN_FACTOR * run_tokens)
+    return math.ceil(max(earliest, wanted))
 
 
 def _entries(node: CoreState, invited: Collection[str]) -> list[RosterEntry]:

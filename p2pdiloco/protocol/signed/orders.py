@@ -287,6 +287,11 @@ class OrderLog:
         """Returns the run's end in tokens: by an amendment, else by the roster, else the spec's."""
         return self.amendment.end_instead_of(self.roster.end_tokens or spec_end)
 
+    @property
+    def ends_by_roster(self) -> bool:
+        """Whether the end counts epochs of the members' own data, and so moves as they come."""
+        return bool(self.roster.end_tokens) and self.amendment.end_tokens is None
+
     def amendment_for(self, version: int) -> Order | None:
         """Returns the newest amendment under which this version may be made."""
         newest_first = reversed(self._amendments)

@@ -38,10 +38,11 @@ def share_left(node: QuorumState, tokens: float) -> float:
         others = [h for _, h in node.membership.ready(node.now) if h.step_s]
         if is_late and others and all(heartbeat.is_resting for heartbeat in others):
             most = 1.0  # They have trained all that is left, but one step makes us a witness.
+    lacking = ((r, tokens - (r.chain.tokens_total if r.chain else 0)) for r in node.registers)
     shares = (
-        fraction * min(most, tokens - (r.chain.tokens_total if r.chain else 0)) - _unmerged(node, r)
-        for r in node.registers
-        if not node.has_reached_end(r)
+        fraction * min(most, left) - _unmerged(node, register)
+        for register, left in lacking
+        if left > 0 and not node.has_reached_end(register)
     )
     return min(shares, default=0.0)
 

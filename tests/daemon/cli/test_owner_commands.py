@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco.protocol.signed.orders import Amendment, OrderLog, Revocation
+from p2pdiloco.protocol.signed.orders import Amendment, OrderLog, Revocation, Roster
 from p2pdiloco.spec import (
     EndSpec,
     GenesisSpec,
@@ -314,6 +314,15 @@ def test_a_cool_down_never_puts_the_end_off(
     assert "after 540 tokens anyway" in run.say("finish", "--cool-down")
     assert not run.files.orders().orders and "cool-down" not in run.say("finish")
     assert "is final" in run.say("finish", "--cool-down", code=2)
+
+
+def test_a_cool_down_fixes_an_end_that_could_wait_for_a_member(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = training(tmp_path, capsys)
+    run.files.issue(run.files.orders(), run.owner, Roster(epoch_tokens=180, end_tokens=540))
+    run.say("finish", "--cool-down")
+    assert run.files.orders().amendment.end_tokens == 540
 
 
 @pytest.mark.parametrize("text", ["20", "0", "0%", "1.5", "nan", "5x", "%", ""])

@@ -1,7 +1,8 @@
-"""`train --own-data` waits for a friend, counts her data, and keeps the model when she leaves."""
+"""`train --own-data` trains without an absent friend, and only its epochs wait for her."""
 
 import re
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,32 @@ from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow]
+pytestmark = [
+    pytest.mark.loopback,
+    pytest.mark.slow,
+    pytest.mark.exhaustive,
+    pytest.mark.train_command,
+]
+
+
+@contextmanager
+def owner_who_invites_anna(folder: Path, *end: str) -> Iterator[PagedDaemon]:
+    """Runs `train` on the base model in `base`, which exports into `a-model`."""
+    model = write_checkpoint(folder / "base")
+    what = ["--model", str(model), "--data", str(write_chats(folder / "chats.jsonl")), *end]
+    where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
+    where += ["--threads", "1"]
+    words = ["train", str(folder / "a.toml"), "--own-data", "--invite", "Anna", *what, *where]
+    owner = PagedDaemon(folder / "owner", words)
+    try:
+        yield owner
+    finally:
+        owner.end()
+
+
+def has_learnt(folder: Path) -> bool:
+    base, exported = (answer_loss(folder / name, unseen_chats()) for name in ("base", "a-model"))
+    return exported < base
 
 
 def waits_for_anna(status: JsonObject) -> bool:
@@ -24,25 +50,52 @@ def have_both_merged(status: JsonObject) -> bool:
     return sum(each["tokens_merged"] > 500 for each in status["overview"]["accounts"]) == 2
 
 
-@pytest.mark.exhaustive
-@pytest.mark.train_command
+def test_an_end_in_tokens_is_reached_without_the_friend(tmp_path: Path) -> None:
+    with owner_who_invites_anna(tmp_path, "--end-tokens", "600") as owner:
+        assert owner.process.wait(PATIENCE_S) == 0, owner.words()
+    assert "Waiting up to" not in owner.words()
+    assert "ended without Anna" in owner.words()
+    assert has_learnt(tmp_path)
+
+
+@pytest.mark.parametrize("command", ["finish", "start"])
+def test_a_script_that_ends_the_wait_gets_a_trained_model(tmp_path: Path, command: str) -> None:
+    with owner_who_invites_anna(tmp_path) as owner:
+        alone = owner.until("the wait for a late member", waits_for_anna)
+        assert main([command, "--dir", alone["directory"]]) == 0
+        assert owner.process.wait(PATIENCE_S) == 0, owner.words()
+    assert "ended without Anna" in owner.words()
+    assert has_learnt(tmp_path)
+
+
+def test_a_late_friend_trains_her_part_of_the_default_epochs(tmp_path: Path) -> None:
+    with owner_who_invites_anna(tmp_path) as owner, ExitStack() as stack:
+        invite = owner.line_starting(PREFIX)
+        owner.until("the wait for a late member", waits_for_anna)
+        data = ["--data", str(tmp_path / "chats.jsonl")]
+        anna = NodeProcess(tmp_path / "anna", invite, options=[*data, "--stay"])
+        stack.callback(anna.end)
+        last = anna.until("the end", lambda status: status["state"] == "finished")
+        assert owner.process.wait(PATIENCE_S) == 0, owner.words()
+    her_tokens = last["tokens"]["merged"] / len(last["fragments"])
+    assert her_tokens > last["completion"]["end_tokens"] / 5
+    assert "ended without" not in owner.words()
+
+
 def test_a_friend_is_waited_for_and_the_last_model_with_her_is_exported(tmp_path: Path) -> None:
-    model = write_checkpoint(tmp_path / "base")
-    data = ["--data", str(write_chats(tmp_path / "chats.jsonl"))]
-    where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
-    what = ["--model", str(model), *data, "--own-data", "--epochs", "1000", "--invite", "Anna"]
-    with ExitStack() as stack:
-        owner = PagedDaemon(tmp_path / "owner", ["train", str(tmp_path / "a.toml"), *what, *where])
-        stack.callback(owner.end)
+    model = tmp_path / "base"
+    with owner_who_invites_anna(tmp_path, "--epochs", "1000") as owner, ExitStack() as stack:
         invite = owner.line_starting(PREFIX)
         alone = owner.until("the wait for a late member", waits_for_anna)
         directory = alone["directory"]
+        head_start = alone["completion"]["end_tokens"] // 1000
 
+        data = ["--data", str(tmp_path / "chats.jsonl")]
         anna = NodeProcess(tmp_path / "anna", invite, options=data)
         stack.callback(anna.end)
-        assert not owner.get()["completion"]["tokens_merged"]
         together = owner.until("the work of both", have_both_merged)
-        assert together["completion"]["end_tokens"] == 2 * alone["completion"]["end_tokens"]
+        end = head_start + 2 * alone["completion"]["end_tokens"]
+        assert together["completion"]["end_tokens"] == end
 
         anna.kill()
         owner.until("the wait for an absent member", waits_for_anna)

@@ -8,6 +8,7 @@ import pytest
 from p2pdiloco.data.own_size import own_data_size
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, wire
+from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.protocol.presence import attendance, roster
 from p2pdiloco.protocol.signed.orders import (
     DATA_SIZE_MAX,
@@ -35,13 +36,26 @@ def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Friends:
-    """Three invited members, and a bootstrap peer that signs their roster."""
+    """Three invited members, and a bootstrap peer that signs their roster.
 
-    def __init__(self, seed: int = 0, num_present: int = 3, by_invite: bool = True) -> None:
+    Without `epochs`, the run ends at the tokens of its spec. With `owner_trains`, the first member
+    is the node of `train`.
+    """
+
+    def __init__(
+        self,
+        seed: int = 0,
+        num_present: int = 3,
+        by_invite: bool = True,
+        epochs: float | None = EPOCHS,
+        owner_trains: bool = False,
+    ) -> None:
+        self.epochs = epochs
         swarm = Swarm(num_machines=3, has_observer=True, end_tokens=EPOCHS * TOKENS)
         swarm = replace(swarm.with_defaults(100_000), deals_data=False, num_fragments=2)
         self.world = World(seed, replace(swarm, by_invite=by_invite))
         *self.members, self.observer = self.world.machines.values()
+        self.members[0].is_owners = owner_trains
         self.invited = [each.invite for each in self.members if by_invite]
         self.downloading: list[str] = []
         self.world.start(self.observer)
@@ -59,7 +73,7 @@ class Friends:
         for _ in range(int(seconds)):
             node = self.observer.node
             new = node and roster.next_roster(
-                node.state, self.invited, EPOCHS, TOKENS, self.downloading
+                node.state, self.invited, self.epochs, TOKENS, self.downloading
             )
             if new:
                 self.world.owner.issue(new)
@@ -70,6 +84,15 @@ class Friends:
         self.run(10)
         return not self.run(5)
 
+    def run_until_waiting(self) -> None:
+        while not self.observer.node.state.wait.reason:
+            assert self.world.now < WAIT_S
+            self.run(1)
+
+    @property
+    def tokens_merged(self) -> int:
+        return self.observer.node.strategy.tokens_merged
+
     def ends(self) -> set[int | None]:
         return {each.node.state.end_tokens for each in self.world.up}
 
@@ -79,23 +102,114 @@ class Friends:
             assert not any(each.node.state.faulty for each in self.world.up)
             self.run(5)
 
+    def finish_without_a_wait(self) -> None:
+        self.run(3)  # An order needs a moment to arrive.
+        while not self.observer.node.ending.is_finished:
+            assert self.world.now < 1500
+            assert not any(each.node.attendance.awaited for each in self.world.up)
+            self.run(1)
+
 
 def test_a_late_member_is_waited_for_and_its_data_lengthens_the_run() -> None:
     friends = Friends(num_present=2)
     anna, _, carl = friends.members
     names = events.InvitesListed(invite_names={carl.invite: "Carl"})
     friends.world.handle(friends.observer, names)
+    friends.run_until_waiting()
     assert friends.rests() and friends.ends() == {EPOCHS * 2 * TOKENS}
     assert friends.observer.node.state.wait.reason == (
-        "Waiting up to 2 min for Carl, whose data the model would lack. "
+        "Waiting up to 1 min for Carl, whose data the model would lack. "
         "`p2pdiloco start` continues without them."
     )
     assert "for 1 invited member" in anna.node.state.wait.reason
     assert not anna.node.state.standstill.is_stalled
     friends.start(carl)
     friends.finish()
-    assert friends.observer.node.strategy.tokens_merged == pytest.approx(9 * TOKENS, rel=0.05)
+    head_start = 2 * TOKENS
+    assert friends.tokens_merged == pytest.approx(head_start + EPOCHS * 3 * TOKENS, rel=0.05)
     assert not friends.observer.node.attendance.absent
+
+
+@pytest.mark.parametrize(("epochs", "head_start"), [(1, TOKENS / 2), (3, TOKENS), (20, TOKENS)])
+def test_finish_gets_the_head_start_that_was_trained_without_absent_friends(
+    epochs: float, head_start: float
+) -> None:
+    friends = Friends(num_present=1, epochs=epochs)
+    friends.run_until_waiting()
+    friends.world.owner.issue(Finish())
+    friends.finish_without_a_wait()
+    assert friends.tokens_merged == pytest.approx(head_start, rel=0.1)
+    assert len(friends.observer.node.attendance.left_behind) == 2
+
+
+def test_a_late_friend_gets_high_rates_and_her_part_of_all_epochs() -> None:
+    tokens = TOKENS // 10  # Her data adds little to the run, so a late start would cost her most.
+    friends = Friends(num_present=1, owner_trains=True)
+    owner, anna, _ = friends.members
+    friends.invited.pop()
+    friends.run_until_waiting()
+    friends.start(anna, tokens)
+    friends.run(5)
+    node = anna.node
+    assert decay_at(node.state.learner.run_tokens, node.state.end_tokens) > 0.8
+    speeds = node.state.tokens_per_s, owner.node.state.tokens_per_s
+    her_part = EPOCHS * (TOKENS + tokens) * speeds[0] / sum(speeds)
+    friends.finish()
+    merged = node.tokens.merged / len(node.state.registers)
+    assert merged == pytest.approx(her_part, rel=0.1)
+
+
+def test_a_friend_that_fails_before_its_first_step_holds_back_nobody() -> None:
+    friends = Friends(num_present=0)
+    first, second, _ = friends.members
+    friends.start(second)
+    while not any(each.size for each in friends.world.owner.log.roster.entries):
+        friends.world.kill_learner(second)
+        friends.run(1)
+    friends.world.crash(second)
+    friends.start(first)
+    assert friends.run(20)
+
+
+def test_the_owner_trains_its_head_start_although_a_friend_has_left() -> None:
+    friends = Friends(num_present=2, owner_trains=True)
+    friends.invited.pop()
+    friends.world.leave(friends.members[1])
+    friends.world.leave(friends.members[0])
+    friends.start(friends.members[0])
+    friends.run_until_waiting()
+    assert friends.tokens_merged >= TOKENS
+
+
+def test_a_friend_does_not_go_ahead_of_an_owner_who_has_left() -> None:
+    friends = Friends(num_present=0, owner_trains=True)
+    owner, anna, _ = friends.members
+    friends.invited.pop()
+    friends.start(owner, 10 * TOKENS)
+    friends.start(anna, 10 * TOKENS)
+    friends.run(30)
+    friends.world.leave(owner)
+    assert friends.rests()
+
+
+@pytest.mark.parametrize("is_amended", [False, True])
+@pytest.mark.parametrize("has_come", [False, True])
+def test_an_end_in_tokens_waits_for_nobody(is_amended: bool, has_come: bool) -> None:
+    friends = Friends(num_present=1 + has_come, epochs=EPOCHS if is_amended else None)
+    if has_come:
+        friends.world.leave(friends.members[1])
+    if is_amended:
+        friends.run_until_waiting()
+        friends.world.owner.issue(Amendment(end_tokens=2 * TOKENS))
+    friends.finish_without_a_wait()
+    assert friends.tokens_merged >= (2 if is_amended else EPOCHS) * TOKENS
+    assert len(friends.observer.node.attendance.left_behind) == 2
+
+
+def test_heartbeats_tell_older_nodes_that_an_end_in_tokens_leaves_no_time_to_wait() -> None:
+    friends = Friends(num_present=2, epochs=None)
+    first, _, absent = friends.members
+    assert first.node.state.wait.left_s == ((wire.tag_of_peer(absent.invite), 0),)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -124,9 +238,10 @@ def test_neither_a_restart_nor_a_newcomer_moves_the_deadline() -> None:
     friends.world.start(friends.observer)
     friends.start(anna)
     friends.start(bert)
-    assert not friends.run(55)
+    friends.run(55)
+    assert all(each.node.attendance.awaited for each in friends.world.up)
     friends.run(25)
-    assert anna.learner.steps_total and bert.learner.steps_total
+    assert not any(each.node.attendance.awaited for each in friends.world.up)
     friends.finish()
     assert [each.invite for each in friends.observer.node.attendance.absent] == [carl.invite]
 
@@ -151,6 +266,7 @@ def test_the_owner_ends_one_wait_and_not_the_next() -> None:
 
 def test_the_owner_ends_a_wait_while_the_bootstrap_peer_is_down() -> None:
     friends = Friends(num_present=2)
+    friends.run_until_waiting()
     friends.world.crash(friends.observer)
     order = friends.world.owner.issue(Start())
     friends.world.handle(friends.members[0], events.OrdersFound((order,)))
@@ -202,8 +318,9 @@ def test_a_member_that_keeps_leaving_gets_no_new_wait() -> None:
 def test_a_newcomer_that_downloads_is_waited_for_longer_but_not_for_ever() -> None:
     friends = Friends(num_present=2)
     friends.downloading = friends.invited
+    friends.run_until_waiting()
     assert friends.rests() and "up to 6 min" in friends.members[0].node.state.wait.reason
-    assert not friends.run(2.5 * WAIT_S)
+    assert not friends.run(2.25 * WAIT_S)
     assert friends.run(WAIT_S)
 
 
@@ -256,7 +373,7 @@ def test_a_false_size_is_bounded_and_goes_with_its_revoked_member() -> None:
     liar = friends.members[2]
     friends.start(liar, DATA_SIZE_MAX)
     friends.run(10)
-    assert friends.ends() == {EPOCHS * 12 * TOKENS}
+    assert friends.world.owner.log.roster.epoch_tokens == 12 * TOKENS
     friends.world.crash(liar)
     friends.invited.remove(liar.invite)
     friends.world.owner.issue(Revocation(invites=(liar.invite,)))

@@ -32,7 +32,7 @@ class DraftOptions:
     needs_text_model: bool = field(default=False, compare=False)
     """Whether `train` has `--gguf`, `--ollama` or `--rollouts`, which take no pictures."""
     expects_friends: bool = field(default=False, compare=False)
-    """Whether `train` will wait for friends, because of `--invite` or `--wait-for`."""
+    """Whether `train` expects friends, because of `--invite` or `--wait-for`."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The keys of the spec that `--set` and the flags of `settings.py` set, as `table.key`."""
 
