@@ -110,7 +110,7 @@ def write_gguf(
         path.unlink()
         write(types | dict.fromkeys(overflowing, GGMLQuantizationType.F32))
 
-    warnings = write_modelfile(path, tokenizer, settings, system, context_tokens)
+    warnings = write_modelfile(path, tokenizer, settings, system, context_tokens, texts)
     chat = rendered(tokenizer, system, _TEST_CHAT_QUESTIONS) if tokenizer.chat_template else None
     warnings += compare_with_llama_cpp(tokenizer, [*texts, chat or ""])
     is_multimodal = config is not model.config  # Such a model nests the config of its text model.

@@ -1,20 +1,22 @@
 """Writes Ollama's Modelfile: the chat template, stop tokens and sampling settings.
 
-Ollama uses Go templates, not Jinja. We build one from the text that the Jinja template puts around
-the turns of a short conversation, and check it on a longer conversation.
+Ollama uses Go templates, not Jinja. The package `ollama/` translates ours.
 """
 
-import json
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from jinja2 import TemplateError
 from transformers import GenerationConfig, PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, with_defaults
+from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
+from p2pdiloco.export.ollama.comparison import differences_of
+from p2pdiloco.export.ollama.go_template import go_template_of
+from p2pdiloco.export.ollama.probing import layout_of
+from p2pdiloco.export.ollama.replies import reply_format_of
 
 FOUR_BITS = "q4_k_m"
 """The quantization type of Ollama's own models, as llama-quantize names it."""
@@ -25,62 +27,26 @@ _USER = "Uxq{}"
 _ANSWER = "Axq{}"
 
 
-@dataclass(frozen=True, slots=True)
-class Frame:
-    """The text that a chat template puts around the messages of a conversation."""
-
-    start: str
-    """The text before the first question, if there is no system message."""
-    before_system: str
-    after_system: str
-    before_answer: str
-    after_answer: str
-    """The text from the end of an answer to the next question."""
-    end: str
-    """The text after the last question."""
-
-    def render(self, system: str | None, turns: Sequence[str]) -> str:
-        """Returns the prompt for alternating questions and answers, which end with a question."""
-        text = self.before_system + system + self.after_system if system else self.start
-        for question, answer in zip(turns[:-1:2], turns[1::2], strict=True):
-            text += question + self.before_answer + answer + self.after_answer
-        return text + turns[-1] + self.end
-
-    def in_go(self) -> str:
-        """Returns a Go template for Ollama that writes the same prompts as `render`."""
-        return "\n".join(
-            (
-                "{{- if .System }}" + _literal(self.before_system) + "{{ .System }}",
-                _literal(self.after_system) + "{{ else }}" + _literal(self.start) + "{{ end }}",
-                "{{- range $i, $_ := .Messages }}",
-                "{{- $last := eq (len (slice $.Messages $i)) 1 }}",
-                '{{- if eq .Role "user" }}{{ .Content }}',
-                "{{- if $last }}" + _literal(self.end),
-                "{{- else }}" + _literal(self.before_answer) + "{{ end }}",
-                '{{- else if eq .Role "assistant" }}{{ .Content }}',
-                "{{- if not $last }}" + _literal(self.after_answer) + "{{ end }}",
-                "{{- end }}{{ end }}",
-            )
-        )
-
-
 def write_modelfile(
     weights: Path,
     tokenizer: PreTrainedTokenizerBase,
     settings: GenerationConfig,
     system: str | None = None,
     context_tokens: int | None = None,
+    examples: Sequence[str] = (),
 ) -> list[str]:
     """Writes the Modelfile beside the GGUF file, and returns warnings.
 
     A second Modelfile serves the copy that llama-quantize can make of that file. A temperature of 0
     in `settings` means greedy decoding. Without `context_tokens`, Ollama chooses the context.
+    `examples` are rendered chats of the run, which show its tools and whether it reasons.
     """
     # A Modelfile has no escape sequences, and its parser drops unprintable characters. A Go
     # template has escapes, so a system message that needs them goes into the template.
     is_plain = system and '"""' not in system and re.sub("[\n\t]", "", system).isprintable()
-    template, warnings = _template(tokenizer, None if is_plain else system)
-    lines = [f'TEMPLATE """{template}"""'] if template else []
+    if system and not is_plain:
+        tokenizer = with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
+    lines, warnings = _template_lines(tokenizer, examples)
     if is_plain:
         lines.append(f'SYSTEM """{system}"""')
     stops = tokenizer.batch_decode([[token] for token in end_tokens_of(tokenizer, settings)])
@@ -125,22 +91,6 @@ def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
     return chat is None or chat.startswith(tokenizer.bos_token)
 
 
-def frame_of(tokenizer: PreTrainedTokenizerBase) -> Frame | None:
-    """Returns the text around the turns, or None if the template does not show each turn once.
-
-    If the template takes no system message, the frame puts it before the first question.
-    """
-    plain = _prompt(tokenizer, None, 2)
-    found = re.fullmatch("(.*)".join(["", *_turns(2), ""]), plain or "", re.DOTALL)
-    if found is None:
-        return None
-    start, before_answer, after_answer, end = found.groups()
-    before_system, after_system = around_system(tokenizer) or (start, "\n\n")
-    if adds_bos(tokenizer):
-        before_system = before_system.removeprefix(tokenizer.bos_token)
-    return Frame(start, before_system, after_system, before_answer, after_answer, end)
-
-
 def around_system(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str] | None:
     """Returns the text before a system message, and the text between it and the first question."""
     chat = rendered(tokenizer, _SYSTEM, 1) or ""
@@ -160,56 +110,29 @@ def rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int)
     return str(text)
 
 
-def _template(
-    tokenizer: PreTrainedTokenizerBase, default_system: str | None
-) -> tuple[str | None, list[str]]:
-    """Returns the Go template, or None if none can be made, and warnings about what it lacks."""
+def _template_lines(
+    tokenizer: PreTrainedTokenizerBase, examples: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """Returns the Modelfile's lines for prompts and replies, and warnings about what they lack."""
     if not tokenizer.chat_template:
-        return "{{ .Prompt }}", []
-    frame = frame_of(tokenizer)
-    if frame is None:
-        return None, [
+        return ['TEMPLATE """{{ .Prompt }}"""'], []
+    bos = tokenizer.bos_token if adds_bos(tokenizer) else ""
+    layout = layout_of(tokenizer, bos)
+    if layout is None:
+        return [], [
             (
                 "the chat template cannot be put into a Modelfile, so an older Ollama would guess "
                 "one; add a TEMPLATE to it. llama.cpp uses the template itself"
             )
         ]
-    differs = any(
-        _prompt(tokenizer, system, count) not in (None, frame.render(system, _turns(count)))
-        for system in (None, _SYSTEM)
-        for count in (1, 3)
-    )
-    if default_system:
-        frame = replace(frame, start=frame.before_system + default_system + frame.after_system)
-    lacks = ["how it arranges longer chats or a system message"] if differs else []
-    own_template = with_defaults(tokenizer, PromptDefaults()).chat_template
-    if "tool" in str(own_template):
-        lacks.append("tool calls")
-    if not lacks:
-        return frame.in_go(), []
-    return frame.in_go(), [
-        (
-            f"the Modelfile has the chat template without {' and '.join(lacks)}; llama.cpp uses "
-            "the template itself, and so does Ollama 0.33 or later if that has tools or thinking"
-        )
-    ]
+    replies = reply_format_of(tokenizer, layout, examples)
+    lines = [f'TEMPLATE """{go_template_of(layout, replies)}"""']
+    if replies.parser:
+        lines.append(f"PARSER {replies.parser}")
+    return lines, differences_of(layout, tokenizer, examples, bos)
 
 
 def _turns(num_questions: int) -> list[str]:
     """Returns placeholder questions and answers in alternation, ending with a question."""
     pairs = ((_USER.format(index), _ANSWER.format(index)) for index in range(num_questions))
     return [turn for pair in pairs for turn in pair][:-1]
-
-
-def _prompt(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:
-    """Renders a test prompt, without the BOS token if Ollama adds that itself."""
-    text = rendered(tokenizer, system, count)
-    return text.removeprefix(tokenizer.bos_token) if text and adds_bos(tokenizer) else text
-
-
-def _literal(text: str) -> str:
-    """Quotes text for a Go template, which reads JSON's strings. The dash drops the line break
-    before it."""
-    quoted = json.dumps(text, ensure_ascii=False)
-    escaped = "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in quoted)
-    return "{{- " + escaped + " }}"

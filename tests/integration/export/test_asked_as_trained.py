@@ -99,7 +99,7 @@ def test_all_ask_with_the_system_message_and_the_thinking_of_the_data(
     assert loaded(BASE, fields["tokenizer.chat_template"].contents()) == expected
     modelfile = (converted / "Modelfile").read_text()
     assert f'SYSTEM """{SYSTEM}"""' in modelfile
-    assert '{{- if $last }}{{- "<end>\\n<turn>assistant\\n[]" }}' in modelfile
+    assert '{{- "<end>\\n<turn>assistant\\n[]" }}\n{{- $begun_answer }}' in modelfile
 
     asked: list[str] = []
     monkeypatch.setattr(Sampler, "_generate", lambda s, ids, *_: asked.append(s._decode(ids)) or [])

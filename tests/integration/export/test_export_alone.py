@@ -2,6 +2,7 @@
 
 import ast
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -245,5 +246,6 @@ def test_a_system_message_that_a_modelfile_cannot_quote_is_text_in_its_template(
     (tokenizer := byte_tokenizer()).chat_template = TEMPLATE
     write_modelfile(Path("a-f16.gguf"), tokenizer, GenerationConfig(), system)
     _, template, rest = Path("Modelfile").read_text().split('"""')
-    literal = template.partition("{{ else }}{{- ")[2].partition(" }}{{ end }}")[0]
-    assert system in ast.literal_eval(literal) and "SYSTEM" not in rest and template.isascii()
+    literals = re.findall(r'^ *{{- (".*") }}$', template, re.MULTILINE)
+    assert any(system in ast.literal_eval(each) for each in literals)
+    assert "SYSTEM" not in rest and template.isascii()

@@ -11,13 +11,12 @@ import pytest
 from exporting import Member, as_of_transformers_4
 from tiny_checkpoint import TEMPLATE, tiny_model, write_chats, write_checkpoint
 from tokenizers import pre_tokenizers
-from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.finetuning.gguf_converted import write_inputs
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.gguf_file import write_gguf
-from p2pdiloco.export.modelfile import Frame, frame_of, write_modelfile
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
@@ -200,31 +199,6 @@ def test_a_tokenizer_that_llama_cpp_would_apply_differently_is_refused(tmp_path:
     tokenizer.save_pretrained(base)
     with pytest.raises(UserError, match="splits text in a way"):
         write_gguf(base, tmp_path, "a", "f16")
-
-
-def test_the_frame_of_a_template_has_its_default_system_message(tmp_path: Path) -> None:
-    tokenizer = AutoTokenizer.from_pretrained(write_checkpoint(tmp_path))
-    default = "{% if messages[0].role != 'system' %}<turn>system\nBe kind.<end>\n{% endif %}"
-    tokenizer.chat_template = default + TEMPLATE
-    user, assistant = "<end>\n<turn>user\n", "<end>\n<turn>assistant\n"
-    start = f"<turn>system\nBe kind.{user}"
-    assert frame_of(tokenizer) == Frame(start, "<turn>system\n", user, assistant, user, assistant)
-
-
-@pytest.mark.parametrize(
-    ("template", "words"),
-    [
-        ("{% for m in messages %}{{ loop.index }} {{ m.content }}{% endfor %}", "longer chats"),
-        ("{{ messages[-1].content }}", "cannot be put into a Modelfile"),
-        ("{{ tools or '' }}" + TEMPLATE, "without tool calls"),
-    ],
-)
-def test_what_a_modelfile_lacks_of_a_template_is_told(
-    tmp_path: Path, template: str, words: str
-) -> None:
-    tokenizer = AutoTokenizer.from_pretrained(write_checkpoint(tmp_path))
-    tokenizer.chat_template = template
-    assert words in write_modelfile(tmp_path / "a.gguf", tokenizer, GenerationConfig())[0]
 
 
 @pytest.mark.parametrize("place", [".", "out"])

@@ -152,7 +152,8 @@ def _convert(
     if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
         _require_head(file)
     settings = GenerationConfig.from_pretrained(source)
-    warnings += write_modelfile(file, tokenizer, settings, system, _context_of(task, source))
+    texts = texts_of(task.stored_examples(), tokenizer)
+    warnings += write_modelfile(file, tokenizer, settings, system, _context_of(task, source), texts)
     if config.get_text_config() is not config:
         warnings.append(TEXT_ALONE)
     return warnings
