@@ -10,8 +10,9 @@ owner. An `origin` or a `place` names a file, and perhaps a row, for such a note
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
+from itertools import pairwise
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 import numpy.typing as npt
@@ -86,9 +87,21 @@ class Conversation:
 Record = Document | Conversation
 
 
+class Fork(NamedTuple):
+    """The place at which an example's tokens turn to a further sequence."""
+
+    start: int
+    """The index of the first token that this sequence does not share."""
+    num_shared: int
+    """The tokens that it shares with the start of the previous sequence. None is its target."""
+
+
 @dataclass(frozen=True, slots=True)
 class Example:
-    """One sequence as the model sees it, or several that are `joined` to be learnt together."""
+    """One sequence as the model sees it, or several that are learnt together.
+
+    The sides of a preference pair are `joined`. The sequences of a chat are `forked`.
+    """
 
     tokens: npt.NDArray[np.int64]
     """The token ids, of shape [n]."""
@@ -97,6 +110,8 @@ class Example:
     token is never a target, whatever its entry says."""
     group_keys: bytes = field(default=b"", kw_only=True, repr=False)
     """Keeps related examples on one side of the held-out split; see `groups.py`."""
+    forks: tuple[Fork, ...] = field(default=(), kw_only=True)
+    """If there are any, the tokens are a prefix tree, and a model must be given its `sequences`."""
 
     @property
     def num_targets(self) -> int:
@@ -117,18 +132,57 @@ class Example:
             is_target[index, 1 : len(each.tokens)] = each.is_target[1:]
         return Example(tokens.ravel(), is_target.ravel())
 
-    def sequences(self, count: int) -> list["Example"]:
-        """Splits a joined example into its `count` sequences. Each ends at its last target."""
+    @staticmethod
+    def forked(sequences: Sequence["Example"]) -> "Example":
+        """Joins sequences into one example, which has the common start of two neighbours once."""
+        parts = [sequences[0]]
+        forks = []
+        start = len(sequences[0].tokens)
+        for previous, each in pairwise(sequences):
+            before_targets = each.tokens[: each.is_target.argmax()]
+            num_shared = common_length(previous.tokens, before_targets)
+            forks.append(Fork(start, num_shared))
+            parts.append(Example(each.tokens[num_shared:], each.is_target[num_shared:]))
+            start += len(each.tokens) - num_shared
+        tokens = np.concatenate([each.tokens for each in parts])
+        is_target = np.concatenate([each.is_target for each in parts])
+        return Example(tokens, is_target, forks=tuple(forks))
+
+    def sequences(self, count: int = 1) -> list["Example"]:
+        """Returns the sequences of a forked example, or of one that joins `count` of them.
+
+        A joined sequence ends at its last target.
+        """
+        if self.forks:
+            return self._branches()
         if count == 1:
             return [self]
         rows = np.array_split(self.tokens, count)
         masks = [np.trim_zeros(mask, "b") for mask in np.array_split(self.is_target, count)]
         return [Example(row[: len(mask)], mask) for row, mask in zip(rows, masks, strict=True)]
 
+    def _branches(self) -> list["Example"]:
+        starts = [fork.start for fork in self.forks]
+        own_tokens = np.split(self.tokens, starts)
+        own_masks = np.split(self.is_target, starts)
+        branches = [Example(own_tokens[0], own_masks[0])]
+        for fork, tokens, mask in zip(self.forks, own_tokens[1:], own_masks[1:], strict=True):
+            shared = branches[-1].tokens[: fork.num_shared]
+            is_target = np.concatenate([np.zeros(len(shared), np.bool_), mask])
+            branches.append(Example(np.concatenate([shared, tokens]), is_target))
+        return branches
+
+
+def common_length(one: npt.NDArray[np.int64], other: npt.NDArray[np.int64]) -> int:
+    """Returns the number of tokens with which both sequences begin."""
+    length = min(len(one), len(other))
+    differing = np.flatnonzero(one[:length] != other[:length])
+    return int(differing[0]) if len(differing) else length
+
 
 @dataclass(frozen=True, slots=True)
 class ChatPiece(Example):
-    """One of the examples into which a long chat is split. They follow each other."""
+    """One of the examples into which a chat is split. They follow each other."""
 
     opening: npt.NDArray[np.int64] | None = None
     """In a chat's first piece: the whole chat's tokens, cut to the sequence length."""

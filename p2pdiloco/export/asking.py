@@ -8,7 +8,7 @@ import copy
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
-from p2pdiloco.export.conventions import ChatConventions, conventions_of
+from p2pdiloco.export.conventions import ChatConventions, row_opening_of
 from p2pdiloco.export.plain_rows import template_of_rows
 from p2pdiloco.spec import RunSpec
 
@@ -60,5 +60,5 @@ def _row_opening(
     A member may have neither a record of that text nor examples, and then uses the tokenizer alone.
     """
     if conventions.row_opening is None and names_rows(spec):
-        return conventions_of((), tokenizer, has_rows=True).row_opening
+        return row_opening_of((), tokenizer)
     return conventions.row_opening

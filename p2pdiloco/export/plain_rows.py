@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.export.thinking import is_nearly_all
+from p2pdiloco.data.chat.thinking import is_nearly_all
 
 _SEPARATOR = "\n\n"
 _OPENINGS = (_SEPARATOR, "\n", "")

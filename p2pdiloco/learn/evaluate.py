@@ -19,7 +19,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.inner_loop import next_token_loss
 from p2pdiloco.learn.loss import target_loss
-from p2pdiloco.learn.paired_losses import ExampleLoss
+from p2pdiloco.learn.paired_losses import ExampleLoss, combined
 from p2pdiloco.learn.text import Text, Tokenizer
 from p2pdiloco.models.fragment_tensors import is_sharded
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
@@ -73,12 +73,14 @@ def in_pieces(
 def example_losses(model: torch.nn.Module, examples: Iterable[Example]) -> list[ExampleLoss]:
     """Returns each example's loss per target token.
 
-    It evaluates one example at a time, which needs less memory than any training step.
+    It evaluates one sequence at a time, which needs less memory than any training step.
     """
+
+    def loss_of(sequence: Example) -> ExampleLoss:
+        return ExampleLoss(target_loss(model, [sequence]).item(), sequence.num_targets)
+
     with evaluating(model):
-        return [
-            ExampleLoss(target_loss(model, [each]).item(), each.num_targets) for each in examples
-        ]
+        return [combined(list(map(loss_of, example.sequences()))) for example in examples]
 
 
 def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:

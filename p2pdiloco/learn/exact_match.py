@@ -6,6 +6,7 @@ before it, so nothing needs to be generated.
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import torch
@@ -17,7 +18,7 @@ from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.layout import branches_of, fill
 from p2pdiloco.learn.loss import mean_losses, streamed_scores
 from p2pdiloco.learn.packing import Batch, Row, collate
-from p2pdiloco.learn.paired_losses import ExampleLoss
+from p2pdiloco.learn.paired_losses import ExampleLoss, combined
 from p2pdiloco.learn.prefix_tree import Tree, nodes_max
 from p2pdiloco.learn.shortcuts import evaluation_kernels, objection_to_trees
 from p2pdiloco.learn.streamed_head import is_streamable
@@ -45,6 +46,18 @@ def loss_and_matches(
 
     Short examples share a pass of at most `pass_tokens`, which computes their common prefix once.
     """
+    sequences = [example.sequences() for example in examples]
+    graded = iter(_grade_sequences(model, list(chain(*sequences)), pass_tokens))
+    results = []
+    for own in sequences:
+        losses, matches = zip(*islice(graded, len(own)), strict=True)
+        results.append(Graded(combined(losses), all(matches)))
+    return results
+
+
+def _grade_sequences(
+    model: PreTrainedModel, examples: list[Example], pass_tokens: int
+) -> list[Graded]:
     if objection_to_trees(model):
         return padded_loss_and_matches(model, examples, pass_tokens, partial(collate, model))
     longest = max(len(each.tokens) for each in examples)

@@ -388,9 +388,11 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     def _next_examples(self, batch_size: int) -> Sequence[Row]:
         examples = _as_examples(self._stream.next_batch(batch_size))
+        # The layout merges the sequences of a chat into a tree again, as far as memory allows.
+        sequences = [sequence for example in examples for sequence in example.sequences()]
         # Neighbours of similar length need the least padding.
-        longest_first = sorted(examples, key=lambda example: -len(example.tokens))
-        return [[example] for example in longest_first]
+        longest_first = sorted(sequences, key=lambda sequence: -len(sequence.tokens))
+        return [[sequence] for sequence in longest_first]
 
     def _draw(self) -> Sequence[Row]:
         """Returns the next batch, packed into fewer rows if the objective and model allow it."""

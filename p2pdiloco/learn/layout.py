@@ -20,10 +20,10 @@ from statistics import median_low
 
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.records import Example
+from p2pdiloco.data.records import Example, common_length
 from p2pdiloco.learn import branch_attention
 from p2pdiloco.learn.packing import Row
-from p2pdiloco.learn.prefix_tree import Tree, by_prefix, common_length, nodes_max
+from p2pdiloco.learn.prefix_tree import Tree, by_prefix, nodes_max
 from p2pdiloco.models.memory.fit import TokenBudget
 
 PADDING_TOKENS_MAX = 512

@@ -43,6 +43,13 @@ def mean_loss(examples: Sequence[ExampleLoss]) -> float:
     return sum(each.loss * each.weight for each in examples) / sum(each.weight for each in examples)
 
 
+def combined(sequences: Sequence[ExampleLoss]) -> ExampleLoss:
+    """Returns the loss of an example, given those of its sequences."""
+    if len(sequences) == 1:
+        return sequences[0]
+    return ExampleLoss(mean_loss(sequences), sum(each.weight for each in sequences))
+
+
 def paired_difference(
     later: Sequence[ExampleLoss], earlier: Sequence[ExampleLoss]
 ) -> Difference | None:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.records import Example
+from p2pdiloco.data.records import Example, common_length
 
 Integers = npt.NDArray[np.int64]
 
@@ -48,13 +48,6 @@ class Nodes:
     """The number of sequences that each node is part of."""
     paths: list[Integers]
     """The nodes of each sequence, in the order in which the sequences were given."""
-
-
-def common_length(one: Integers, other: Integers) -> int:
-    """Returns the number of tokens with which both sequences begin."""
-    length = min(len(one), len(other))
-    differing = np.flatnonzero(one[:length] != other[:length])
-    return int(differing[0]) if len(differing) else length
 
 
 def by_prefix(sequences: Sequence[Integers]) -> list[int]:

@@ -40,7 +40,7 @@ from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION_MIN = 1
 """The protocol version of a run that uses no later feature. A node speaks its run's version."""
-PROTOCOL_VERSION_MAX = 11
+PROTOCOL_VERSION_MAX = 12
 """The newest protocol version that this release speaks. `spec/versions.py` says what needs it."""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""

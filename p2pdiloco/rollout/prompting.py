@@ -12,7 +12,13 @@ from functools import cached_property
 from pydantic import JsonValue
 from transformers import GenerationConfig, PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, start_of_own_text
+from p2pdiloco.data.chat.prompt_defaults import (
+    THINKING_SWITCHES,
+    PromptDefaults,
+    defaults_in,
+    start_of_own_text,
+    with_defaults,
+)
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import one_line
@@ -160,7 +166,7 @@ class Prompter:
         if not self.tokenizer.chat_template:
             raise ValueError("the model has no chat template")
         try:
-            template = self.tokenizer.get_chat_template(tools=list(tools) or None)
+            template = self._tokenizer_for(arguments).get_chat_template(tools=list(tools) or None)
             if self._fixes_date:
                 start = start_of_own_text(template) if self._knows_defaults else 0
                 template = template[:start] + _DATE_CALL.sub(_fixed_date, template[start:])
@@ -177,6 +183,15 @@ class Prompter:
                 f"the chat template refuses the messages: {one_line(error)}"
             ) from error
         return str(text)
+
+    def _tokenizer_for(self, arguments: Mapping[str, JsonValue] | None) -> PreTrainedTokenizerBase:
+        """Returns the tokenizer, without the run's setting if a request asks for thinking.
+
+        An export ignores that switch, since other servers set it unasked. Ours does not set it.
+        """
+        if arguments and any(arguments.get(name) for name in THINKING_SWITCHES):
+            return with_defaults(self.tokenizer, PromptDefaults(self._defaults.system))
+        return self.tokenizer
 
 
 def _fixed_date(call: re.Match[str]) -> str:

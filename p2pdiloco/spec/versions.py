@@ -19,7 +19,16 @@ from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.task import TaskDefinition
 
-RELEASES = {"0.1.0": 1, "0.2.0": 5, "0.3.0": 7, "0.4.0": 8, "0.5.0": 9, "0.6.0": 10, "0.7.0": 11}
+RELEASES = {
+    "0.1.0": 1,
+    "0.2.0": 5,
+    "0.3.0": 7,
+    "0.4.0": 8,
+    "0.5.0": 9,
+    "0.6.0": 10,
+    "0.7.0": 11,
+    "0.8.0": 12,
+}
 """The newest protocol that each release speaks."""
 
 MANIFEST_PROTOCOL_VERSION = 2
@@ -173,6 +182,11 @@ DATA_REQUIREMENTS = (
     Requirement(11, '`data.long_rows = "split"`', lambda run: run.data.long_rows == "split"),
     Requirement(11, '`data.rules = "0.7"`', lambda run: run.data.has_rules_of_0_7),
     Requirement(11, "`data.other_tables`", lambda run: bool(run.data.other_tables)),
+    Requirement(
+        12,
+        "shared chats whose answers need sequences of their own",
+        lambda run: run.manifest and run.manifest.has_forks,
+    ),
 )
 """The descriptions of a run's files, data and rollouts."""
 

@@ -23,7 +23,13 @@ from p2pdiloco.data.records import Example, Progress
 from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, load_tokenizer
 from p2pdiloco.export import settings
 from p2pdiloco.export.asking import names_rows, tokenizer_as_trained
-from p2pdiloco.export.conventions import CONVENTIONS_FILE, ChatConventions, conventions_of, texts_of
+from p2pdiloco.export.conventions import (
+    CONVENTIONS_FILE,
+    OWN_CONVENTIONS_FILE,
+    ChatConventions,
+    texts_of,
+    unrecorded_conventions,
+)
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.same_tokens import differences, probes
 from p2pdiloco.export.streaming import trained_model
@@ -253,17 +259,15 @@ class Task(ABC):
     def conventions(self) -> ChatConventions:
         """What the training examples show about the model's prompts and answers.
 
-        This is the owner's record if the run has one, and otherwise follows from this peer's
-        examples.
+        This is the record that was made with the shards, or else what this peer's examples show.
         """
-        if listed(self.spec, CONVENTIONS_FILE):
-            recorded = (self.files.root / CONVENTIONS_FILE).read_bytes()
-            return ChatConventions.model_validate_json(recorded)
+        name = CONVENTIONS_FILE if listed(self.spec, CONVENTIONS_FILE) else OWN_CONVENTIONS_FILE
+        if name == CONVENTIONS_FILE or (self.files.root / name).exists():
+            return ChatConventions.model_validate_json((self.files.root / name).read_bytes())
         examples = self.stored_examples()
         if not examples:
             return ChatConventions()
-        system = self.spec.data.system
-        return conventions_of(examples, self.tokenizer, system, has_rows=names_rows(self.spec))
+        return unrecorded_conventions(examples, self.tokenizer, has_rows=names_rows(self.spec))
 
     @cached_property
     def asking_tokenizer(self) -> PreTrainedTokenizerBase:

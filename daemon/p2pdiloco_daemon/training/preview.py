@@ -36,7 +36,7 @@ class Preview:
     def of(
         cls, example: Example, decode: Callable[[np.ndarray], object], traits: TaskTraits
     ) -> Self:
-        first, *others = example.sequences(traits.num_sequences)
+        first, *others = example.sequences(traits.num_sequences)[: traits.num_sequences]
         whole = str(decode(first.tokens))
         prompt = str(decode(first.tokens[: first.is_target.argmax()]))
         if traits.takes_pictures:

@@ -30,15 +30,28 @@ _USE_SYSTEM = """\
     {%- set messages = messages[1:] -%}
 {%- endif -%}
 """
-_SET_SWITCH = "{%- if NAME is not defined -%}{%- set NAME = VALUE -%}{%- endif -%}\n"
+_SWITCH_ON = "{%- if NAME is not defined -%}{%- set NAME = true -%}{%- endif -%}\n"
+_SWITCH_OFF = "{%- set NAME = false -%}\n"
+"""Off is not merely a default, because llama.cpp and Ollama pass `true` without being asked to."""
 _SET_OPENING = "{%- set default_opening = VALUE -%}\n"
 _CHOOSE_OPENING = """\
-{%- set opens_by_default = add_generation_prompt and messages[-1]['role'] == 'user'
-    and not (enable_thinking is defined and enable_thinking)
-    and not (thinking is defined and thinking) -%}
+{%- set opens_by_default = add_generation_prompt and messages[-1]['role'] == 'user' -%}
 {%- set add_generation_prompt = add_generation_prompt and not opens_by_default -%}
 """
 _WRITE_OPENING = "{{ default_opening if opens_by_default else '' }}"
+
+_BEGIN_CHAT = "{%- set rendered_chat %}\n"
+_END_CHAT = "{{ '' }}{% endset -%}\n"
+_SET_HEADER = "{%- set answer_header = VALUE -%}\n"
+_SET_EMPTY_BLOCK = "{%- set empty_think_block = VALUE -%}\n"
+_SET_TAG = "{%- set think_tag = VALUE -%}\n"
+_WRITE_CHAT = """\
+{#- p2pdiloco: an answer without a think block gets an empty one, as in training -#}
+{{- rendered_chat | replace(answer_header, answer_header + empty_think_block)
+    | replace(answer_header + empty_think_block + think_tag, answer_header + think_tag) -}}
+"""
+"""These lines capture the template's text and change it. They stand outside the lines of the
+defaults, so that an earlier release, which replaces those, leaves them whole."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +59,17 @@ class Thinking:
     """Says how a prompt ends, which decides whether the model thinks."""
 
     switches: dict[str, bool] = field(default_factory=dict)
-    """Variables of the template, such as `enable_thinking`."""
+    """Variables of the template, such as `enable_thinking`. A request may override only `True`."""
     opening: str | None = None
-    """The text that replaces the template's generation prompt if no switch has the right effect. It
-    is not used if the request switches thinking on."""
+    """The text that replaces the generation prompt, if no switch closes the block that it opens."""
+    header: str | None = None
+    """The text before an earlier answer, if a prompt has `empty_block` after that text."""
+    empty_block: str | None = None
+    """The empty think block that every `header` then gets, so that all answers open alike."""
+
+    @property
+    def is_off(self) -> bool:
+        return bool(False in self.switches.values() or self.opening or self.empty_block)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +97,15 @@ def defaults_in(tokenizer: PreTrainedTokenizerBase) -> PromptDefaults:
         name: value
         for name in THINKING_SWITCHES
         for value in (False, True)
-        if f"\n{_switch_line(name, value)}" in lines
+        if f"{{%- set {name} = {json.dumps(value)} -%}}" in _without_texts(lines)
     }
-    thinking = Thinking(switches, _text_in(lines, _SET_OPENING))
+    _, _, after_chat = template.partition(_END_CHAT)
+    thinking = Thinking(
+        switches,
+        opening=_text_in(lines, _SET_OPENING),
+        header=_text_in(after_chat, _SET_HEADER),
+        empty_block=_text_in(after_chat, _SET_EMPTY_BLOCK),
+    )
     return PromptDefaults(_text_in(lines, _SET_SYSTEM), thinking)
 
 
@@ -90,20 +116,15 @@ def with_defaults(
 
     The result shares its vocabulary with `tokenizer`, whose own templates do not change.
     """
-    if not tokenizer.chat_template or defaults_in(tokenizer) == defaults:
-        return tokenizer
     templates = tokenizer.chat_template
+    if not templates:
+        return tokenizer
     changed = copy.copy(tokenizer)
     if isinstance(templates, dict):
         changed.chat_template = {name: _wrapped(each, defaults) for name, each in templates.items()}
     else:
         changed.chat_template = _wrapped(templates, defaults)
-    return changed
-
-
-def for_examples(tokenizer: PreTrainedTokenizerBase) -> PreTrainedTokenizerBase:
-    """Returns the tokenizer without its default for thinking, which new examples decide afresh."""
-    return with_defaults(tokenizer, PromptDefaults(defaults_in(tokenizer).system))
+    return tokenizer if changed.chat_template == templates else changed
 
 
 def start_of_own_text(template: str) -> int:
@@ -118,36 +139,55 @@ def _wrapped(template: str, defaults: PromptDefaults) -> str:
     lines = ""
     if defaults.system:
         lines += _filled(_SET_SYSTEM, defaults.system) + _USE_SYSTEM
-    for name, value in defaults.thinking.switches.items():
-        lines += _switch_line(name, value)
-    if defaults.thinking.opening:
-        lines += _filled(_SET_OPENING, defaults.thinking.opening) + _CHOOSE_OPENING
-        body = own.removesuffix("\n")  # Jinja drops a line break only at the very end.
-        own = body + _WRITE_OPENING + own[len(body) :]
-    if not lines:
-        return own
-    return _BEGIN + lines + _END + own
+    thinking = defaults.thinking
+    for name, value in thinking.switches.items():
+        lines += (_SWITCH_ON if value else _SWITCH_OFF).replace("NAME", name)
+    body = own.removesuffix("\n")  # Jinja drops a line break only at the very end.
+    last_break = own[len(body) :]
+    if thinking.opening:
+        lines += _filled(_SET_OPENING, thinking.opening) + _CHOOSE_OPENING
+        body += _WRITE_OPENING
+    if thinking.header and thinking.empty_block:
+        body = _BEGIN_CHAT + body + _END_CHAT + _filling(thinking.header, thinking.empty_block)
+    preamble = _BEGIN + lines + _END if lines else ""
+    return preamble + body + last_break
+
+
+def _filling(header: str, empty_block: str) -> str:
+    """Returns the lines that write the captured chat, with `empty_block` after each `header`."""
+    name, bracket, _ = empty_block.partition(">")
+    return (
+        _filled(_SET_HEADER, header)
+        + _filled(_SET_EMPTY_BLOCK, empty_block)
+        + _filled(_SET_TAG, name + bracket)
+        + _WRITE_CHAT
+    )
 
 
 def _split(template: str) -> tuple[str, str]:
     """Returns the lines of the defaults, and the template's own text."""
     lines, end, own = template.partition(_END)
     if not (end and lines.startswith(_BEGIN)):
-        return "", template
+        lines = ""
+        own = template
+    captured, end_chat, filling = own.partition(_END_CHAT)
+    if end_chat and _WRITE_CHAT in filling:
+        own = captured.replace(_BEGIN_CHAT, "", 1) + filling.partition(_WRITE_CHAT)[2]
     return lines, own.replace(_WRITE_OPENING, "")
 
 
-def _switch_line(name: str, value: bool) -> str:
-    return _filled(_SET_SWITCH.replace("NAME", name), value)
+def _without_texts(lines: str) -> str:
+    """Returns the lines without their string literals, which may hold anything."""
+    return re.sub('".*"', "", lines)
 
 
-def _filled(line: str, value: str | bool) -> str:
+def _filled(line: str, value: str) -> str:
     """Replaces VALUE in a line with the value as JSON, which Jinja always reads as a literal."""
     return line.replace("VALUE", json.dumps(value, ensure_ascii=False))
 
 
 def _text_in(lines: str, line: str) -> str | None:
     """Returns the text that fills VALUE in `line`, or None if that line is not among `lines`."""
-    pattern = "\n" + re.escape(line).replace("VALUE", '(".*")')
-    found = re.search(pattern, lines)
+    pattern = "^" + re.escape(line).replace("VALUE", '(".*")')
+    found = re.search(pattern, lines, re.MULTILINE)
     return str(json.loads(found[1])) if found else None

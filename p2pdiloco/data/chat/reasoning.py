@@ -3,12 +3,13 @@
 import re
 from collections.abc import Callable
 
-from p2pdiloco.data.records import Message
+from p2pdiloco.data.records import Conversation, Message
 
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning", "thought")
 
 THINK_TAG = re.compile("(</?think>)")
 
+_OPENING_TAG = re.compile(r"<(think|thought)>\Z")
 _PROBE = "4096817235"
 
 
@@ -21,6 +22,28 @@ def reasoning_of(message: Message) -> str:
     content = str(message.get("content") or "")
     before_closing = content.rpartition("</think>")[0]
     return before_closing.rpartition("<think>")[2].strip()
+
+
+def reasons(conversation: Conversation) -> bool:
+    """Returns whether any answer of a chat has reasoning that is not blank."""
+    answers = (message for message in conversation.messages if message["role"] == "assistant")
+    return any(map(reasoning_of, answers))
+
+
+def open_think_block(prompt: str) -> str | None:
+    """Returns the name of the tag with which a prompt opens a think block at its end, or None."""
+    found = _OPENING_TAG.search(prompt.rstrip()[-len("<thought>") :])
+    return found[1] if found else None
+
+
+def without_reasoning(message: Message) -> Message:
+    """Returns the message without its reasoning, wherever it has that."""
+    if not has_reasoning(message):
+        return message
+    key = REASONING_KEYS[0]
+    return {
+        name: value for name, value in with_reasoning_under(key, message).items() if name != key
+    }
 
 
 def has_reasoning(message: Message) -> bool:

@@ -12,6 +12,8 @@ move earlier messages.
 The delimiters of a plain answer are found by rendering short test chats. A turn that follows a
 user's message and the usual header is located from those alone. Any other turn, and any turn with
 tool calls, needs a further rendering of the messages up to it.
+
+`sequences.py` decides whether an answer may be learnt where it is found.
 """
 
 import json
@@ -26,12 +28,14 @@ from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.context_parts import context_spans, without
-from p2pdiloco.data.chat.prompt_defaults import for_examples
+from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.reasoning import (
     has_reasoning,
     reasoning_key,
     reasoning_of,
+    reasons,
     with_reasoning_under,
+    without_reasoning,
 )
 from p2pdiloco.data.records import Conversation, DataReport, Message, Span
 from p2pdiloco.errors import UserError
@@ -41,6 +45,11 @@ IRREGULAR_TURNS_MAX = 1000
 Each needs a rendering of everything before it, so their cost is quadratic."""
 
 NO_REASONING = "the chat template leaves out the reasoning of an answer"
+
+THINKING_IS_OFF = (
+    "reasoning is left out, because a sample of the training data had none; to learn it, begin "
+    "that data with a row that has some"
+)
 
 _STEM = "7305918264"
 """The start and end of every marker. Markers are digits, which neither escaping nor a change of
@@ -93,6 +102,20 @@ class RenderedChat:
     positions: dict[str, int]
     """The first position that each marker would have in `text`."""
 
+    def shows(self, index: int) -> bool:
+        """Returns whether the text has the content of this message, or that content is blank."""
+        is_blank = not _content(self.conversation.messages[index]).strip()
+        return is_blank or _marker(index) in self.positions
+
+    def learnt_parts(self, index: int, turn: list[Span]) -> list[Span]:
+        """Returns the spans of a turn without the parts that are marked not to be learnt."""
+        return list(without(turn, _context_spans(self, index, turn)))
+
+    def moved_to(self, text: str, shift: int) -> "RenderedChat":
+        """Returns the chat in another text, in which its last answer lies `shift` later."""
+        positions = {marker: position + shift for marker, position in self.positions.items()}
+        return replace(self, text=text, positions=positions)
+
 
 def end_of_turn_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
     """Returns the tokens that end an answer or a tool call; none without a usable template."""
@@ -113,7 +136,8 @@ class ChatTemplate:
                 "the tokenizer has no chat template, which training on conversations needs; use an "
                 'instruct model, name a Jinja file in data.chat_template, or set task = "text"'
             )
-        self._tokenizer = for_examples(tokenizer)
+        self._tokenizer = tokenizer
+        self._is_thinking_off = defaults_in(tokenizer).thinking.is_off
         self._report = report
         self._added: dict[str, int] = tokenizer.get_added_vocab()
         # The pattern finds the added tokens in a text, the longest first. `(?!)` matches nothing.
@@ -143,10 +167,37 @@ class ChatTemplate:
                     return self._locate(replace(conversation, messages=messages))
             raise
 
-    def answer_spans(self, chat: RenderedChat) -> Iterator[Span]:
-        """Yields the start and end in `chat.text` of each turn that is learnt, lazily.
+    def render_whole(self, conversation: Conversation) -> RenderedChat:
+        """Renders a chat that is learnt as one text, which must then show its system messages."""
+        chat = self.render(conversation)
+        for index, message in enumerate(chat.marked):
+            if message["role"] == "system" and not chat.shows(index):
+                raise _left_out("system messages")
+        return chat
 
-        A turn may have several spans, which leave out tool results and parts that are not learnt.
+    def prepared(self, conversation: Conversation) -> Conversation:
+        """Returns the chat in the form that the template takes, as a client would send it."""
+        return self.render(conversation).conversation
+
+    def text_of(self, conversation: Conversation) -> str:
+        """Returns the finished chat as the template prints it, or raises UnusableChatError."""
+        return self._render(conversation.messages, conversation.tools)
+
+    def prompt(self, conversation: Conversation, index: int) -> str | None:
+        """Returns the prompt that asks for the answer at `index`, or None if there can be none."""
+        try:
+            return self._render(conversation.messages[:index], conversation.tools, prompt=True)
+        except UnusableChatError:  # For example, nothing precedes a greeting.
+            return None
+
+    def answer_spans(self, chat: RenderedChat) -> Iterator[Span]:
+        """Yields the start and end in `chat.text` of each part that is learnt, lazily."""
+        for index, turn in self.answers(chat):
+            yield from chat.learnt_parts(index, turn)
+
+    def answers(self, chat: RenderedChat) -> Iterator[tuple[int, list[Span]]]:
+        """Yields the index and the `turn_spans` of each answer that is learnt, lazily.
+
         Doubtful turns are noted in the report.
         """
         conversation = chat.conversation
@@ -159,21 +210,22 @@ class ChatTemplate:
             if is_empty(message):
                 self._report.warn("an empty answer is not learnt", conversation.origin)
                 continue
-            start = _usual_start(chat, index, delimiters)
-            if _calls(message) or start is None:
+            if _calls(message) or _usual_start(chat, index, delimiters) is None:
                 num_irregular += 1
             if num_irregular > IRREGULAR_TURNS_MAX:
                 raise UnusableChatError(
                     f"more than {IRREGULAR_TURNS_MAX:,} turns call tools or have unusual headers"
                 )
-            if start is None:
-                start = _align(chat, self._prompt(chat.marked[:index], conversation.tools))
-            spans = self._turn(chat, index, start, delimiters)
-            turn_start = spans[0][0]
-            turn_end = spans[-1][1]
-            if chat.text.find(reasoning_of(message), turn_start, turn_end) < 0:
-                self._report.warn(NO_REASONING, conversation.origin)
-            yield from without(spans, _context_spans(chat, index, spans))
+            yield index, self.turn_spans(chat, index)
+
+    def turn_spans(self, chat: RenderedChat, index: int) -> list[Span]:
+        """Returns where the assistant's turn at `index` is in the text, without tools' results."""
+        tools = chat.conversation.tools
+        delimiters = self._delimiters(tools)
+        start = _usual_start(chat, index, delimiters)
+        if start is None:
+            start = _align(chat, self._prompt(chat.marked[:index], tools))
+        return self._turn(chat, index, start, delimiters)
 
     def end_ids(self) -> list[int]:
         """Returns the tokens with which the template ends a last answer or tool call."""
@@ -205,9 +257,17 @@ class ChatTemplate:
         return reasoning_key(render)
 
     def _with_reasoning_in_place(self, conversation: Conversation) -> Conversation:
-        """Moves each answer's reasoning to the key that the template reads, if there is one."""
+        """Moves each answer's reasoning to the key that the template reads, if there is one.
+
+        If the template's defaults switch thinking off, the reasoning is removed.
+        """
         if not any(map(has_reasoning, conversation.messages)):
             return conversation
+        if self._is_thinking_off:
+            if reasons(conversation):
+                self._report.warn(THINKING_IS_OFF, conversation.origin)
+            messages = list(map(without_reasoning, conversation.messages))
+            conversation = replace(conversation, messages=messages)
         key = self._reasoning_key
         if not key:
             return conversation
@@ -262,13 +322,21 @@ class ChatTemplate:
         """Raises UnusableChatError if the template has left out this message or its tool calls."""
         message = chat.conversation.messages[index]
         origin = chat.conversation.origin
-        content, *calls = _markers(message, index)
+        _, *calls = _markers(message, index)
         if any(call not in chat.positions for call in calls):
             raise _left_out("tool calls")
-        if _content(message).strip() and content not in chat.positions:
+        if not (chat.shows(index) or self._is_in_prompts_only(chat, index)):
             if not calls:
                 raise _left_out(f"{message['role']} messages")
             self._report.warn("the chat template leaves out the text beside a tool call", origin)
+
+    def _is_in_prompts_only(self, chat: RenderedChat, index: int) -> bool:
+        """Returns whether this is a system message that the template writes only in a prompt."""
+        if chat.marked[index]["role"] != "system":
+            return False
+        num_asked = index + len(_through_question(chat.marked[index:]))
+        marked = replace(chat.conversation, messages=chat.marked)
+        return _marker(index) in (self.prompt(marked, num_asked) or "")
 
     def _ignores_tools(self, chat: RenderedChat) -> bool:
         """Returns whether the chat renders to the same text without its list of tools."""
@@ -332,13 +400,16 @@ class ChatTemplate:
         before = answered.partition(marker)[0]
         try:
             prompt = self._render(messages, tools, prompt=True)
-            # The prompt is valid if it is what precedes an answer, or if asking for it adds any
-            # text.
-            if before in (prompt, f"{prompt} ") or prompt != self._render(messages, tools):
+            if before in (prompt, f"{prompt} ") or self._has_generation_prompt(messages, tools):
                 return prompt
         except UnusableChatError:
             pass  # Nothing can be generated at this point, as before a greeting.
         return before
+
+    def _has_generation_prompt(self, messages: list[Message], tools: Tools) -> bool:
+        """Returns whether asking for an answer adds any text to the chat's first question."""
+        asked = _through_question(messages)
+        return self._render(asked, tools, prompt=True) != self._render(asked, tools)
 
     def _delimiters(self, tools: Tools) -> _AnswerDelimiters:
         """Returns the delimiters of answers, which are probed once with tools and once without."""
@@ -443,6 +514,12 @@ def _split(message: Message) -> tuple[str, str]:
     if message["role"] == "user":
         body = _CLOSING_TAG.sub("", body) or body
     return body, content[len(body) :]
+
+
+def _through_question(messages: list[Message]) -> list[Message]:
+    """Returns the messages up to and including the first question, or all if there is none."""
+    ends = (index + 1 for index, message in enumerate(messages) if message["role"] == "user")
+    return messages[: next(ends, None)]
 
 
 def _content(message: Message) -> str:

@@ -11,7 +11,7 @@ Each piece grows from the first answer that is not learnt yet, and the message t
 3. Older history fills the rest.
 
 A message is therefore in about two pieces, however long the chat is. Every candidate is measured
-as the template renders it, since a message's tokens may depend on those around it.
+by its longest sequence, since a message's tokens may depend on those around it.
 """
 
 import json
@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import accumulate, takewhile
 
-from p2pdiloco.data.chat.reasoning import has_reasoning
 from p2pdiloco.data.chat.rendering import IRREGULAR_TURNS_MAX, is_empty
 from p2pdiloco.data.records import Conversation, Message
 
@@ -83,6 +82,8 @@ class ChatSplitter:
         self._sizes = [sum(map(_size, message.values())) for message in messages]
         self._sizes_before = list(accumulate(self._sizes, initial=0))
         self._tools_size = _size(chat.tools)
+        self._first_learnt = 0
+        """The first answer that the current piece learns. Those before it are only history."""
         self._measured: dict[tuple[int, int], int] = {}
 
     def pieces(self) -> Iterator[PlannedPiece]:
@@ -92,10 +93,12 @@ class ChatSplitter:
         num_learnt = 1
         while num_done < len(self._answers):
             candidates = self._answers[num_done : num_done + IRREGULAR_TURNS_MAX]
+            self._first_learnt = candidates[0]
+            self._measured.clear()
             start, num_learnt = self._grow(candidates, guess=num_learnt)
             learnt = candidates[:num_learnt]
-            end = self._end(learnt[-1])
-            piece = None if self._is_huge(start, learnt[0]) else self._piece(start, end, learnt[0])
+            end = learnt[-1] + 1
+            piece = None if self._is_huge(start, learnt[0]) else self._piece(start, end)
             share = sum(self._sizes[index] for index in learnt) / total_size
             yield PlannedPiece(piece, num_learnt, self._num_tokens(start, end), share)
             num_done += num_learnt
@@ -106,7 +109,7 @@ class ChatSplitter:
         `guess` is the likely number of answers, with which the searches take fewer measurements.
         """
         start = self._latest_start(answers[0])
-        end = self._end(answers[0])
+        end = answers[0] + 1
         least = self._num_tokens(start, end)
         if least > self._length:
             return start, 1
@@ -114,10 +117,10 @@ class ChatSplitter:
         start = self._earliest_start(start, end, history_limit, guess - 1)
 
         def fits(num_further: int) -> bool:
-            return self._num_tokens(start, self._end(answers[num_further])) <= self._length
+            return self._num_tokens(start, answers[num_further] + 1) <= self._length
 
         num_further = _most(fits, len(answers) - 1, guess - 1)
-        end = self._end(answers[num_further])
+        end = answers[num_further] + 1
         return self._earliest_start(start, end, self._length, 0), 1 + num_further
 
     def _latest_start(self, answer: int) -> int:
@@ -131,20 +134,6 @@ class ChatSplitter:
             return self._num_tokens(start - num_back, end) <= tokens_max
 
         return start - _most(fits, start, guess)
-
-    def _end(self, answer: int) -> int:
-        """Returns the index after the last message of a piece that ends with this answer.
-
-        Many templates drop the reasoning before a question. An answer that is too long with its
-        reasoning therefore keeps the question after it, and is rendered as in the whole chat.
-        """
-        messages = self._chat.messages
-        end = answer + 1
-        precedes_question = end < len(messages) and messages[end]["role"] == "user"
-        if precedes_question and has_reasoning(messages[answer]):
-            is_too_long = self._num_tokens(self._latest_start(answer), end) > self._length
-            return end + 1 if is_too_long else end
-        return end
 
     def _num_tokens(self, start: int, end: int) -> int:
         if self._is_huge(start, end):
@@ -169,14 +158,14 @@ class ChatSplitter:
         first = self._starts[start]
         return [range(self._num_system), first.request, range(first.index, end)]
 
-    def _piece(self, start: int, end: int, first_learnt: int = 0) -> Conversation:
-        """Returns a piece in which the answers before message `first_learnt` are only context."""
+    def _piece(self, start: int, end: int) -> Conversation:
+        """Returns a piece in which the answers that earlier pieces learn are only context."""
         chat = self._chat
         indexes = [index for run in self._runs(start, end) for index in run]
         context_turns = frozenset(
             place
             for place, index in enumerate(indexes)
-            if index < first_learnt or index in chat.context_turns
+            if index < self._first_learnt or index in chat.context_turns
         )
         context_parts = {
             place: chat.context_parts[index]

@@ -6,6 +6,7 @@ from functools import lru_cache
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import ChatTemplate
+from p2pdiloco.data.chat.sequences import ChatSequencer
 from p2pdiloco.data.records import Conversation, DataReport
 
 TURNS_CACHED = 2048
@@ -21,6 +22,7 @@ class TokenCounter:
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
         self._tokenizer = tokenizer
         self._template = ChatTemplate(tokenizer, DataReport())
+        self._sequencer = ChatSequencer(self._template)
         added = tokenizer.added_tokens_decoder
         end_tokens = [added[index] for index in self._template.end_ids()]
         borders = [
@@ -33,9 +35,11 @@ class TokenCounter:
         self._cached_count = lru_cache(TURNS_CACHED)(self._count_text)
 
     def count(self, conversation: Conversation) -> int:
-        """Returns the number of tokens, or raises UnusableChatError as the template does."""
-        text = self._template.render(conversation).text
-        return sum(map(self._cached_count, self._border.split(text)))
+        """Returns the tokens of the chat's longest sequence, or raises UnusableChatError."""
+        sequences = self._sequencer.sequences(self._template.render(conversation))
+        return max(
+            sum(map(self._cached_count, self._border.split(each.text))) for each in sequences
+        )
 
     def _count_text(self, text: str) -> int:
         return len(self._tokenizer.encode(text, add_special_tokens=False, verbose=False))

@@ -9,7 +9,8 @@ import numpy.typing as npt
 from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.rendering import RenderedChat, UnusableChatError
+from p2pdiloco.data.chat.rendering import UnusableChatError
+from p2pdiloco.data.chat.sequences import ChatSequence
 from p2pdiloco.data.image_chat.chat import PictureChat
 from p2pdiloco.data.image_chat.processor import PictureProcessor
 from p2pdiloco.data.image_chat.reader import (
@@ -18,9 +19,9 @@ from p2pdiloco.data.image_chat.reader import (
     list_picture_sources,
     read_picture_sources,
 )
-from p2pdiloco.data.image_chat.rendering import ExpandedChat, PictureTemplate
+from p2pdiloco.data.image_chat.rendering import ExpandedSequence, PictureTemplate
 from p2pdiloco.data.image_chat.settings import PictureSettings
-from p2pdiloco.data.records import DataReport, PictureExample, Progress, Record
+from p2pdiloco.data.records import Conversation, DataReport, PictureExample, Progress, Record
 from p2pdiloco.data.sharding.row_formats import PICTURES_PER_ROW_MAX
 from p2pdiloco.data.sources import Source
 from p2pdiloco.data.task_reader import TaskReader
@@ -62,7 +63,9 @@ class PictureReader(TaskReader):
 
 
 class PictureEncoder(ChatEncoder):
-    """Makes one example of each chat, with the pictures that its tokens have room for."""
+    """Makes one example of each sequence, with the pictures that its tokens have room for."""
+
+    _template: PictureTemplate
 
     def __init__(
         self, data: DataSpec, tokenizer: PreTrainedTokenizerBase, report: DataReport
@@ -76,11 +79,14 @@ class PictureEncoder(ChatEncoder):
         assert isinstance(piece, PictureChat)
         return super().num_characters(piece) + sum(len(each.jpeg) for each in piece.pictures)
 
+    def _as_read(self, sequence: ChatSequence, conversation: Conversation) -> ExpandedSequence:
+        return self._template.expanded(sequence, conversation)
+
     def _new_example(
-        self, chat: RenderedChat, tokens: Tokens, is_target: npt.NDArray[np.bool_]
+        self, sequence: ChatSequence, tokens: Tokens, is_target: npt.NDArray[np.bool_]
     ) -> PictureExample:
-        assert isinstance(chat, ExpandedChat)
-        slots_per_picture = [each.expansion.num_slots for each in chat.pictures]
+        assert isinstance(sequence, ExpandedSequence)
+        slots_per_picture = [each.expansion.num_slots for each in sequence.pictures]
         slots_so_far = list(accumulate(slots_per_picture, initial=0))
         num_slots = self._processor.num_slots(tokens[:-1])  # The last token is only a target.
         length = self._data.sequence_length
@@ -88,7 +94,7 @@ class PictureEncoder(ChatEncoder):
             raise UnusableChatError("its text has a token that the model reserves for pictures")
         if num_slots not in slots_so_far:
             raise UnusableChatError(f"data.sequence_length = {length} tokens ends inside a picture")
-        kept = chat.pictures[: slots_so_far.index(num_slots)]
+        kept = sequence.pictures[: slots_so_far.index(num_slots)]
         if len(kept) > PICTURES_PER_ROW_MAX:
             raise UnusableChatError(f"more than {PICTURES_PER_ROW_MAX:,} pictures")
         return PictureExample(tokens, is_target, tuple(each.picture.jpeg for each in kept))

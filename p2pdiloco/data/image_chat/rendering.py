@@ -6,16 +6,17 @@ by the picture's `Expansion`, whose length may depend on the picture's size.
 """
 
 import string
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import ChatTemplate, RenderedChat, Tools, UnusableChatError
+from p2pdiloco.data.chat.sequences import ChatSequence
 from p2pdiloco.data.image_chat.chat import PICTURE_MARK, PictureChat, with_parts
 from p2pdiloco.data.image_chat.picture import Picture
 from p2pdiloco.data.image_chat.processor import Expansion, PictureProcessor
-from p2pdiloco.data.records import Conversation, DataReport, Message, Span
+from p2pdiloco.data.records import Conversation, DataReport, Message
 from p2pdiloco.errors import one_line
 
 
@@ -28,13 +29,9 @@ class PlacedPicture:
 
 
 @dataclass(frozen=True, slots=True)
-class ExpandedChat(RenderedChat):
-    """A chat whose `text` has the expansions in place of the placeholders.
+class ExpandedSequence(ChatSequence):
+    """A sequence whose text has the expansions in place of the placeholders."""
 
-    The markers' `positions`, like the position of each picture, still refer to `unexpanded.text`.
-    """
-
-    unexpanded: RenderedChat
     pictures: tuple[PlacedPicture, ...]
 
 
@@ -47,7 +44,7 @@ def for_template(messages: Sequence[Message]) -> list[Message]:
 
 
 class PictureTemplate(ChatTemplate):
-    """Renders chats with pictures, and finds the answers in the expanded text.
+    """Renders chats with pictures, and expands the placeholders in their sequences.
 
     The tokenizer must have a template for pictures; see `template.with_picture_template`.
     """
@@ -58,44 +55,37 @@ class PictureTemplate(ChatTemplate):
         super().__init__(tokenizer, report)
         self._processor = processor
 
-    def render(self, conversation: Conversation) -> ExpandedChat:
+    def render(self, conversation: Conversation) -> RenderedChat:
         chat = super().render(conversation)
-        pictures = conversation.pictures if isinstance(conversation, PictureChat) else ()
-        # `long_chats.shortened` drops text that lies beyond the length of an example. The pictures
-        # in that text are still listed, so they are dropped here.
-        num_pictures = sum(map(_num_pictures, conversation.messages))
-        pictures = pictures[:num_pictures]
         placeholder = self._processor.placeholder
-        text, *pieces = chat.text.split(placeholder)
-        if len(pieces) < len(pictures):
+        num_placeholders = chat.text.count(placeholder)
+        num_pictures = len(_pictures_of(conversation))
+        if num_placeholders < num_pictures:
             raise UnusableChatError("the chat template leaves out pictures")
-        if len(pieces) > len(pictures):
+        if num_placeholders > num_pictures:
             raise UnusableChatError(f"its text has {placeholder}, but no picture belongs there")
+        return chat
+
+    def expanded(self, sequence: ChatSequence, conversation: Conversation) -> ExpandedSequence:
+        """Returns a sequence of this chat, with the first of its pictures in their places."""
+        placeholder = self._processor.placeholder
+        text, *pieces = sequence.text.split(placeholder)
         position = len(text)
-        placed = []
-        for picture, piece in zip(pictures, pieces, strict=True):
+        placed: list[PlacedPicture] = []
+        for picture, piece in zip(_pictures_of(conversation), pieces, strict=False):
             expansion = self._expansion(picture)
             placed.append(PlacedPicture(picture, position, expansion))
             text += expansion.text + piece
             position += len(placeholder) + len(piece)
-        return ExpandedChat(
-            conversation=chat.conversation,
-            text=text,
-            marked=chat.marked,
-            positions=chat.positions,
-            unexpanded=chat,
-            pictures=tuple(placed),
-        )
+        if len(placed) < len(pieces):
+            raise UnusableChatError(f"its text has {placeholder}, but no picture belongs there")
 
-    def answer_spans(self, chat: RenderedChat) -> Iterator[Span]:
-        assert isinstance(chat, ExpandedChat)
-        for start, end in super().answer_spans(chat.unexpanded):
-            yield self._moved(start, chat), self._moved(end, chat)
+        def moved(position: int) -> int:
+            before = [each.expansion.text for each in placed if each.position < position]
+            return position + sum(len(text) - len(placeholder) for text in before)
 
-    def _moved(self, position: int, chat: ExpandedChat) -> int:
-        """Returns where a position of the unexpanded text lies in the expanded one."""
-        before = [each.expansion.text for each in chat.pictures if each.position < position]
-        return position + sum(len(text) - len(self._processor.placeholder) for text in before)
+        spans = ((moved(start), moved(end)) for start, end in sequence.spans)
+        return ExpandedSequence(text, spans, tuple(placed))
 
     def _expansion(self, picture: Picture) -> Expansion:
         try:
@@ -120,6 +110,12 @@ class PictureTemplate(ChatTemplate):
         marked = super()._marked({**message, "content": text}, index)
         trailing_pictures = content[len(text) :]
         return {**marked, "content": f"{marked['content']}{trailing_pictures}"}
+
+
+def _pictures_of(conversation: Conversation) -> Sequence[Picture]:
+    """Returns the pictures that the messages show. A shortened chat still lists those beyond."""
+    pictures = conversation.pictures if isinstance(conversation, PictureChat) else ()
+    return pictures[: sum(map(_num_pictures, conversation.messages))]
 
 
 def _num_pictures(message: Message) -> int:

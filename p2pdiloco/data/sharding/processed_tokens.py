@@ -4,6 +4,8 @@ A run counts its targets, such as the answers of chats. Other trainers report th
 tokens, prompts included, so the rates that people read are converted with this module's factor.
 """
 
+from itertools import chain
+
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.errors import StoreError
 from p2pdiloco.spec import RunSpec
@@ -31,8 +33,10 @@ def processed_per_target(spec: RunSpec, files: RunFiles) -> float | None:
         examples = Shard(files.data / shard_name(indexes[0]))[:EXAMPLES_SAMPLED]
     except StoreError:  # The learner, which needs the shard, reports this.
         return None
-    per_example = spec.traits.num_sequences
-    sequences = [sequence for example in examples for sequence in example.sequences(per_example)]
+    count = spec.traits.num_sequences
+    # A forked example counts as it is, since its common start is computed once.
+    parts = (example.sequences(count) if count > 1 else [example] for example in examples)
+    sequences = list(chain.from_iterable(parts))
     num_targets = sum(sequence.num_targets for sequence in sequences)
     num_tokens = sum(len(sequence.tokens) for sequence in sequences)
     return num_tokens / num_targets if num_targets else None

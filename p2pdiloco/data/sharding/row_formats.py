@@ -1,7 +1,13 @@
 """The forms in which a shard stores one example.
 
 A row of tokens is the tokens, then the mask if any: one bit per token, set for a target.
-A row with pictures is little-endian:
+A row that may be a prefix tree is little-endian:
+
+    uint32            f, the number of forks
+    uint32[f, 2]      each fork's start and shared tokens; see `records.Fork`
+    the row of tokens, with a mask
+
+So is a row with pictures:
 
     uint32            the size of its row of tokens
     uint32            p, the number of pictures
@@ -13,16 +19,18 @@ A row with pictures is little-endian:
 import hashlib
 import struct
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 
 import numpy as np
 
-from p2pdiloco.data.records import Example, PictureExample
+from p2pdiloco.data.records import Example, Fork, PictureExample
 
 PICTURES_PER_ROW_MAX = 1024
 """A picture takes dozens of tokens at least, so no model has room for more in a chat."""
 
+_NUM_FORKS = struct.Struct("<I")
+_FORK = struct.Struct("<II")
 _PICTURE_HEADER = struct.Struct("<II")
 
 
@@ -56,6 +64,14 @@ class RowFormat:
     def num_tokens(self, row: bytes) -> int:
         return self.tokens_in_bytes(len(row))
 
+    def longest_pass(self, row: bytes) -> int:
+        """Returns the most tokens of the row that a model must compute in one pass."""
+        return self.num_tokens(row)
+
+    def simplest(self, rows: list[bytes]) -> tuple["RowFormat", list[bytes]]:
+        """Returns the oldest format that can hold these rows, and the rows in that format."""
+        return self, rows
+
     def tokens_of(self, row: bytes) -> bytes:
         """Returns the bytes by which `held_out.Copies` compares rows."""
         return row[: self.width * self.num_tokens(row)]
@@ -79,9 +95,80 @@ class RowFormat:
         num_tokens = 0
         num_targets = 0
         for example in map(self.decode, rows):
-            num_tokens += sum(len(each.tokens) for each in example.sequences(self.num_sequences))
+            parts = [example] if example.forks else example.sequences(self.num_sequences)
+            num_tokens += sum(len(each.tokens) for each in parts)
             num_targets += example.num_targets
         return num_tokens, num_targets
+
+
+class TreeRowFormat(RowFormat):
+    """Rows of tokens with a mask, and their forks. Only nodes of protocol 12 can read them."""
+
+    __slots__ = ()
+
+    KIND = 3
+    """The second number in the header of a shard with forks."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__(width, has_mask=True)
+
+    @property
+    def header(self) -> tuple[int, int]:
+        return self.width, self.KIND
+
+    def num_tokens(self, row: bytes) -> int:
+        return self.tokens_in_bytes(len(row) - _forks_end(row))
+
+    def longest_pass(self, row: bytes) -> int:
+        forks, _ = self.split(row)
+        return max(_branch_lengths(forks, self.num_tokens(row)))
+
+    def simplest(self, rows: list[bytes]) -> tuple[RowFormat, list[bytes]]:
+        if any(_forks_end(row) > _NUM_FORKS.size for row in rows):
+            return self, rows
+        return RowFormat(self.width, has_mask=True), [row[_NUM_FORKS.size :] for row in rows]
+
+    def tokens_of(self, row: bytes) -> bytes:
+        return row[_forks_end(row) :][: self.width * self.num_tokens(row)]
+
+    def encode(self, example: Example) -> bytes:
+        forks = (_FORK.pack(*fork) for fork in example.forks)
+        return b"".join([_NUM_FORKS.pack(len(example.forks)), *forks, super().encode(example)])
+
+    def decode(self, row: bytes) -> Example:
+        forks, token_row = self.split(row)
+        return replace(super().decode(token_row), forks=forks)
+
+    def split(self, row: bytes) -> tuple[tuple[Fork, ...], bytes]:
+        """Splits a row into its forks and its row of tokens.
+
+        Raises ValueError or struct.error unless the forks describe a tree of those tokens.
+        """
+        end = _forks_end(row)
+        if not self.is_row_size(len(row) - end):
+            raise ValueError("invalid row size")
+        forks = tuple(map(Fork._make, _FORK.iter_unpack(row[_NUM_FORKS.size : end])))
+        num_tokens = self.num_tokens(row)
+        starts = [0, *(fork.start for fork in forks), num_tokens]
+        lengths = _branch_lengths(forks, num_tokens)
+        is_ordered = all(start < following for start, following in pairwise(starts))
+        shares_known = all(
+            fork.num_shared <= each for fork, each in zip(forks, lengths, strict=False)
+        )
+        if not (is_ordered and shares_known and min(lengths) >= 2):
+            raise ValueError("invalid forks")
+        return forks, row[end:]
+
+
+def _forks_end(row: bytes) -> int:
+    (num_forks,) = _NUM_FORKS.unpack_from(row)
+    return int(_NUM_FORKS.size + num_forks * _FORK.size)
+
+
+def _branch_lengths(forks: tuple[Fork, ...], num_tokens: int) -> list[int]:
+    """Returns the length of each sequence in a tree of `num_tokens` tokens."""
+    places = [Fork(0, 0), *forks, Fork(num_tokens, 0)]
+    return [fork.num_shared + following.start - fork.start for fork, following in pairwise(places)]
 
 
 class PictureRowFormat(RowFormat):

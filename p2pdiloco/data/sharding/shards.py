@@ -9,7 +9,8 @@ A shard is little-endian:
 
     8 bytes           "P2PDSHD1"
     uint32            CRC-32 of all that follows
-    uint16, uint16    bytes per token (1, 2 or 4); 1 if rows have a mask, 2 if pictures too, else 0
+    uint16, uint16    bytes per token (1, 2 or 4); the kind of rows: 0 has tokens alone, 1 a mask
+                      too, 2 also pictures, and 3 a mask and forks
     uint64            n, the number of rows
     int64[n + 1]      where each row begins, counted from the first, and where the last ends
     rows              see `row_formats.py`
@@ -47,7 +48,7 @@ from p2pdiloco.data.sharding.held_out import (
     spread,
 )
 from p2pdiloco.data.sharding.packing import pack
-from p2pdiloco.data.sharding.row_formats import PictureRowFormat, RowFormat
+from p2pdiloco.data.sharding.row_formats import PictureRowFormat, RowFormat, TreeRowFormat
 from p2pdiloco.data.sharding.split_chats import GroupedRows, Row
 from p2pdiloco.data.sharding.spool import row_offsets
 from p2pdiloco.errors import StoreError, UserError
@@ -99,7 +100,7 @@ class ShardSummary:
     num_targets: int
     example_tokens_max: int
     """The tokens in the longest example, including held-out examples. A full window of text has
-    `sequence_length` + 1 tokens."""
+    `sequence_length` + 1 tokens, and a forked example counts with its longest sequence."""
     num_validation: int = 0
     """The examples in the owner's validation files, of which the held-out ones are a sample."""
     num_copies: int = 0
@@ -110,6 +111,8 @@ class ShardSummary:
     """The held-out examples, counted in the same way."""
     num_overlapping: int = 0
     """The held-out rows whose group is too large to be held out with them."""
+    has_forks: bool = False
+    """Whether any example is a prefix tree."""
 
     def warnings(self) -> Iterator[str]:
         if self.num_overlapping:
@@ -195,11 +198,12 @@ class Shard(ShardFile[Example]):
 
     def _accept(self, form: tuple[int, int], row_sizes: list[int]) -> None:
         width, kind = form
-        if width not in _WIDTHS or kind > PictureRowFormat.KIND:
+        if width not in _WIDTHS or kind > TreeRowFormat.KIND:
             raise ValueError("invalid header")
         self._format: RowFormat
-        if kind == PictureRowFormat.KIND:
-            self._format = PictureRowFormat(width)
+        if kind >= PictureRowFormat.KIND:
+            is_tree = kind == TreeRowFormat.KIND
+            self._format = TreeRowFormat(width) if is_tree else PictureRowFormat(width)
             for index in range(len(self)):
                 # The call only checks the row: it raises an error if the row's parts do not add up.
                 self._format.split(self._row(index))
@@ -241,6 +245,8 @@ def write_shards(
     form = RowFormat(width, traits.marks_answers, traits.num_sequences)
     if traits.takes_pictures:
         form = PictureRowFormat(width)
+    elif traits.imitates_answers:
+        form = TreeRowFormat(width)
 
     def rows(source: Iterable[Example]) -> Iterator[Row]:
         if form.has_mask:
@@ -363,19 +369,19 @@ def _write_shard_files(
     if not held_out:
         evaluation_rows = data.examples_of(distinct(data.spool, DISTINCT_MIN))[:DISTINCT_MIN]
         (folder / ALL_TRAINED_FILE).write_text(ALL_TRAINED)
-    Shard.write(folder / HELD_OUT_SHARD, form.header, evaluation_rows)
+    formats = {_write_shard(folder / HELD_OUT_SHARD, form, evaluation_rows)}
     num_samples = min(SHARDS_MAX, _num_shards(data.num_bytes, form))
     # Each entry holds the examples, tokens and targets of one shard.
     counts = list[tuple[int, int, int]]()
-    tokens_max = max(map(form.num_tokens, evaluation_rows))
+    tokens_max = max(map(form.longest_pass, evaluation_rows))
     num_rows = 0
     samples = data.samples(num_samples, lambda row: row in spared or copies.repeated_by(row))
     for rows, num_sample_rows in samples:
         num_rows += num_sample_rows
         if rows:
-            Shard.write(folder / shard_name(len(counts)), form.header, rows)
+            formats.add(_write_shard(folder / shard_name(len(counts)), form, rows))
             counts.append((len(rows), *form.count(rows)))
-            tokens_max = max(tokens_max, *map(form.num_tokens, rows))
+            tokens_max = max(tokens_max, *map(form.longest_pass, rows))
     num_examples, num_tokens, num_targets = map(sum, zip(*counts, strict=True))
     return ShardSummary(
         num_shards=len(counts),
@@ -389,4 +395,12 @@ def _write_shard_files(
         num_rows=num_rows,
         num_held_out_rows=num_held_out_rows,
         num_overlapping=num_overlapping,
+        has_forks=any(isinstance(each, TreeRowFormat) for each in formats),
     )
+
+
+def _write_shard(path: Path, form: RowFormat, rows: list[bytes]) -> RowFormat:
+    """Writes the rows in the oldest format that can hold them, and returns that format."""
+    form, rows = form.simplest(rows)
+    Shard.write(path, form.header, rows)
+    return form

@@ -1,9 +1,9 @@
 """Tokenizes records (documents and conversations) into examples, lazily and in file order.
 
-Each task has an `Encoder`, and this module has two of them. `ChatEncoder` makes one example of each
-conversation, cut to the sequence length, whose targets are the answers. `TextEncoder` learns every
-token, and cuts a long document into several examples. The task `chat` uses the subclass in
-`splitting_encoder.py`, which can also split a conversation.
+Each task has an `Encoder`, and this module has two of them. `ChatEncoder` makes an example of each
+of a conversation's sequences, cut to the sequence length, whose targets are the answers.
+`TextEncoder` learns every token, and cuts a long document into several examples. The task `chat`
+uses the subclass in `splitting_encoder.py`, which can also join sequences and split a conversation.
 
 An encoder first divides the records into pieces, which is cheap, and then tokenizes those in
 batches. What it skips or cuts off is noted in the `DataReport`.
@@ -14,6 +14,7 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import chain, pairwise, repeat
 from operator import itemgetter
 from typing import Any, Protocol, TypeVar
@@ -31,8 +32,9 @@ from p2pdiloco.data.chat.rendering import (
     RenderedChat,
     UnusableChatError,
 )
+from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
 from p2pdiloco.data.classes import count_answer
-from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record, Span
+from p2pdiloco.data.records import ChatPiece, Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.sharding.groups import group_keys
 from p2pdiloco.data.sharding.packing import Continued, end_of_document_id
 from p2pdiloco.data.tokenizing.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
@@ -156,8 +158,16 @@ def with_group_keys(example: Example, record: Record, data: DataSpec) -> Example
     return replace(example, group_keys=keys) if keys else example
 
 
+@dataclass(frozen=True, slots=True)
+class TokenizedSequence:
+    """A sequence with its tokens. Of a long one, only somewhat more than the length are made."""
+
+    sequence: ChatSequence
+    encoding: Encoding
+
+
 class ChatEncoder:
-    """Makes one example of each conversation, with the assistant's turns as targets."""
+    """Makes examples of conversations, with the assistant's turns as targets."""
 
     def __init__(
         self, data: DataSpec, tokenizer: PreTrainedTokenizerBase, report: DataReport
@@ -188,28 +198,34 @@ class ChatEncoder:
 
     def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
         for batch in _batches(self._rendered(pieces), lambda pair: len(pair[1].text)):
-            encodings = self._encode([chat for _, chat in batch], self._character_limits[0])
+            encodings = self._encode([chat.text for _, chat in batch], self._character_limits[0])
             for (whole, chat), encoding in zip(batch, encodings, strict=True):
                 try:
-                    examples = self._examples_of(whole, chat, self._long_enough(chat, encoding))
+                    examples = self._examples_of(
+                        whole, chat, self._long_enough(chat.text, encoding)
+                    )
                 except UnusableChatError as error:
                     self._skip(str(error), whole)
                     continue
-                yield with_group_keys(examples[0], whole, self._data)
-                yield from examples[1:]
+                for example in examples:
+                    # The later pieces of a chat follow its first one in any case.
+                    follows = isinstance(example, ChatPiece) and example.opening is None
+                    yield example if follows else with_group_keys(example, whole, self._data)
             del encodings  # Encodings are large, so two batches of them must not coexist.
         self._unknown.require_mostly_known()
 
-    def _encode(self, chats: list[RenderedChat], cut: int) -> list[Encoding]:
-        """Tokenizes the first `cut` characters of each chat."""
-        texts = [chat.text[:cut] for chat in chats]
-        return list(self._tokenizer(texts, add_special_tokens=False, verbose=False).encodings)
+    def _encode(self, texts: list[str], cut: int) -> list[Encoding]:
+        """Tokenizes the first `cut` characters of each text."""
+        starts = [text[:cut] for text in texts]
+        return list(self._tokenizer(starts, add_special_tokens=False, verbose=False).encodings)
 
-    def _long_enough(self, chat: RenderedChat, encoding: Encoding) -> Encoding:
-        """Returns the encoding of a chat's start, or a longer one if that fills no sequence."""
+    def _long_enough(self, text: str, encoding: Encoding | None = None) -> Encoding:
+        """Returns the encoding of a text's start, or a longer one if that fills no sequence."""
+        if encoding is None:
+            [encoding] = self._encode([text], self._character_limits[0])
         for cut, longer in pairwise(self._character_limits):
-            if len(chat.text) > cut and len(encoding) < self._num_tokens_needed:
-                [encoding] = self._encode([chat], longer)
+            if len(text) > cut and len(encoding) < self._num_tokens_needed:
+                [encoding] = self._encode([text], longer)
         return encoding
 
     def _rendered(self, records: Iterable[Record]) -> Iterator[tuple[Conversation, RenderedChat]]:
@@ -230,9 +246,9 @@ class ChatEncoder:
     def _shortened(self, whole: Conversation) -> Conversation:
         return shortened(whole, self._num_tokens_needed, self._character_limits[-1])
 
-    def _is_long(self, chat: RenderedChat, encoding: Encoding) -> bool:
+    def _is_long(self, text: str, encoding: Encoding) -> bool:
         has_more_tokens = len(encoding) > self._data.sequence_length
-        return has_more_tokens or len(chat.text) > self._character_limits[-1]
+        return has_more_tokens or len(text) > self._character_limits[-1]
 
     def _skip(self, cause: str, record: Record) -> None:
         self._report.num_characters_lost += num_characters(record)
@@ -243,39 +259,73 @@ class ChatEncoder:
     def _examples_of(
         self, whole: Conversation, chat: RenderedChat, encoding: Encoding
     ) -> Sequence[Example]:
-        """Returns a chat's one example, cut to the sequence length, or raises UnusableChatError.
+        """Returns a chat's examples, cut to the sequence length, or raises UnusableChatError.
 
         `chat` and `encoding` may cover only the start of the `whole` conversation.
+        """
+        return self._truncated(chat, encoding, self._sequences_within_length(chat, encoding))
+
+    def _sequences_within_length(
+        self, chat: RenderedChat, encoding: Encoding
+    ) -> list[TokenizedSequence]:
+        """Returns the chat's sequences, perhaps without the answers that begin too late."""
+        length = self._data.sequence_length
+        end = encoding.offsets[length][1] if len(encoding) > length else None
+        return self._sequences(chat, encoding, end)
+
+    def _sequences(
+        self, chat: RenderedChat, encoding: Encoding | None = None, end: int | None = None
+    ) -> list[TokenizedSequence]:
+        """Returns the chat's sequences with their tokens. `encoding` is that of its text."""
+        tokenized = []
+        for written in self._sequencer.sequences(chat, end):
+            sequence = self._as_read(written, chat.conversation)
+            known = encoding if sequence.text == chat.text else None
+            own = self._long_enough(sequence.text) if known is None else known
+            tokenized.append(TokenizedSequence(sequence, own))
+        return tokenized
+
+    def _truncated(
+        self, chat: RenderedChat, encoding: Encoding, sequences: list[TokenizedSequence]
+    ) -> list[Example]:
+        """Cuts each sequence to the length, and returns those that keep a target.
 
         It also adds the chat's warnings, lost characters and answer to the report.
         """
-        ids = encoding.ids
-        offsets = encoding.offsets
-        length = self._data.sequence_length
-        is_long = self._is_long(chat, encoding)
-        if is_long:  # Only the chat's start may have been tokenized, so its length is estimated.
-            num_tokenized = offsets[-1][1] if offsets else 0
-            num_tokens = len(ids) * len(chat.text) // max(1, num_tokenized)
-            self._report.note_long(num_tokens, num_characters(chat.conversation))
-        if is_long and self._data.long_rows == "skip":
+        size = num_characters(chat.conversation)
+        texts = [
+            (chat.text, encoding),
+            *((each.sequence.text, each.encoding) for each in sequences),
+        ]
+        too_long = [pair for pair in texts if self._is_long(*pair)]
+        longest = max(too_long, key=lambda pair: len(pair[0]), default=None)
+        if longest:
+            self._report.note_long(_estimated_tokens(*longest), size)
+        if longest and self._data.long_rows == "skip":
             raise UnusableChatError(f"longer than {self._limit}")
-        is_target = self._mask(chat, ids, offsets[:length])
-        example = self._new_example(chat, np.array(ids[:length], np.int64), is_target)
-        if not example.num_targets:
+        length = self._data.sequence_length
+        examples = []
+        for each in sequences:
+            ids = each.encoding.ids
+            is_target = self._mask(each, length)
+            example = self._new_example(each.sequence, np.array(ids[:length], np.int64), is_target)
+            if example.num_targets:
+                self._count_unknown(example, ids, chat.conversation.origin)
+                examples.append(example)
+        if not examples:
             raise UnusableChatError(
-                f"no answer within {self._limit}" if is_long else "no answer to learn"
+                f"no answer within {self._limit}" if longest else "no answer to learn"
             )
-        if is_long:
-            self._note_truncation(chat, offsets, num_characters(chat.conversation))
-        self._count_unknown(example, ids, whole.origin)
+        if longest:
+            self._note_truncation(*longest, size, chat.conversation.origin)
         count_answer(chat.conversation, self._report.answers)
-        return [example]
+        return examples
 
-    def _note_truncation(self, chat: RenderedChat, offsets: list[Span], size: int) -> None:
-        """Warns that a chat is cut, and counts that share of its `size` characters as lost."""
-        self._report.warn(f"truncated to {self._limit}", chat.conversation.origin)
-        _, num_kept = offsets[: self._data.sequence_length][-1]
-        share_lost = 1 - num_kept / len(chat.text)
+    def _note_truncation(self, text: str, encoding: Encoding, size: int, origin: str) -> None:
+        """Warns that a text is cut, and counts that share of `size` characters as lost."""
+        self._report.warn(f"truncated to {self._limit}", origin)
+        _, num_kept = encoding.offsets[: self._data.sequence_length][-1]
+        share_lost = 1 - num_kept / len(text)
         self._report.num_characters_lost += round(share_lost * size)
 
     def _count_unknown(self, example: Example, ids: list[int], origin: str) -> None:
@@ -284,34 +334,49 @@ class ChatEncoder:
         if self._unknown.id in ids:
             self._report.warn(UNKNOWN_TEXT, origin)
 
+    @cached_property
+    def _sequencer(self) -> ChatSequencer:
+        return ChatSequencer(self._template)
+
+    def _as_read(self, sequence: ChatSequence, conversation: Conversation) -> ChatSequence:
+        """Returns the sequence as the model reads it. An override may raise UnusableChatError."""
+        return sequence
+
     def _new_example(
-        self, chat: RenderedChat, tokens: Tokens, is_target: npt.NDArray[np.bool_]
+        self, sequence: ChatSequence, tokens: Tokens, is_target: npt.NDArray[np.bool_]
     ) -> Example:
-        """Builds the example from a chat's first tokens.
+        """Builds the example from a sequence's first tokens.
 
         An override may raise UnusableChatError.
         """
         return Example(tokens, is_target)
 
     def _mask(
-        self, chat: RenderedChat, ids: list[int], offsets: list[tuple[int, int]]
+        self, tokenized: TokenizedSequence, length: int | None = None
     ) -> npt.NDArray[np.bool_]:
-        """Returns the mask of the targets, which are all tokens that overlap an answer.
+        """Returns which of the first `length` tokens are targets: all that overlap an answer.
 
-        `offsets` holds each token's start and end in `chat.text`. The very first token is never a
-        target, since nothing precedes it.
+        The very first token is never a target, since nothing precedes it.
         """
+        ids = tokenized.encoding.ids
+        offsets = tokenized.encoding.offsets[:length]
         is_target = np.zeros(len(offsets), np.bool_)
-        for start, end in self._template.answer_spans(chat):
+        for start, end in tokenized.sequence.spans:
             first = bisect_right(offsets, start, key=itemgetter(1))
             if first == len(offsets):
                 break
-            overlap = chat.text[start : offsets[first][1]]
+            overlap = tokenized.sequence.text[start : offsets[first][1]]
             if ids[first] in self._space_stripping_ids and not overlap.strip():
                 first += 1  # This role token has absorbed the white space that follows it.
             stop = bisect_left(offsets, end, key=itemgetter(0))
             is_target[max(first, 1) : stop] = True
         return is_target
+
+
+def _estimated_tokens(text: str, encoding: Encoding) -> int:
+    """Returns about how many tokens a text has, of which only the start may be tokenized."""
+    num_tokenized = encoding.offsets[-1][1] if len(encoding) else 0
+    return len(encoding) * len(text) // max(1, num_tokenized)
 
 
 @dataclass(frozen=True, slots=True)
@@ -506,7 +571,7 @@ def _as_documents(
             yield Document(_plain_text(record), record.origin)
             continue
         try:
-            chat = template.render(record)
+            chat = template.render_whole(record)
         except UnusableChatError as error:
             report.skip(str(error), record.origin)
             continue

@@ -7,12 +7,14 @@ too long loses its end.
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from functools import cached_property
 
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.reasoning import reasoning_of
 from p2pdiloco.data.chat.rendering import NO_REASONING, ChatTemplate, UnusableChatError
+from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT, num_shared
 from p2pdiloco.data.tokenizing.examples import (
@@ -190,13 +192,32 @@ class PairEncoder:
         compared = [*chosen.messages[first:], *rejected.messages[first:]]
         if any(message["role"] != "assistant" for message in compared):
             self._pair_report.warn(_SEVERAL_TURNS, chosen.origin)
-        whole = replace(chosen, context_turns=frozenset(range(first)), context_parts={})
-        chat = self._template.render(whole)
-        other = self._template.render(rejected)
-        start, _ = next(self._template.answer_spans(chat))
-        if any(reasoning_of(each) not in other.text for each in rejected.messages[first:]):
-            self._pair_report.warn(NO_REASONING, chosen.origin)
-        return [self._encode(text) for text in (chat.text[:start], chat.text, other.text)]
+        text, start = self._side(chosen, first)
+        other, _ = self._side(rejected, first)
+        return [self._encode(each) for each in (text[:start], text, other)]
+
+    def _side(self, side: Conversation, first: int) -> tuple[str, int]:
+        """Returns the text of one side, and where its answer at `first` begins in it.
+
+        A side is one sequence. If its answers need several, it is the finished chat.
+        """
+        assert self._template
+        side = replace(side, context_turns=frozenset(range(first)), context_parts={})
+        chat = self._template.render(side)
+        sequence, *others = self._sequencer.sequences(chat)
+        if others:
+            chat = self._template.render_whole(side)
+            sequence = ChatSequence(chat.text, self._template.answer_spans(chat))
+        answers = chat.conversation.messages[first:]
+        if any(reasoning_of(each) not in sequence.text for each in answers):
+            self._pair_report.warn(NO_REASONING, side.origin)
+        start, _ = next(iter(sequence.spans), (0, 0))  # A rejected answer may be empty.
+        return sequence.text, start
+
+    @cached_property
+    def _sequencer(self) -> ChatSequencer:
+        assert self._template
+        return ChatSequencer(self._template)
 
     def _encode_plain(self, prompt: str, *sides: str) -> list[list[int]]:
         """Tokenizes the prompt and the sides as plain text, and adds missing start and end

@@ -9,6 +9,7 @@ import hashlib
 import json
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib.metadata import version
 from itertools import chain, groupby, islice
 from operator import itemgetter
@@ -17,15 +18,22 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.records import DataReport, Example, Progress, Record
+from p2pdiloco.data.chat.prompt_defaults import defaults_in
+from p2pdiloco.data.chat.row_defaults import defaults_of_rows, with_run_defaults
+from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
+from p2pdiloco.data.formats.reservoir import evenly_spaced, until_full
+from p2pdiloco.data.records import Conversation, DataReport, Example, Progress, Record
 from p2pdiloco.data.sources import require_within_limit
 from p2pdiloco.data.task_reader import reader_for
-from p2pdiloco.data.tokenizing.examples import Encoder, choose_encoder, nonempty
+from p2pdiloco.data.tokenizing.examples import Encoder, choose_encoder, nonempty, num_characters
+from p2pdiloco.data.tokenizing.record_sample import can_sample_all, records_from_all_over
 from p2pdiloco.data.tokenizing.segments import Position, SegmentLog
 from p2pdiloco.data.tokenizing.tokenizer import is_byte_tokenizer
 from p2pdiloco.data.tokenizing.validation import Validation
+from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.traits import TRAITS
 
 SEGMENT_CHARACTERS = 1 << 23
 """The characters in a segment. An interruption loses at most one segment of work, and a segment's
@@ -34,6 +42,10 @@ examples are held in memory."""
 PIECE_CHARACTERS_MIN = 100
 """The least size with which a piece counts towards a segment, since the example of a shorter piece
 takes as much memory."""
+
+CHATS_TRIED = 32
+"""The chats on which the export's prompts are compared with the examples. They take less than a
+second."""
 
 
 class Preparation:
@@ -54,7 +66,7 @@ class Preparation:
     ) -> None:
         self._data = data
         self._task = task
-        self._tokenizer = tokenizer
+        self._given_tokenizer = tokenizer
         self._report = report
         self._reader = reader_for(task, data, tokenizer)
         self._sources = self._reader.sources(base, report)
@@ -66,6 +78,34 @@ class Preparation:
         if folder and self._reader.saves_segments:
             self._log = SegmentLog(folder, self._key())
         self._position = Position()
+        self._chats_to_try: list[Conversation] = []
+        self.defaults = defaults_in(tokenizer)
+        """The defaults that the rows call for, once `examples` has been called."""
+
+    @property
+    def tokenizer(self) -> PreTrainedTokenizerBase:
+        """The tokenizer that renders the examples. Its template is the one that exports get."""
+        return with_run_defaults(self._given_tokenizer, self.defaults, self._data)
+
+    def tried_chats(self) -> Iterator[tuple[Conversation, list[Example]]]:
+        """Yields some chats that fit the sequence length, each with the sequences that learn it.
+
+        Call it after `examples`. It yields nothing unless the task learns answers from text alone.
+        """
+        traits = TRAITS[self._task] if self._task else None
+        if not (traits and traits.marks_answers) or traits.takes_pictures:
+            return
+        report = DataReport()
+        data = self._data.model_copy(update={"long_rows": "skip"})
+        _, encoder, _ = choose_encoder(iter(()), data, self._task, self.tokenizer, report)
+        for chat in self._chats_to_try:
+            with suppress(UserError):  # A single row may look like a fault of the whole data.
+                examples = encoder.examples(encoder.pieces([chat]))
+                sequences = [
+                    each for example in examples for each in example.sequences(traits.num_sequences)
+                ]
+                if sequences:
+                    yield chat, sequences
 
     def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
         """Returns the task and the examples, as `to_examples` does.
@@ -73,11 +113,38 @@ class Preparation:
         `data.max_tokens` only reduces the total that `progress` gets. `write_shards` enforces it.
         """
         meter = _ProgressMeter(progress, self._data.max_tokens)
+        records = self._records(meter)
+        if self._given_tokenizer.chat_template:
+            records = self._decide_defaults(records)
         task, encoder, records = choose_encoder(
-            self._records(meter), self._data, self._task, self._tokenizer, self._report
+            records, self._data, self._task, self.tokenizer, self._report
         )
+        self._task = task
         examples = meter.counted(self._resumed(encoder, records, meter))
         return task, nonempty(examples, self._report)
+
+    def _decide_defaults(
+        self, records: Iterator[tuple[int, Record]]
+    ) -> Iterator[tuple[int, Record]]:
+        """Decides the template's defaults, and returns an iterator that still has all `records`.
+
+        The decision rests on the first records. If more follow that are here and are all trained
+        on, it rests on the very first and a sample of them all.
+        """
+        size = SEGMENT_CHARACTERS // 2  # What is read ahead must not reach beyond a saved segment.
+        if self._data.max_tokens:
+            size = min(size, USUAL_CHARACTERS_PER_TOKEN * self._data.max_tokens)
+        rows = islice(records, self._reader.rows_surveyed)
+        head = list(until_full(rows, lambda item: num_characters(item[1]), size))
+        following = list(islice(records, 1))
+        sample = [record for _, record in head]
+        if following and can_sample_all(self._data):
+            with suppress(UserError):  # The tokenizing reports a later fault, with its true line.
+                sample[1:] = records_from_all_over(self._reader, self._sources, DataReport())
+        chats = [record for record in sample if isinstance(record, Conversation)]
+        self.defaults = defaults_of_rows(chats, self._given_tokenizer)
+        self._chats_to_try = [chats[index] for index in evenly_spaced(len(chats), CHATS_TRIED)]
+        return chain(head, following, records)
 
     def _records(self, meter: "_ProgressMeter", start: int = 0) -> Iterator[tuple[int, Record]]:
         """Yields the records from source `start` on, without copies of validation records."""
@@ -144,7 +211,7 @@ class Preparation:
 
         That excludes `max_tokens`.
         """
-        tokenizer = self._tokenizer
+        tokenizer = self._given_tokenizer
         rules = tokenizer.backend_tokenizer.to_str() if tokenizer.is_fast else tokenizer.get_vocab()
         inputs = [
             [version(name) for name in ("p2pdiloco", "transformers")],

@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import TypeAdapter
 
-from p2pdiloco.data.records import ChatPiece, DataReport, Example
+from p2pdiloco.data.records import ChatPiece, DataReport, Example, Fork
 from p2pdiloco.data.sharding.packing import Continued
 
 
@@ -78,6 +78,8 @@ class SegmentLog:
                     keys=np.frombuffer(b"".join(each.group_keys for each in examples), np.uint8),
                     key_lengths=np.array([len(each.group_keys) for each in examples], np.uint32),
                     opening_lengths=np.array([len(each) for each in openings], np.uint32),
+                    forks=np.array([fork for each in examples for fork in each.forks], np.uint32),
+                    fork_counts=np.array([len(each.forks) for each in examples], np.uint32),
                 )
             os.replace(file.name, path)  # The zip's checksums reveal damage from a power cut.
         except OSError as error:
@@ -103,6 +105,8 @@ def _load(path: Path) -> tuple[Position, DataReport, list[Example]]:
         opening_spans = _spans(saved["opening_lengths"])
         keys = saved["keys"].tobytes()
         key_spans = _spans(saved["key_lengths"])
+        forks = tuple(map(Fork._make, saved["forks"].tolist()))
+        fork_spans = _spans(saved["fork_counts"])
     examples = [
         kind(tokens[start:end], targets[start:end])
         for kind, (start, end) in zip(kinds, spans, strict=True)
@@ -113,6 +117,9 @@ def _load(path: Path) -> tuple[Position, DataReport, list[Example]]:
     for index, (start, end) in enumerate(key_spans):
         if end > start:
             examples[index] = replace(examples[index], group_keys=keys[start:end])
+    for index, (start, end) in enumerate(fork_spans):
+        if end > start:
+            examples[index] = replace(examples[index], forks=forks[start:end])
     return position, report, examples
 
 

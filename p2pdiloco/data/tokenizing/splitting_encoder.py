@@ -1,4 +1,8 @@
-"""The encoder of the task `chat`, which can make several examples of a chat that is too long."""
+"""The encoder of the task `chat`.
+
+It joins the sequences of a chat into one prefix tree, so that they are in the same step. It can
+also make several examples of a chat that is too long.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -16,7 +20,7 @@ from p2pdiloco.data.tokenizing.examples import ChatEncoder, num_characters
 
 
 class SplittingEncoder(ChatEncoder):
-    """Splits long chats if `data.long_rows` says so, and is otherwise a `ChatEncoder`."""
+    """A `ChatEncoder` that makes prefix trees, and splits long chats if the spec says so."""
 
     def _shortened(self, whole: Conversation) -> Conversation:
         if self._data.long_rows == "split" and self._has_too_many_messages(whole):
@@ -27,18 +31,42 @@ class SplittingEncoder(ChatEncoder):
     def _examples_of(
         self, whole: Conversation, chat: RenderedChat, encoding: Encoding
     ) -> Sequence[Example]:
-        is_long = self._is_long(chat, encoding) or self._has_too_many_messages(whole)
-        if not (is_long and self._data.long_rows == "split"):
-            return super()._examples_of(whole, chat, encoding)
-        first, *others = self._split(whole)
-        count_answer(whole, self._report.answers)
+        may_split = self._data.long_rows == "split"
+        is_long = self._is_long(chat.text, encoding) or self._has_too_many_messages(whole)
+        sequences = [] if may_split and is_long else self._sequences_within_length(chat, encoding)
+        is_long |= any(self._is_long(each.sequence.text, each.encoding) for each in sequences)
+        if may_split and is_long:
+            examples = self._split(whole)
+            count_answer(whole, self._report.answers)
+        else:
+            examples = self._trees(self._truncated(chat, encoding, sequences))
+            if len(examples) == 1:
+                return examples
+        first, *others = (
+            ChatPiece(each.tokens, each.is_target, forks=each.forks) for each in examples
+        )
         opening = np.array(encoding.ids[: self._data.sequence_length], np.int64)
         return [replace(first, opening=opening), *others]
+
+    def _trees(self, sequences: list[Example]) -> list[Example]:
+        """Joins neighbouring sequences into as few prefix trees as possible.
+
+        No tree has more targets than the sequence length, since peers bound a step's tokens by it.
+        """
+        groups: list[list[Example]] = []
+        room = 0
+        for sequence in sequences:
+            if sequence.num_targets > room:
+                groups.append([])
+                room = self._data.sequence_length
+            groups[-1].append(sequence)
+            room -= sequence.num_targets
+        return [Example.forked(group) if len(group) > 1 else group[0] for group in groups]
 
     def _has_too_many_messages(self, whole: Conversation) -> bool:
         return len(whole.messages) > self._num_tokens_needed
 
-    def _split(self, whole: Conversation) -> list[ChatPiece]:
+    def _split(self, whole: Conversation) -> list[Example]:
         """Returns a chat's pieces, and reports what they lose.
 
         Raises UnusableChatError if there is none.
@@ -48,14 +76,14 @@ class SplittingEncoder(ChatEncoder):
         counts = self._report.long_chats
         counts.num_chats += 1
         chat_size = num_characters(whole)
-        pieces = []
+        pieces: list[Example] = []
         causes = dict[str, None]()
         num_characters_lost = 0
         for planned in splitter.pieces():
             counts.num_answers += planned.num_answers
             size = round(planned.share * chat_size)
             try:
-                pieces.append(self._tokenized(planned, size))
+                pieces += self._trees(self._tokenized(planned, size))
             except UnusableChatError as error:
                 causes[str(error)] = None
                 counts.num_answers_lost += planned.num_answers
@@ -69,8 +97,8 @@ class SplittingEncoder(ChatEncoder):
         counts.num_tokens += sum(len(piece.tokens) for piece in pieces)
         return pieces
 
-    def _tokenized(self, planned: PlannedPiece, size: int) -> ChatPiece:
-        """Tokenizes a piece and cuts it to the sequence length, or raises UnusableChatError.
+    def _tokenized(self, planned: PlannedPiece, size: int) -> list[Example]:
+        """Returns a piece's sequences, cut to the sequence length, or raises UnusableChatError.
 
         `size` is the number of the chat's characters that the piece stands for in the report.
         """
@@ -79,20 +107,21 @@ class SplittingEncoder(ChatEncoder):
         length = self._data.sequence_length
         origin = planned.conversation.origin
         chat = self._template.render(super()._shortened(planned.conversation))
-        [encoding] = self._encode([chat], self._character_limits[0])
-        encoding = self._long_enough(chat, encoding)
-        ids = encoding.ids
-        offsets = encoding.offsets
-        is_target = self._mask(chat, ids, offsets)
-        piece = ChatPiece(np.array(ids[:length], np.int64), is_target[:length])
-        if not piece.num_targets:
-            raise self._beyond_length(planned, size)
-        if is_target[length:].any() or len(chat.text) > self._character_limits[-1]:
-            self._report.note_long(planned.num_tokens, size)
-            self._report.long_chats.num_answers_cut += 1
-            self._note_truncation(chat, offsets, size)
-        self._count_unknown(piece, ids, origin)
-        return piece
+        examples = []
+        for each in self._sequences(chat):
+            ids = each.encoding.ids
+            text = each.sequence.text
+            is_target = self._mask(each)
+            example = Example(np.array(ids[:length], np.int64), is_target[:length])
+            if not example.num_targets:
+                raise self._beyond_length(planned, size)
+            if is_target[length:].any() or len(text) > self._character_limits[-1]:
+                self._report.note_long(planned.num_tokens, size)
+                self._report.long_chats.num_answers_cut += 1
+                self._note_truncation(text, each.encoding, size, origin)
+            self._count_unknown(example, ids, origin)
+            examples.append(example)
+        return examples
 
     def _beyond_length(self, planned: PlannedPiece, size: int) -> UnusableChatError:
         """Notes the length that a piece needs, and returns the error that leaves it out."""

@@ -9,10 +9,14 @@ import gguf
 import pytest
 from exporting import Member, as_of_transformers_4
 from own_tasks import write_sources
-from tiny_checkpoint import TEMPLATE, write_checkpoint
+from tiny_checkpoint import TEMPLATE, tiny_model, write_checkpoint
 from transformers import AutoTokenizer
 
+from benchmarks.harness.asked_as_trained import reasoning_chat
 from p2pdiloco.data.records import Message
+from p2pdiloco.learn.loss import target_loss
+from p2pdiloco.models.memory.fit import Device, Preferences
+from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.tasks.base import Task
@@ -227,3 +231,60 @@ def test_a_system_message_that_rollouts_do_not_get_is_warned_of_and_not_served(n
     member = rl_run("Day 7?", {"system": SYSTEM}, format=name)
     assert any("data.system) has no effect" in each for each in member.warnings)
     assert SYSTEM not in served(member.task) and member.spec.protocol_version == 9
+
+
+def reasoning_run(*, source: str = "files") -> Member:
+    """Signs a run on chats of five answers, whose template prints none of their reasoning."""
+    root = Path(source).absolute()
+    root.mkdir()
+    rows = (reasoning_chat(5, 12, str(number)) for number in range(8))
+    (root / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    data = DataSpec.model_validate({"source": source, "paths": ("chats.jsonl",)})
+    return Member(
+        with_defaults(fine_tuning("a", str(BASE.absolute()), data, AdapterSpec(), 256)), root
+    )
+
+
+def test_only_a_run_that_shares_prefix_trees_needs_a_newer_protocol() -> None:
+    assert reasoning_run().spec.protocol_version == 12
+    assert reasoning_run(source="own").spec.protocol_version == 11
+
+
+def test_a_prefix_tree_is_learnt_and_evaluated_as_its_sequences_are() -> None:
+    # A tree must fit the positions, and in a narrow model its attention would cost too much.
+    write_checkpoint(BASE, tiny_model(hidden_size=512, max_position_embeddings=1024))
+    task = reasoning_run().task
+    model = task.model("float32")
+    size = task.spec.inner.step_examples
+    trees = task.batches("a").next_batch(size)
+    sequences = [each for tree in trees for each in tree.sequences()]
+    assert len(sequences) == 5 * size
+    expected = target_loss(model, sequences).item()
+    held_out = [each for tree in task.held_out for each in tree.sequences()]
+    score = task.score(model, thorough=True)
+    assert score.nats_per_token == pytest.approx(target_loss(model, held_out).item(), rel=1e-5)
+    assert score.num_examples == len(task.held_out)
+
+    computed: list[int] = []
+    fit = plan_fit(task.spec, Device(1 << 32, "float32", cpu_threads=1), Preferences())
+    trainer = task.trainer(model, "a", "cpu", fit)
+    start = trainer.cursor
+    trainer.steer(0.0, 1)
+    trainer.step()  # The first step also probes the model.
+    trainer.cursor = start
+    embedding = model.get_input_embeddings()
+    with embedding.register_forward_hook(lambda _, ids, __: computed.append(ids[0].numel())):
+        result = trainer.step()
+    assert result.loss == pytest.approx(expected, rel=1e-5)
+    assert result.tokens == sum(each.num_targets for each in sequences)
+    assert sum(computed) <= sum(len(tree.tokens) for tree in trees)
+
+
+def test_the_answers_of_a_classifier_are_recorded_as_labels() -> None:
+    rows = ({"question": f"Day {day}?", "answer": "Aye" if day % 2 else "Nay"} for day in range(20))
+    Path("chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    draft = fine_tuning(
+        "a", str(BASE.absolute()), DataSpec(source="files", paths=("chats.jsonl",)), None, 128
+    )
+    assert Member(draft, Path.cwd()).task.conventions.has_labels
+    assert not reasoning_run().task.conventions.has_labels

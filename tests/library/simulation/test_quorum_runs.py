@@ -14,7 +14,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX, Left
+from p2pdiloco.protocol.wire import Left
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.byzantine import InvalidRecordSender, InvalidSender
 from p2pdiloco.simulation.checkers import PromiseBroken
@@ -93,7 +93,8 @@ def test_a_simulated_node_has_the_config_of_a_signed_new_run() -> None:
     signed = config_from_spec(with_defaults(draft).with_genesis(spec.genesis), RUN_ID, name(0))
     differing = {key for key, value in vars(signed).items() if value != getattr(config, key)}
     assert differing == {"name", "genesis_donors", "owner", "credential"}
-    assert config.deck and config.protocol_version == PROTOCOL_VERSION_MAX
+    assert config.deck
+    assert config.protocol_version == 11  # Protocol 12 adds only a kind of shard.
 
 
 @pytest.mark.parametrize("seed", seeds(450, quick=18))

@@ -17,6 +17,8 @@ from p2pdiloco.data.sharding.shards import shard_writer_for
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.conventions import conventions_of, examples_in
+from p2pdiloco.export.prompt_check import prompt_warnings
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
@@ -91,7 +93,16 @@ def _write_tokens(
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
     held_out = f", {made.num_held_out:,} held out" if made.num_held_out else f"; {ALL_TRAINED}"
-    doubts = chain(judge.warnings(report, data, positions=None), made.warnings())
+    has_rows = bool(data.prompt_column) and TRAITS[kind].packs_documents
+    conventions = conventions_of(
+        examples_in(files.data), tokenizer, preparation.defaults, report, has_rows=has_rows
+    )
+    conventions.write(files, is_private=True)
+    doubts = chain(
+        judge.warnings(report, data, positions=None),
+        made.warnings(),
+        prompt_warnings(preparation, preparation.tokenizer),
+    )
     warnings = [f"warning: {each}" for each in doubts]
     preview = Preview.of(first, tokenizer.decode, TRAITS[kind])
     return [*warnings, *_preview_lines(preview, report), counts + held_out]

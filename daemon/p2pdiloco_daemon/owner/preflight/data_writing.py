@@ -46,6 +46,8 @@ class WrittenData:
     example_tokens_max: int
     facts: DataFacts | None = None
     """The description for the owner's report, if the owner has examples."""
+    has_forks: bool = False
+    """Whether the shards that members fetch store prefix trees."""
 
 
 def has_shards(inputs: Inputs) -> bool:
@@ -85,7 +87,7 @@ def write_data(
     validation = data_set.validation
     with progress_bar("tokenizing") as progress:
         data_task, examples = data_set.examples(progress)
-        held_out = validation.examples(data_task, tokenizer) if validation else None
+        held_out = validation.examples(data_task, data_set.tokenizer) if validation else None
         num_embeddings = probes.num_embeddings(model)
         if len(tokenizer) > num_embeddings:
             examples = (_embeddable(example, inputs, num_embeddings) for example in examples)
@@ -108,7 +110,8 @@ def write_data(
     # The owner has only a sample of members' own data, so a member may have longer examples.
     if draft.data.source != "own":
         example_tokens_max = written.example_tokens_max
-    return WrittenData(draft.task or data_task, example_tokens_max, facts)
+    has_forks = written.has_forks and draft.data.source != "own"
+    return WrittenData(draft.task or data_task, example_tokens_max, facts, has_forks)
 
 
 def _embeddable(example: Example, inputs: Inputs, num_embeddings: int) -> Example:

@@ -22,8 +22,10 @@ from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.tokenizing.tokenizer import tokenizer_in_file
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.asking import tokenizer_as_trained
 from p2pdiloco.export.conventions import conventions_of, examples_in, texts_of
 from p2pdiloco.export.origin import keep_origin
+from p2pdiloco.export.prompt_check import prompt_warnings
 from p2pdiloco.export.same_tokens import difference, differences
 from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets
@@ -105,14 +107,7 @@ def finish_files(
         _write_origin(inputs, checkpoint, files, model)
     examples = examples_in(files.data) if draft.traits.has_sequences else None
     if examples:
-        if draft.data.source != "own":  # the owner's sample is private
-            has_questions = bool(inputs.report.columns_with("input", "chat"))
-            # `has_rows` says that the examples are conversations which were written as plain text.
-            has_rows = has_questions and not task_traits(task).marks_answers
-            conventions = conventions_of(
-                examples, inputs.tokenizer, draft.data.system, has_rows=has_rows
-            )
-            conventions.write(files)
+        _write_conventions(inputs, examples, files, task)
         inputs.warnings += _tokenizer_warnings(inputs, examples, files, model)
     hub = None
     if draft.adapter:
@@ -146,6 +141,23 @@ def _built_in_epoch_tokens(draft: RunSpec) -> int:
     length = draft.data.sequence_length
     stream = TextStream(open_text(draft.data), length, draft.seed, "")
     return length * stream.windows_per_epoch
+
+
+def _write_conventions(
+    inputs: Inputs, examples: Sequence[Example], files: RunFiles, task: TaskName
+) -> None:
+    """Records how the model is to be asked, and warns if that differs from the training."""
+    draft = inputs.draft
+    has_questions = bool(inputs.report.columns_with("input", "chat"))
+    # `has_rows` says that the examples are conversations which were written as plain text.
+    has_rows = has_questions and not task_traits(task).marks_answers
+    conventions = conventions_of(
+        examples, inputs.tokenizer, inputs.data.defaults, inputs.report, has_rows=has_rows
+    )
+    conventions.write(files, is_private=draft.data.source == "own")
+    run = draft.model_copy(update={"task": task})
+    asking = tokenizer_as_trained(run, inputs.tokenizer, conventions)
+    inputs.warnings += prompt_warnings(inputs.data, asking)
 
 
 def _tokenizer_warnings(

@@ -7,15 +7,14 @@ from itertools import islice, repeat
 from transformers import GenerationConfig, PretrainedConfig
 
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
+from p2pdiloco.data.chat.row_defaults import defaults_of_rows, with_run_defaults
 from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
 from p2pdiloco.data.checks.judgement import Judge
-from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.records import Conversation, DataReport, Example, Record
 from p2pdiloco.data.row_shapes.values import CLASS_NUMBERS
-from p2pdiloco.data.sources import Source, as_sample
 from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.tokenizing.examples import choose_encoder, nonempty, num_characters
-from p2pdiloco.errors import UserError
+from p2pdiloco.data.tokenizing.record_sample import sampled_records
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
 from p2pdiloco.models.skeleton import meta_model
@@ -41,12 +40,6 @@ from p2pdiloco_daemon.training.reading import is_interpreted, reading_rows
 SEQUENCE_LENGTH_MAX = 4096
 """The longest sequence that the survey chooses. Every member needs memory for the longest example,
 so going beyond this is the owner's decision."""
-
-CHARACTERS_READ = 1 << 24
-"""The characters of the data that the survey reads, which takes about a second."""
-
-SAMPLE_FACTOR_MAX = 10
-"""A sample may exceed its size by this factor, since even the smallest file gives some rows."""
 
 EXAMPLES_MADE = 200
 """The examples that the survey tokenizes, which takes about a second."""
@@ -85,6 +78,8 @@ def survey(request: SurveyRequest) -> Survey:
     sample = _even_sample(records)
     report = inputs.report
     reader_warnings = list(report.warnings)
+    chats = [record for record in records if isinstance(record, Conversation)]
+    tokenizer = with_run_defaults(tokenizer, defaults_of_rows(chats, tokenizer), data)
     task, encoder, _ = choose_encoder(zip(repeat(0), sample), data, wanted, tokenizer, report)
     judge = Judge(task, tokenizer)
     encoded = encoder.examples(encoder.pieces(sample))
@@ -119,7 +114,8 @@ def _longest_sequence(examples: list[Example], report: DataReport, task: DataFor
     """Returns the tokens of the sample's longest sequence, even if that has made no example."""
     if report.lengths:
         return max(report.lengths)
-    longest = max(len(each.tokens) for each in nonempty(iter(examples), report))
+    parts = (each for example in nonempty(iter(examples), report) for each in example.sequences())
+    longest = max(len(each.tokens) for each in parts)
     return longest // TRAITS[task].num_sequences
 
 
@@ -171,22 +167,8 @@ def _sampled_records(
     """
     reader = reader_for(task, data, inputs.tokenizer)
     sources = reader.sources(inputs.base, inputs.report)
-
-    def read(files: list[Source], factor: int) -> list[Record]:
-        numbered = islice(reader.records(files, inputs.report), factor * reader.rows_surveyed)
-        records = (record for _, record in numbered)
-        return list(until_full(records, num_characters, factor * CHARACTERS_READ))
-
-    records = read(sources, 1)
-    first = records[0]
-    has_more = (
-        len(records) == reader.rows_surveyed or sum(map(num_characters, records)) > CHARACTERS_READ
-    )
-    # More than the start would have to be downloaded, or is not trained on.
-    if has_more and not (data.dataset or data.max_tokens):
-        with suppress(UserError):  # The check reports a later fault, with its true line.
-            records = read(as_sample(sources), SAMPLE_FACTOR_MAX)
-    return first, sorted(records, key=num_characters, reverse=True)
+    records = sampled_records(reader, sources, data, inputs.report)
+    return records[0], sorted(records, key=num_characters, reverse=True)
 
 
 def _even_sample(records: list[Record]) -> list[Record]:

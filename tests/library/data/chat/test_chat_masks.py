@@ -40,30 +40,17 @@ CASES = {
     "end of turn is not EOS": (chatml(), TWO, BOTH),
     "no generation prompt": (chatml(after=""), TWO, BOTH),
     "always a generation prompt": (chatml(after="<go>assistant\n"), TWO, BOTH),
-    "EOS after the last turn": (chatml(after="</s>"), TWO, BOTH),
     "two end tokens": (chatml("{{ m.content }}<call>"), TWO[:2], ["A<call><end>"]),
-    "end token only at last": (END_AT_LAST, TWO, ["A", "B</s>"]),
     "no end token": (each("<go>{{ m.role }}:{{ m.content }}\n"), TWO, ["A", "B"]),
     "numbered headers": (each("<go>{{ loop.index }}:{{ m.content }}<end>"), TWO, BOTH),
     "pad is EOS, leading space": (INST, TWO, [" A</s>", " B</s>"]),
     "merge over the border": (chatml(), turns("Q", "\nA"), ["\n\nA<end>"]),
     "trimmed": (chatml("{{ m.content | trim }}"), turns(" Q\n", " A ", "Q ", "B\n"), BOTH),
     "not trimmed": (chatml(), turns("Q \n", " A \n"), [" A \n<end>"]),
-    "moved system prompt": (MOVED_SYSTEM, [SYSTEM, *TWO], ["A</s>", "B</s>"]),
     "system prompt required": (
         "{{ raise_exception('no') if messages[0].role != 'system' }}" + chatml(),
         [SYSTEM, *TWO],
         BOTH,
-    ),
-    "earlier thoughts removed": (
-        THINKING,
-        turns("Q", "<think>r</think>A", "Q", "<think>s</think>B"),
-        ["A<end>", "<think>s</think>B<end>"],
-    ),
-    "prompt opens a thought": (
-        chatml(after=PROMPT.replace("\n", "\n<think>")),
-        turns("Q", "<table>"),
-        ["<table><end>"],
     ),
     "answer in the prompt": (chatml(), turns("assistant", "assistant"), ["assistant<end>"]),
     "roles in the prompt": (chatml(), turns("<end>\n<go>assistant\nX<end>", "A"), ["A<end>"]),
@@ -76,13 +63,35 @@ CASES = {
     "non-ASCII": (chatml(), turns("日本語🙂", "é🙂"), ["é🙂<end>"]),
     "call": (chatml("{{ m.content }}" + CALLS), tool_turns("T"), [f"T{CALL}<end>", "A<end>"]),
     "call with its own end": (OWN_CALL_END, tool_turns(), [f"{CALL}<call>", "A<end>"]),
-    "call without an end": (END_AT_LAST, tool_turns(), [CALL, "A</s>"]),
     "response inside the turn": (
         INNER_RESPONSE,
         tool_turns("T"),
         [f"{CALL}<call>", "T<end>", "A<end>"],
     ),
 }
+
+OWN_SEQUENCES = {
+    "EOS after the last turn": (chatml(after="</s>"), TWO, BOTH),
+    "end token only at last": (END_AT_LAST, TWO, ["A</s>", "B</s>"]),
+    "call without an end": (END_AT_LAST, tool_turns(), [f"{CALL}</s>", "A</s>"]),
+    "moved system prompt": (MOVED_SYSTEM, [SYSTEM, *TWO], ["A</s>", "B</s>"]),
+    "earlier thoughts removed": (
+        THINKING,
+        turns("Q", "<think>r</think>A", "Q", "<think>s</think>B"),
+        ["<think>r</think>A<end>", "<think>s</think>B<end>"],
+    ),
+    "prompt opens a thought": (
+        chatml(after=PROMPT.replace("\n", "\n<think>")),
+        turns("Q", "<table>"),
+        ["\n</think>\n\n<table><end>"],
+    ),
+    "no reasoning printed": (
+        chatml(),
+        [*TWO[:3], {**TWO[3], "reasoning_content": "r"}],
+        ["<think>\nr\n</think>\n\nB<end>", "A<end>"],
+    ),
+}
+"""Chats whose finished text does not begin with each prompt, and the targets of each sequence."""
 
 
 def learnt(
@@ -103,6 +112,22 @@ def test_targets_are_the_answers_and_their_end_tokens(case: str) -> None:
     targets, tokens, _ = learnt(tokenizer, Conversation(messages, "row 1"))
     assert targets == expected
     assert tokens == tokenizer.apply_chat_template(messages, return_dict=False)
+
+
+@pytest.mark.parametrize("case", OWN_SEQUENCES)
+def test_an_answer_with_another_prompt_gets_a_sequence_of_its_own(case: str) -> None:
+    template, messages, expected = OWN_SEQUENCES[case]
+    tokenizer = small_tokenizer(template)
+    chats = iter([Conversation(messages, "")])
+    [example] = to_examples(chats, ROOMY, "chat", tokenizer, DataReport())[1]
+    sequences = example.sequences()
+    assert [tokenizer.decode(each.tokens[each.is_target]) for each in sequences] == expected
+    prompts = {
+        tokenizer.apply_chat_template(messages[:index], add_generation_prompt=True, tokenize=False)
+        for index, message in enumerate(messages)
+        if message["role"] == "assistant"
+    }
+    assert {tokenizer.decode(each.tokens[~each.is_target]) for each in sequences} == prompts
 
 
 def test_a_space_that_the_tokenizer_prepends_belongs_to_the_answer() -> None:
@@ -160,7 +185,6 @@ def test_an_unusable_row_is_named_with_its_cause(
     [
         ("no end token", "no end token"),
         ("roles in the prompt", "contains <end>"),
-        ("earlier thoughts removed", "reasoning"),
         ("empty answer", "empty answer"),
     ],
 )

@@ -1,5 +1,6 @@
 """Published chat templates take defaults, and then make the prompts of the examples."""
 
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -8,17 +9,19 @@ import pytest
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, Thinking, defaults_in, with_defaults
-from p2pdiloco.data.chat.rendering import ChatTemplate
+from p2pdiloco.data.chat.row_defaults import defaults_of_rows
 from p2pdiloco.data.records import Conversation, DataReport, Example, Message
+from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
 from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.conventions import ChatConventions, conventions_of
+from p2pdiloco.export.conventions import ChatConventions, conventions_of, unrecorded_conventions
 from p2pdiloco.rollout.prompting import Prompter
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import DataSpec, RunSpec
 
 SYSTEM = "Say \"é\" \\n {{ 1 + 1 }} -%} {# VALUE #}\r\n\x01\u2028\U0001f600 'so'."
 QUESTION: Message = {"role": "user", "content": "Q?"}
 PLAIN = "\n  {% for m in messages %}[{{ m.role }}]{{ m.content }}\n{% endfor %}.\n"
+SAME_OPENING = Thinking(header="[assistant]", empty_block="<think></think>")
 OFF, ON = Thinking({"enable_thinking": False}), Thinking({"enable_thinking": True})
 
 
@@ -42,22 +45,23 @@ def prompt(tokenizer: PreTrainedTokenizerBase, *messages: Message, **arguments: 
     return str(tokenizer.apply_chat_template(list(messages), **options))
 
 
-def example(tokenizer: PreTrainedTokenizerBase, *, reasons: bool) -> Example:
+def chat(*, reasons: bool) -> Conversation:
     answer: Message = {"role": "assistant", "content": "ANSWER"}
     if reasons:
         answer["reasoning_content"] = "REASON"
-    template = ChatTemplate(tokenizer, DataReport())
-    chat = template.render(Conversation([system(SYSTEM), QUESTION, answer], ""))
-    start, _ = next(template.answer_spans(chat))
-    tokens = np.array(list(chat.text.encode()))
-    return Example(tokens, np.arange(len(tokens)) >= len(chat.text[:start].encode()))
+    return Conversation([system(SYSTEM), QUESTION, answer], "")
 
 
-def trained(tokenizer: PreTrainedTokenizerBase, *examples: Example) -> PreTrainedTokenizerBase:
-    recorded = conventions_of(examples, tokenizer).model_dump_json()
-    return tokenizer_as_trained(
-        RunSpec(name="a"), tokenizer, ChatConventions.model_validate_json(recorded)
-    )
+def example(tokenizer: PreTrainedTokenizerBase, *, reasons: bool) -> Example:
+    data = DataSpec(sequence_length=2048)
+    [made] = to_examples(iter([chat(reasons=reasons)]), data, "chat", tokenizer, DataReport())[1]
+    return made
+
+
+def trained(tokenizer: PreTrainedTokenizerBase, *chats: Conversation) -> PreTrainedTokenizerBase:
+    found = conventions_of((), tokenizer, defaults_of_rows(chats, tokenizer), DataReport())
+    recorded = ChatConventions.model_validate_json(found.model_dump_json())
+    return tokenizer_as_trained(RunSpec(name="a"), tokenizer, recorded)
 
 
 @pytest.mark.parametrize("thinking", [Thinking(), OFF], ids=["usual", "off"])
@@ -76,6 +80,8 @@ def test_defaults_are_read_back_and_replace_earlier_ones(template: str | dict[st
     for defaults in (
         PromptDefaults(SYSTEM, OFF),
         PromptDefaults("Other.", Thinking(opening="<a>\n")),
+        PromptDefaults("{%- set thinking = true -%}", SAME_OPENING),
+        PromptDefaults(None, replace(SAME_OPENING, opening="[assistant]")),
         PromptDefaults(None, ON),
         PromptDefaults(),
     ):
@@ -108,31 +114,66 @@ def test_the_date_is_fixed_in_the_template_but_not_in_its_system_message() -> No
 def test_a_prompt_ends_where_the_examples_begin_to_answer_or_reason(
     name: str, reasons: bool
 ) -> None:
-    learnt = example(tokenizer := published(name), reasons=reasons)
-    text = tokenizer.decode(learnt.tokens)
-    expected = text.partition("REASON" if reasons else "ANSWER")[0]
-    assert prompt(trained(tokenizer, learnt), QUESTION) == expected
+    asking = trained(published(name), chat(reasons=reasons))
+    text = asking.decode(example(asking, reasons=reasons).tokens)
+    assert prompt(asking, QUESTION) == text.partition("REASON" if reasons else "ANSWER")[0]
+
+
+@pytest.mark.parametrize("name", ["qwen3", "qwen3_5_nothink", "deepseek_r1_distill", "gemma4"])
+def test_an_export_ignores_the_switch_for_thinking_if_no_example_reasons(name: str) -> None:
+    asking = trained(published(name), chat(reasons=False))
+    assert prompt(asking, QUESTION, enable_thinking=True) == prompt(asking, QUESTION)
 
 
 @pytest.mark.parametrize("name", ["qwen3", "deepseek_r1_distill"])
-def test_a_request_may_switch_thinking_on_again(name: str) -> None:
+def test_a_request_to_our_api_may_switch_thinking_on_again(name: str) -> None:
     bare = published(name)
-    asking = trained(bare, example(bare, reasons=False))
-    expected = prompt(bare, system(SYSTEM), QUESTION)
-    assert prompt(asking, QUESTION, enable_thinking=True) == expected != prompt(asking, QUESTION)
+    api = Prompter(trained(bare, chat(reasons=False)), ())
+    asked = api.chat_prompt([QUESTION], arguments={"enable_thinking": True})
+    assert bare.decode(asked) == prompt(bare, system(SYSTEM), QUESTION)
+    assert asked != api.chat_prompt([QUESTION])
+
+
+def test_a_request_may_switch_off_the_thinking_of_a_model_that_reasons() -> None:
+    asking = trained(published("qwen3_5_nothink"), chat(reasons=True))
+    assert prompt(asking, QUESTION, enable_thinking=False).endswith("</think>\n\n")
+
+
+def test_an_answer_that_has_a_think_block_gets_no_second_one() -> None:
+    asking = trained(published("qwen3"), chat(reasons=False))
+    text = asking.apply_chat_template(chat(reasons=True).messages, tokenize=False)
+    assert text.count("<think>") == 1
 
 
 def test_a_model_that_has_learnt_both_decides_by_itself_whether_to_think() -> None:
-    bare = published("qwen3")
-    asking = trained(bare, example(bare, reasons=False), example(bare, reasons=True))
+    asking = trained(published("qwen3"), *[chat(reasons=False)] * 99, chat(reasons=True))
     assert defaults_in(asking).thinking == Thinking()
 
 
 def test_a_later_run_teaches_thinking_anew_and_documents_leave_it_as_it_was() -> None:
     bare = published("qwen3")
-    earlier = trained(bare, example(bare, reasons=False))
-    reasoning = example(earlier, reasons=True)
-    assert reasoning.is_target.tolist() == example(bare, reasons=True).is_target.tolist()
-    assert defaults_in(trained(earlier, reasoning)) == PromptDefaults(SYSTEM)
-    document = Example(np.arange(97, 123), np.ones(26, np.bool_))
-    assert defaults_in(trained(earlier, document)) == PromptDefaults(SYSTEM, OFF)
+    earlier = trained(bare, chat(reasons=False))
+    later = trained(earlier, chat(reasons=True))
+    assert later.chat_template == trained(bare, chat(reasons=True)).chat_template
+    assert trained(earlier).chat_template == earlier.chat_template
+
+
+@pytest.mark.parametrize(
+    ("name", "reasons", "expected"),
+    [
+        ("qwen3", False, OFF),
+        ("qwen3", True, Thinking()),
+        ("qwen3_5_nothink", True, ON),
+        ("deepseek_r1_distill", False, Thinking(opening="<\uff5cAssistant\uff5c>")),
+    ],
+)
+def test_shards_of_an_earlier_release_show_their_thinking(
+    name: str, reasons: bool, expected: Thinking
+) -> None:
+    bare = published(name)
+    text = bare.apply_chat_template(chat(reasons=reasons).messages, tokenize=False)
+    tokens = np.array(list(text.encode()))
+    stored = Example(tokens, np.ones(len(tokens), np.bool_))
+    conventions = unrecorded_conventions([stored], bare, has_rows=False)
+    asking = tokenizer_as_trained(RunSpec(name="a"), bare, conventions)
+    assert defaults_in(asking).thinking == expected

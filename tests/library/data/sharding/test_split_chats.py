@@ -139,10 +139,10 @@ def test_a_trace_of_30_calls_keeps_its_request_and_loses_no_call(template: str) 
     examples, _ = split([trace(30, 200)], 2560, tokenizer)
     assert len(examples) > 3
     assert numbers("a", learnt(examples, tokenizer)) == list(range(31))
-    if template == "qwen3":
-        assert numbers("t", learnt(examples, tokenizer)) == list(range(30))
-    for example in examples:
-        text = text_of(example, tokenizer)
+    assert numbers("t", learnt(examples, tokenizer)) == list(range(30))
+    for sequence in (each for example in examples for each in example.sequences()):
+        text = text_of(sequence, tokenizer)
+        assert len(sequence.tokens) <= 2560
         assert [text.count(part) for part in ("SYSTEM", "TOOLS", "REQUEST")] == [1, 1, 1]
         assert numbers("r", text) == numbers("a", text)[:-1]
 
@@ -202,11 +202,13 @@ def test_parts_that_are_marked_not_to_learn_stay_context() -> None:
     assert learnt(examples) == "yes<end>" * 20
 
 
-def test_reasoning_that_the_whole_chat_drops_does_not_crowd_out_its_answer() -> None:
+def test_reasoning_that_is_too_long_is_cut_and_crowds_out_no_later_answer() -> None:
     tokenizer = real_template("qwen3")
     messages = turns("Q", f"<think>{'.' * 500}</think>#a0;") + dialogue(9, 1).messages[1:]
-    examples, _ = split([Conversation(messages, "")], 200, tokenizer)
-    assert numbers("a", learnt(examples, tokenizer)) == list(range(10))
+    examples, report = split([Conversation(messages, "")], 200, tokenizer)
+    assert learnt(examples[:1], tokenizer).startswith("<think>\n....")
+    assert numbers("a", learnt(examples, tokenizer)) == list(range(1, 10))
+    assert report.long_chats.num_answers_cut == 1
 
 
 def test_answers_that_cannot_fit_are_counted_and_the_advised_length_fits_them() -> None:

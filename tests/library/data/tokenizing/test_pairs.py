@@ -178,8 +178,6 @@ def test_a_system_message_that_is_left_out_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("chosen", "rejected", "words"),
     [
-        ([GOOD], [BAD | {"reasoning": "hm"}], "leaves out the reasoning"),
-        ([GOOD | {"reasoning": "hm"}], [BAD | {"reasoning": "hm"}], "leaves out the reasoning"),
         ([GOOD], [BAD | {"image": "a.png"}], "key image of a message"),
         ([GOOD], turns("", "x", "y", "z")[1:], "differ before their last answer"),
     ],
@@ -190,6 +188,17 @@ def test_a_warning_covers_both_sides_and_counts_a_pair_once(
     row = {"chosen": [USER, *chosen], "rejected": [USER, *rejected]}
     [remark] = read(tmp_path / "a.jsonl", row, row, sequence_length=256)[1].splitlines()
     assert words in remark and remark.endswith("(2 in all)")
+
+
+def test_reasoning_that_the_template_does_not_print_is_compared_too(tmp_path: Path) -> None:
+    row = {
+        "chosen": [USER, GOOD | {"reasoning": "aha"}],
+        "rejected": [USER, BAD | {"thought": "hm"}],
+    }
+    (chosen, rejected), remarks = read(tmp_path / "a.jsonl", row, sequence_length=256)
+    assert chosen[1].startswith("<think>\naha\n</think>\n\n")
+    assert rejected[1].startswith("<think>\nhm\n</think>\n\n")
+    assert not remarks
 
 
 def test_the_share_that_is_cut_off_covers_both_sides() -> None:

@@ -4,6 +4,7 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
+from p2pdiloco.data.chat.prompt_defaults import PromptDefaults
 from p2pdiloco.data.records import Conversation, DataReport, Message
 from p2pdiloco.data.tokenizing.examples import TextEncoder
 from p2pdiloco.export.asking import tokenizer_as_trained
@@ -30,8 +31,8 @@ def learnt_and_asked(
     chats = [Conversation([QUESTION, {"role": "assistant", "content": a}], "") for a in answers]
     encoder = TextEncoder(DataSpec(), tokenizer, DataReport())
     examples = list(encoder.examples(encoder.pieces(chats)))
-    recorded = conventions_of(examples, tokenizer, has_rows=True).model_dump_json()
-    conventions = ChatConventions.model_validate_json(recorded)
+    found = conventions_of(examples, tokenizer, PromptDefaults(), DataReport(), has_rows=True)
+    conventions = ChatConventions.model_validate_json(found.model_dump_json())
     asking = tokenizer_as_trained(RunSpec(name="a"), tokenizer, conventions)
     return [each.tokens.tolist() for each in examples], Prompter(asking, ()).chat_prompt([QUESTION])
 

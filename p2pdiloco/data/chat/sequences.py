@@ -1,0 +1,173 @@
+"""Lays a chat out as sequences in which every answer follows the prompt that asks for it.
+
+A template may print a finished chat differently from a prompt. It may drop the reasoning of earlier
+answers, move the system message to the last question, or open a think block only in the prompt.
+
+The finished chat is used for each answer whose prompt it begins with, and whose reasoning it shows.
+Any other answer gets a sequence of its own: its prompt, and then the answer as the template prints
+a last one. Reasoning that the template does not print is added in a think block.
+"""
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from p2pdiloco.data.chat.reasoning import open_think_block, reasoning_of, reasons
+from p2pdiloco.data.chat.rendering import (
+    IRREGULAR_TURNS_MAX,
+    ChatTemplate,
+    RenderedChat,
+    Tools,
+    UnusableChatError,
+)
+from p2pdiloco.data.records import Conversation, Message, Span
+
+_THINK_BLOCK = "<think>\n", "\n</think>\n\n"
+"""The text before and after reasoning, if the template has no form of its own. llama.cpp, Ollama
+and vLLM all recognize this one."""
+
+_EMPTY_THINK_BLOCK = re.compile(r"\s*(<think>)?\s*</think>")
+_UNFINISHED_TAG = re.compile(r"<[^<>\s]{0,32}\Z")
+_PROBE = "5172640938"
+
+
+@dataclass(frozen=True, slots=True)
+class ChatSequence:
+    """A text that the model reads from its start, and the spans of it that are learnt."""
+
+    text: str
+    spans: Iterable[Span] = field(compare=False)
+    """In the order of the text. They may be computed lazily, and can then be read only once."""
+
+
+class ChatSequencer:
+    """Makes the sequences of chats that one template renders."""
+
+    def __init__(self, template: ChatTemplate) -> None:
+        self._template = template
+        self._known_stable: dict[tuple[bool, bool], bool] = {}
+        """The results of `_is_stable`, by whether a chat has a system message and tools."""
+
+    def sequences(self, chat: RenderedChat, end: int | None = None) -> list[ChatSequence]:
+        """Returns the sequences that learn the chat's answers, or raises UnusableChatError.
+
+        Answers that begin beyond the character `end` of the chat's text may be left out. If the
+        finished chat serves all answers, it is the only sequence.
+        """
+        whole = ChatSequence(chat.text, self._template.answer_spans(chat))
+        if _is_plain(chat.conversation) and self._is_stable(chat.conversation):
+            return [whole]
+        shared: list[Span] = []
+        own: list[ChatSequence] = []
+        for count, (index, spans) in enumerate(self._template.answers(chat)):
+            if end is not None and spans[0][0] > end:
+                break
+            if count == IRREGULAR_TURNS_MAX:
+                raise UnusableChatError(
+                    f"more than {IRREGULAR_TURNS_MAX:,} answers need a prompt of their own"
+                )
+            prompt = self._template.prompt(chat.conversation, index)
+            reasoning = reasoning_of(chat.conversation.messages[index])
+            shows_reasoning = reasoning in chat.text[spans[0][0] : spans[-1][1]]
+            if prompt is None or (chat.text.startswith(prompt) and shows_reasoning):
+                shared += chat.learnt_parts(index, spans)
+            else:
+                _append(own, self._own_sequence(chat.conversation, index, prompt))
+        if not own:
+            return [replace(whole, spans=shared)]
+        if shared:
+            own.append(ChatSequence(chat.text[: shared[-1][1]], shared))
+        return own
+
+    def _is_stable(self, conversation: Conversation) -> bool:
+        """Returns whether a plain chat of this kind begins with the prompts of all its answers.
+
+        A test chat tells that. It saves a rendering for each answer, whose cost is quadratic.
+        """
+        has_system = conversation.messages[0]["role"] == "system"
+        kind = has_system, bool(conversation.tools)
+        if kind not in self._known_stable:
+            self._known_stable[kind] = self._probe_stability(has_system, conversation.tools)
+        return self._known_stable[kind]
+
+    def _probe_stability(self, has_system: bool, tools: Tools) -> bool:
+        roles = ["system"] * has_system + ["user", "assistant"] * 2
+        messages: list[Message] = [{"role": role, "content": f"{role}?"} for role in roles]
+        test_chat = Conversation(messages, "", tools)
+        try:
+            text = self._template.text_of(test_chat)
+        except UnusableChatError:
+            return False
+        answers = (index for index, role in enumerate(roles) if role == "assistant")
+        prompts = (self._template.prompt(test_chat, index) for index in answers)
+        return all(text.startswith(prompt or "") for prompt in prompts)
+
+    def _own_sequence(self, conversation: Conversation, index: int, prompt: str) -> ChatSequence:
+        """Returns the prompt, followed by the answer at `index` as the template ends a chat."""
+        messages = conversation.messages[: index + 1]
+        chat = self._template.render(replace(conversation, messages=messages))
+        (start, end), *later = self._template.turn_spans(chat, index)
+        # The prompt and the chat may agree on the first characters of two different tags.
+        cut_tag = _UNFINISHED_TAG.search(chat.text, 0, start)
+        if cut_tag:
+            start = cut_tag.start()
+        turn = chat.text[start : later[-1][1] if later else end]
+        text = prompt + self._with_reasoning(turn, reasoning_of(messages[index]), prompt)
+        # Only the start of the turn has changed, so all else keeps its distance from the end.
+        shift = len(text) - start - len(turn)
+        spans = [(len(prompt), end + shift), *((one + shift, two + shift) for one, two in later)]
+        return ChatSequence(text, chat.moved_to(text, shift).learnt_parts(index, spans))
+
+    def _with_reasoning(self, turn: str, reasoning: str, prompt: str) -> str:
+        """Returns the turn with its reasoning, and closes a think block that the prompt opens."""
+        opened = open_think_block(prompt)
+        is_complete = reasoning in turn if reasoning else not opened
+        if is_complete:
+            return turn
+        empty_block = _EMPTY_THINK_BLOCK.match(turn)
+        if opened and empty_block:
+            return f"{reasoning}</think>{turn[empty_block.end() :]}"
+        answer = turn[empty_block.end() if empty_block else 0 :].lstrip()
+        if opened:
+            return f"{reasoning}\n</{opened}>\n\n{answer}"
+        before, after = self._think_block
+        return before + reasoning + after + answer
+
+    @cached_property
+    def _think_block(self) -> tuple[str, str]:
+        """The text before and after reasoning. Some templates print it only before a tool call."""
+        call: Message = {"id": "123456789", "function": {"name": "f", "arguments": {}}}
+        answer: Message = {"role": "assistant", "content": "", "tool_calls": [call]}
+
+        def turn(message: Message) -> str:
+            chat = self._template.render(
+                Conversation([{"role": "user", "content": "?"}, message], "")
+            )
+            return chat.text.removeprefix(self._template.prompt(chat.conversation, 1) or "")
+
+        with suppress(UnusableChatError):
+            plain = turn(answer)
+            before, found, rest = turn({**answer, "reasoning_content": _PROBE}).partition(_PROBE)
+            if found and before and rest.endswith(plain):
+                return before, rest.removesuffix(plain)
+        return _THINK_BLOCK
+
+
+def _is_plain(conversation: Conversation) -> bool:
+    """Returns whether questions and answers alternate, without reasoning or tool calls."""
+    messages = conversation.messages
+    turns = messages[1:] if messages[0]["role"] == "system" else messages
+    roles = [message["role"] for message in turns]
+    alternates = roles == ["user", "assistant"] * (len(turns) // 2)
+    has_calls = any(message.get("tool_calls") for message in turns)
+    return alternates and not has_calls and not reasons(conversation)
+
+
+def _append(sequences: list[ChatSequence], new: ChatSequence) -> None:
+    """Appends a sequence. It takes over the one before if it continues that, as in a tool loop."""
+    if sequences and new.text.startswith(sequences[-1].text):
+        earlier = sequences.pop()
+        new = replace(new, spans=[*earlier.spans, *new.spans])
+    sequences.append(new)

@@ -1,0 +1,121 @@
+"""Finds the settings with which a chat template lets a model think, or keeps it from thinking.
+
+A template's generation prompt may open or close a think block, and a variable may switch that. Many
+templates also write an empty think block in a prompt, but none before the earlier answers.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat.prompt_defaults import (
+    THINKING_SWITCHES,
+    PromptDefaults,
+    Thinking,
+    defaults_in,
+    with_defaults,
+)
+from p2pdiloco.data.chat.reasoning import open_think_block
+from p2pdiloco.data.chat.rendering import RENDER_ERRORS
+from p2pdiloco.data.records import Message
+
+_QUESTION = "qu73059"
+_ANSWER = "an73059"
+_ASKED: list[Message] = [{"role": "user", "content": _QUESTION}]
+_ANSWERED: list[Message] = [*_ASKED, {"role": "assistant", "content": _ANSWER}]
+_CONTINUED: list[Message] = [*_ANSWERED, {"role": "user", "content": "?"}]
+
+
+def thinking_on(tokenizer: PreTrainedTokenizerBase) -> Thinking:
+    """Returns the setting for a model that reasons. It is empty if the template's default is on."""
+    switches = dict.fromkeys(_switches(tokenizer), True)
+    switched = _render(tokenizer, Thinking(), _ASKED, variables=switches)
+    return Thinking() if switched == _render(tokenizer, Thinking(), _ASKED) else Thinking(switches)
+
+
+def thinking_off(tokenizer: PreTrainedTokenizerBase) -> Thinking:
+    """Returns the setting for a model that never reasons, which opens all its answers alike.
+
+    It is empty if the template knows nothing of thinking.
+    """
+    thinking = _without_think_block(tokenizer)
+    opening = _after_question(_render(tokenizer, thinking, _ASKED))
+    header = _after_question(_render(tokenizer, thinking, _CONTINUED))
+    empty_block = opening.removeprefix(header)
+    if header.strip() and opening.startswith(header) and empty_block.strip():
+        return replace(thinking, header=header, empty_block=empty_block)
+    return thinking
+
+
+def thinking_shown_by(chats: Sequence[str], tokenizer: PreTrainedTokenizerBase) -> Thinking | None:
+    """Returns the setting for chats that a release before 0.8.0 has rendered and left no record of.
+
+    It is the one whose prompt has the most of what the chats have before their answers. The result
+    is None if the chats give no evidence, for example because they are documents.
+    """
+    usual_start, _, _ = _render(tokenizer, Thinking(), _ASKED).partition(_QUESTION)
+    by_opening: dict[str, Thinking] = {}
+    for thinking in (Thinking(), _without_think_block(tokenizer), thinking_on(tokenizer)):
+        start, _, opening = _render(tokenizer, thinking, _ASKED).partition(_QUESTION)
+        if opening and start == usual_start:  # Those releases rendered chats without any switch.
+            by_opening.setdefault(opening, thinking)
+    counts = {opening: sum(opening in chat for chat in chats) for opening in by_opening}
+    most = max(counts.values(), default=0)
+    common = [opening for opening, count in counts.items() if most and is_nearly_all(count, most)]
+    return by_opening[max(common, key=len)] if common else None
+
+
+def is_nearly_all(count: int, total: int) -> bool:
+    """Returns whether `count` is at least nine tenths of `total`."""
+    return count >= total - total // 10
+
+
+def _without_think_block(tokenizer: PreTrainedTokenizerBase) -> Thinking:
+    """Returns a setting whose prompt leaves no think block open.
+
+    If no switch does that, the prompt ends as a finished chat does before an answer.
+    """
+    thinking = Thinking(dict.fromkeys(_switches(tokenizer), False))
+    if not open_think_block(_render(tokenizer, thinking, _ASKED)):
+        return thinking
+    closing = _after_question(_render(tokenizer, thinking, _ASKED, opens_turn=False))
+    between = _after_question(_render(tokenizer, thinking, _ANSWERED, opens_turn=False))
+    opening = between.removeprefix(closing)
+    if between.startswith(closing) and opening and not open_think_block(opening):
+        return replace(thinking, opening=opening)
+    return thinking
+
+
+def _switches(tokenizer: PreTrainedTokenizerBase) -> list[str]:
+    """Returns the variables with which this template switches thinking."""
+
+    def prompt(name: str, value: bool) -> str:
+        # As a variable of the request, the switch needs no further template to be compiled.
+        return _render(tokenizer, Thinking(), _ASKED, variables={name: value})
+
+    return [name for name in THINKING_SWITCHES if prompt(name, True) != prompt(name, False)]
+
+
+def _render(
+    tokenizer: PreTrainedTokenizerBase,
+    thinking: Thinking,
+    messages: list[Message],
+    *,
+    opens_turn: bool = True,
+    variables: Mapping[str, bool] | None = None,
+) -> str:
+    """Renders a test chat with this setting, or returns "" if the template refuses it."""
+    variant = with_defaults(tokenizer, PromptDefaults(defaults_in(tokenizer).system, thinking))
+    try:
+        text = variant.apply_chat_template(
+            messages, add_generation_prompt=opens_turn, tokenize=False, **(variables or {})
+        )
+    except RENDER_ERRORS:
+        return ""
+    return str(text)
+
+
+def _after_question(text: str) -> str:
+    """Returns the text between a test chat's first question and its answer, or its end."""
+    return text.partition(_QUESTION)[2].partition(_ANSWER)[0]

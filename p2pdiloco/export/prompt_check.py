@@ -1,0 +1,70 @@
+"""Checks on some of a run's rows that its export asks for each answer as the training does."""
+
+from collections.abc import Iterator, Sequence
+from os.path import commonprefix
+
+from transformers import PreTrainedTokenizerBase
+
+from p2pdiloco.data.chat.rendering import RENDER_ERRORS, ChatTemplate, is_empty
+from p2pdiloco.data.records import Conversation, DataReport
+from p2pdiloco.data.tokenizing.preparation import Preparation
+
+CHARACTERS_BEFORE = 60
+CHARACTERS_AFTER = 100
+"""How much of each text a warning shows before and after their first difference."""
+
+
+def prompt_warnings(preparation: Preparation, asking: PreTrainedTokenizerBase) -> Iterator[str]:
+    """Yields a warning if an answer is learnt behind another prompt than `asking` gives for it.
+
+    Both texts are compared as the tokenizer decodes them. The warning shows the first such pair.
+    """
+    if not preparation.tokenizer.chat_template:
+        return
+    template = ChatTemplate(preparation.tokenizer, DataReport())
+    mismatches = []
+    num_answers = 0
+    for chat, sequences in preparation.tried_chats():
+        learnt = [_decoded(each.tokens.tolist(), asking) for each in sequences]
+        for prompt in _prompts(template.prepared(chat), asking):
+            num_answers += 1
+            if not any(text.startswith(prompt) for text in learnt):
+                mismatches.append((chat.origin, prompt, learnt))
+    if mismatches:
+        origin, prompt, learnt = mismatches[0]
+        yield (
+            f"{len(mismatches):,} of {num_answers:,} answers that were tried are learnt behind "
+            f"another prompt than the export gives, so the model may answer worse than its loss "
+            f"suggests. In {origin}, {_difference(prompt, learnt)}; data.chat_template names "
+            "another template"
+        )
+
+
+def _prompts(chat: Conversation, asking: PreTrainedTokenizerBase) -> Iterator[str]:
+    """Yields the prompt for each answer that is learnt, if a client can ask for that answer."""
+    answers = [
+        index
+        for index, message in enumerate(chat.messages)
+        if message["role"] == "assistant" and index not in chat.context_turns
+        if not is_empty(message)
+    ]
+    # The earlier answers of a preference pair are its prompt.
+    for index in answers[-1:] if chat.rejected else answers:
+        try:
+            text = asking.apply_chat_template(
+                chat.messages[:index], chat.tools, add_generation_prompt=True, tokenize=False
+            )
+        except RENDER_ERRORS:
+            continue
+        yield _decoded(asking.encode(str(text), add_special_tokens=False, verbose=False), asking)
+
+
+def _decoded(tokens: list[int], tokenizer: PreTrainedTokenizerBase) -> str:
+    return str(tokenizer.decode(tokens, clean_up_tokenization_spaces=False))
+
+
+def _difference(prompt: str, learnt: Sequence[str]) -> str:
+    """Shows where the prompt departs from the sequence that agrees with it the longest."""
+    num_same, nearest = max((len(commonprefix([prompt, text])), text) for text in learnt)  # noqa: RUF071
+    shown = slice(max(0, num_same - CHARACTERS_BEFORE), num_same + CHARACTERS_AFTER)
+    return f"the export has {prompt[shown]!r} where the training has {nearest[shown]!r}"
