@@ -23,6 +23,7 @@ class Owner:
     """Adds the roster and the kept models to the swarm's bootstrap peer, which must be running.
 
     With `epochs`, the run ends after so many epochs, and therefore waits for absent members.
+    `sample_tokens` is then the size of the owner's file.
     """
 
     def __init__(
@@ -32,6 +33,7 @@ class Owner:
         *,
         ends_waits: bool,
         epochs: float | None = None,
+        sample_tokens: int = 0,
     ) -> None:
         self._swarm = swarm
         self._peer = swarm.nodes[BOOTSTRAP_PEER]
@@ -39,6 +41,7 @@ class Owner:
         self._log = swarm.order_log()
         self._ends_waits = ends_waits
         self._epochs = epochs
+        self._sample_tokens = sample_tokens
         self._files = OwnerFiles(swarm.directory / "owner", swarm.signed)
         self._files.directory.mkdir()
         self._retention = CheckpointRetention(self._files, self._peer.node, self._peer.storage)
@@ -60,7 +63,7 @@ class Owner:
         state = self._peer.node.state
         waited_s = 0.0
         while True:
-            roster = next_roster(state, self._invites, self._epochs, sample_tokens=0)
+            roster = next_roster(state, self._invites, self._epochs, self._sample_tokens)
             if roster:
                 self._issue(roster)
             waited_s = waited_s + POLL_S if state.wait.reason else 0.0

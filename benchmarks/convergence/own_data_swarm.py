@@ -94,8 +94,13 @@ class _Run:
             return None
         await asyncio.sleep(0)  # The node exists once its task has begun.
         loses_member = any(each.end is None for each in self._cell.absences)
-        epochs = EPOCHS if self._cell.absences else None
-        owner = Owner(self.swarm, self._names, ends_waits=loses_member, epochs=epochs)
+        owner = Owner(
+            self.swarm,
+            self._names,
+            ends_waits=loses_member,
+            epochs=EPOCHS if self._cell.absences else None,
+            sample_tokens=self._job.size_of(self._cell.files[0]).tokens,
+        )
         owner.start()
         return owner
 
