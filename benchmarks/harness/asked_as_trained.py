@@ -7,6 +7,7 @@ record to the export. The comparison itself uses none of the product's code.
 import json
 import re
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -182,7 +183,7 @@ def _as_a_client_sends(trained: Trained, messages: Sequence[Row], tools: object)
 
 
 def _in_form(message: Row, reasoning_key: str | None, has_text_arguments: bool) -> Row:
-    message = json.loads(json.dumps(message))
+    message = deepcopy(message)
     inline = re.fullmatch(r"<think>\n(.*)\n</think>\n\n(.*)", message["content"])
     if reasoning_key and inline:
         message |= {reasoning_key: inline[1], "content": inline[2]}

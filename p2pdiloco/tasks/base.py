@@ -185,6 +185,10 @@ class Task(ABC):
         """Returns the usual length of the prefix that two examples have in common, in tokens."""
         return 0
 
+    def tree_tokens(self) -> int:
+        """Returns the usual size of the examples that are prefix trees, or 0 if there are none."""
+        return 0
+
     def score_tokens(self) -> int:
         """Returns the expected size of the standard sample, counted like a step's tokens, or 0 if
         unknown."""

@@ -7,7 +7,7 @@ steps and evaluations are those of text with fewer targets.
 import math
 from collections.abc import Iterator
 from functools import cached_property, partial
-from statistics import median
+from statistics import median, median_low
 
 from transformers import PreTrainedModel
 
@@ -41,6 +41,10 @@ class ChatTask(TextTask):
 
     def prefix_tokens(self) -> int:
         return usual_prefix(self.held_out[:PREFIX_EXAMPLES])
+
+    def tree_tokens(self) -> int:
+        sizes = [len(each.tokens) for each in self.held_out[:PREFIX_EXAMPLES] if each.forks]
+        return median_low(sizes) if sizes else 0
 
     def prompts(self) -> Iterator[Prompt]:
         """Yields each held-out conversation up to its first answer."""

@@ -204,6 +204,13 @@ class Device:
     """The usual length of the prefix that the learner's examples have in common."""
     host_bytes: int = sys.maxsize
     """The RAM that is free for offloaded activations and streamed layers."""
+    tree_tokens: int = 0
+    """The usual size of those of the learner's examples that are prefix trees, or 0 if none is."""
+
+    @property
+    def sharing_tokens(self) -> int:
+        """The tokens that a pass needs for a common prefix or a tree, and for as many others."""
+        return 2 * max(self.prefix_tokens, self.tree_tokens)
 
 
 def leaves_spare(needed_bytes: float, free_bytes: float) -> bool:

@@ -71,11 +71,11 @@ def with_budgets(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -
 
 
 def _is_mostly_prefix(budget: TokenBudget | None, device: Device) -> bool:
-    """Returns whether the common prefix fills over half of a plain pass on a GPU.
+    """Returns whether a common prefix or one tree fills over half of a plain pass on a GPU.
 
     One checkpointed tree then costs less than computing that prefix in each of many passes.
     """
-    return bool(budget and not device.cpu_threads and budget.num_tokens < 2 * device.prefix_tokens)
+    return bool(budget and not device.cpu_threads and budget.num_tokens < device.sharing_tokens)
 
 
 def _with_plain_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:
@@ -115,8 +115,7 @@ def _useful_budget(
     longest = spec.footprint.example_tokens_max
     num_tokens = size_max(spec, device) * longest
     if device.cpu_threads:
-        # Each pass computes the common prefix once, and should have as many other tokens too.
-        useful_tokens = max(device.cpu_threads * CPU_MICRO_BATCH_TOKENS, 2 * device.prefix_tokens)
+        useful_tokens = max(device.cpu_threads * CPU_MICRO_BATCH_TOKENS, device.sharing_tokens)
         num_tokens = min(num_tokens, useful_tokens)
     pair_share = max(cost.per_pair / max(1, cost.per_token) for cost in costs)
     num_sequences = spec.traits.num_sequences

@@ -15,7 +15,7 @@ from transformers import AutoTokenizer
 from benchmarks.harness.asked_as_trained import reasoning_chat
 from p2pdiloco.data.records import Message
 from p2pdiloco.learn.loss import target_loss
-from p2pdiloco.models.memory.fit import Device, Preferences
+from p2pdiloco.models.memory.fit import CPU_MICRO_BATCH_TOKENS, Device, Preferences
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
@@ -235,13 +235,15 @@ def test_a_system_message_that_rollouts_do_not_get_is_warned_of_and_not_served(n
 
 def reasoning_run(*, source: str = "files") -> Member:
     """Signs a run on chats of five answers, whose template prints none of their reasoning."""
+    # A tree must fit the positions, and in a narrow model its attention would cost too much.
+    write_checkpoint(BASE, tiny_model(hidden_size=512, max_position_embeddings=2048))
     root = Path(source).absolute()
     root.mkdir()
-    rows = (reasoning_chat(5, 12, str(number)) for number in range(8))
+    rows = (reasoning_chat(5, 30, str(number)) for number in range(8))
     (root / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
     data = DataSpec.model_validate({"source": source, "paths": ("chats.jsonl",)})
     return Member(
-        with_defaults(fine_tuning("a", str(BASE.absolute()), data, AdapterSpec(), 256)), root
+        with_defaults(fine_tuning("a", str(BASE.absolute()), data, AdapterSpec(), 512)), root
     )
 
 
@@ -251,8 +253,6 @@ def test_only_a_run_that_shares_prefix_trees_needs_a_newer_protocol() -> None:
 
 
 def test_a_prefix_tree_is_learnt_and_evaluated_as_its_sequences_are() -> None:
-    # A tree must fit the positions, and in a narrow model its attention would cost too much.
-    write_checkpoint(BASE, tiny_model(hidden_size=512, max_position_embeddings=1024))
     task = reasoning_run().task
     model = task.model("float32")
     size = task.spec.inner.step_examples
@@ -266,7 +266,11 @@ def test_a_prefix_tree_is_learnt_and_evaluated_as_its_sequences_are() -> None:
     assert score.num_examples == len(task.held_out)
 
     computed: list[int] = []
-    fit = plan_fit(task.spec, Device(1 << 32, "float32", cpu_threads=1), Preferences())
+    fit = plan_fit(
+        task.spec,
+        Device(1 << 32, "float32", cpu_threads=1, tree_tokens=task.tree_tokens()),
+        Preferences(),
+    )
     trainer = task.trainer(model, "a", "cpu", fit)
     start = trainer.cursor
     trainer.steer(0.0, 1)
@@ -277,6 +281,7 @@ def test_a_prefix_tree_is_learnt_and_evaluated_as_its_sequences_are() -> None:
         result = trainer.step()
     assert result.loss == pytest.approx(expected, rel=1e-5)
     assert result.tokens == sum(each.num_targets for each in sequences)
+    assert min(len(tree.tokens) for tree in trees) > CPU_MICRO_BATCH_TOKENS
     assert sum(computed) <= sum(len(tree.tokens) for tree in trees)
 
 

@@ -43,7 +43,9 @@ _PRECISIONS: tuple[FloatType, ...] = ("float32", "fp16", "bf16")
 """The precisions in order of ability. A GPU that is fast in one can compute in all before it."""
 
 
-def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit, str]:
+def choose_fit(
+    spec: RunSpec, start: Start, prefix_tokens: int = 0, tree_tokens: int = 0
+) -> tuple[Fit, str]:
     """Returns the fit with which this learner trains, and the reason in words.
 
     Each earlier learner that ran out of memory makes the fit smaller. If an earlier learner
@@ -54,7 +56,9 @@ def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0) -> tuple[Fit
     avoid_fp16(start.avoids_fp16)
     device = measure_device(spec, start.device, start.threads)
     host_bytes = 0 if start.host_ran_out else min(device.host_bytes, start.budget_bytes)
-    device = replace(device, prefix_tokens=prefix_tokens, host_bytes=host_bytes)
+    device = replace(
+        device, prefix_tokens=prefix_tokens, tree_tokens=tree_tokens, host_bytes=host_bytes
+    )
     is_limited = device.traits.shares_host_memory and start.budget_bytes < device.free_bytes
     if is_limited:
         device = replace(device, free_bytes=start.budget_bytes)
@@ -144,7 +148,7 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
         saved = bytes_saved_by_sharding(spec, smallest_fit(spec, wanted), size)
         device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
         if not device.cpu_threads:  # Without a budget, checkpointing would bring no larger tree.
-            device = replace(device, prefix_tokens=0)
+            device = replace(device, prefix_tokens=0, tree_tokens=0)
     fit = _plan(spec.model_copy(update={"inner": inner}), device, wanted, start)
     # Sharded ranks must all make the same number of passes, so they get no token budget.
     return replace(fit, budget=None, checkpointed_budget=None) if start.is_sharded else fit

@@ -129,7 +129,7 @@ def _as_memory_error() -> Iterator[None]:
 @_as_memory_error()
 def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     spec, task = _open(start)
-    fit, why_fit = choose_fit(spec, start, task.prefix_tokens())
+    fit, why_fit = choose_fit(spec, start, task.prefix_tokens(), task.tree_tokens())
     model = task.fitted_model(fit, start.device)
     if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
         # This is raised now, before an evaluation can report NaN.
@@ -174,7 +174,7 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         own = replace(start, device=devices[rank])
         spec, task = _open(own)
         join_group(rank, len(devices), own.device, store_fd)
-        fit, why_fit = choose_fit(spec, own, task.prefix_tokens())
+        fit, why_fit = choose_fit(spec, own, task.prefix_tokens(), task.tree_tokens())
         trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
         local = _prepare(own, spec, task, trainer, why_fit)
         evaluator = TaskEvaluator(control, task, trainer.model, rank)
