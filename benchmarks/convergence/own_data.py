@@ -28,11 +28,11 @@ from benchmarks.convergence.own_data_cells import CELLS
 from benchmarks.convergence.own_data_job import OwnDataJob
 from benchmarks.convergence.own_data_swarm import run_swarm
 from benchmarks.harness import reporting
-from p2pdiloco.spec import DEFAULTS
 
 BASE = Path(tempfile.gettempdir()) / "p2pdiloco-own-data-base"
 POOLED = "pooled"
-RECIPES = ("0.6", DEFAULTS)
+RECIPES = ("0.6", "0.7")
+"""The recipes before and since own data has its own settings. Later ones merge as "0.7" does."""
 COLUMNS = ("cell", "arm", "seeds", "gap", "by seed", "right, %", "by member", "time", "flagged")
 
 Runs = Mapping[str, Mapping[str, Any]]

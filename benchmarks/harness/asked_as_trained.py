@@ -21,7 +21,8 @@ from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.export.asking import tokenizer_as_trained
 from p2pdiloco.export.conventions import ChatConventions, conventions_of
 from p2pdiloco.export.prompt_check import prompt_warnings
-from p2pdiloco.spec import DataSpec, RunSpec
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import DEFAULTS, DataSpec, RunSpec
 
 Row = dict[str, Any]
 
@@ -115,17 +116,16 @@ def reasoning_chat(num_answers: int, size: int, label: str = "") -> Row:
 
 
 def train(
-    tokenizer: PreTrainedTokenizerBase, rows: Sequence[Row], folder: Path, length: int = 8192
+    tokenizer: PreTrainedTokenizerBase,
+    rows: Sequence[Row],
+    folder: Path,
+    length: int = 8192,
+    defaults: str = DEFAULTS,
 ) -> Trained:
     """Makes the examples of a new run. Raises UserError if the product refuses all rows."""
     (folder / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    data = DataSpec(
-        source="files",
-        paths=("chats.jsonl",),
-        sequence_length=length,
-        long_rows="split",
-        rules="0.7",
-    )
+    files = DataSpec(source="files", paths=("chats.jsonl",), sequence_length=length)
+    data = with_defaults(RunSpec(name="a", defaults=defaults, data=files)).data
     report = DataReport()
     preparation = Preparation(data, "chat", tokenizer, folder, report)
     examples = list(preparation.examples()[1])

@@ -64,9 +64,8 @@ term_merges = 2
 SPECS = {"new": SPEC, "0.2.0": SPEC_0_2, "0.1.0": SPEC_0_1}
 
 ALGORITHMS = {
-    **dict.fromkeys(
-        [SPEC, SPEC_WITH_DATA], "protocol 11: muon, sparse, mean, adaptive, autoscaled"
-    ),
+    SPEC: "protocol 11: muon, sparse, mean, adaptive, autoscaled",
+    SPEC_WITH_DATA: "protocol 12: muon, sparse, mean, adaptive, autoscaled",
     SPEC_0_2: "protocol 4: muon, sparse, senders, adaptive",
     SPEC_0_1: "protocol 4: adamw, int8, rda, fixed",
 }

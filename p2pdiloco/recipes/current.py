@@ -3,7 +3,8 @@
 A recipe holds the settings that an unsigned spec, a draft, gets for the keys that it leaves out. It
 maps `table.key` to a value, and any other key has the spec's default.
 
-A changed value here affects new runs only. The rates of `inner.py` also serve `releases/`.
+The recipe of `defaults = "0.7"` is derived from these, so `releases/earlier.py` must undo each
+change that is made here. The rates of `inner.py` also serve `releases/`.
 """
 
 from typing import Any, TypeAlias
@@ -125,7 +126,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
         case "diloco":
             recipe = _without_rounds(_of_model(draft)) | DILOCO_ROUNDS
     if _may_split_chats(draft):
-        recipe["data.long_rows"] = "split"
+        recipe |= {"data.long_rows": "split", "data.prefix_trees": True}
     if draft.traits.encoder and draft.data.source != "kjv":
         recipe["data.rules"] = "0.7"
     return DEFENCES | recipe | {"sync.rules": "0.7"}

@@ -15,7 +15,7 @@ from p2pdiloco.spec.toml import describe_errors
 _TABLES = ("inner", "outer", "sync", "rl", "security")
 """The tables in which recipes may set any key."""
 
-_DATA_KEYS = ("long_rows", "rules")
+_DATA_KEYS = ("long_rows", "prefix_trees", "rules")
 """The keys of [data] that recipes may set. The others describe the owner's files."""
 
 _ONLY_WITH = {
@@ -67,6 +67,8 @@ def recipe_for(draft: RunSpec) -> Recipe:
             return earlier.recipe_of_0_5(draft)
         case "0.6":
             return earlier.recipe_of_0_6(draft)
+        case "0.7":
+            return earlier.recipe_of_0_7(draft)
         case _:
             return current.recipe_for(draft)
 

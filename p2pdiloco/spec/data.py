@@ -34,6 +34,7 @@ TEXT_KEYS = (
     "chat_template",
     "sequence_length",
     "long_rows",
+    "prefix_trees",
     "rules",
     "max_tokens",
     "eval_paths",
@@ -117,6 +118,10 @@ class DataSpec(Section):
     """The treatment of a conversation that is longer than sequence_length. `split` divides it at
     its turns, so that each answer is learnt once; new runs of chats get this. Preference pairs and
     chats with pictures cannot be split, and are truncated instead."""
+    prefix_trees: bool = added(False)
+    """Where a conversation's answers need sequences of their own, store these as one example, so
+    that a step computes their common start once. New runs of chats get this. Without it, each
+    sequence is an example of its own."""
     rules: Literal["0.6", "0.7"] = added("0.6")
     """The release whose rules turn rows into examples. Those of 0.7 also read nested questions and
     answers, files of several shapes and folders of pictures, join tool calls into one turn, and

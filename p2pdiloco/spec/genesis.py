@@ -145,8 +145,6 @@ class Manifest(Section):
     """The tokens that end an answer in an RL run. None in other runs, and before protocol 5."""
     has_default_system: bool = added(False)
     """Whether the chat template adds a system message to the prompts of an RL run."""
-    has_forks: bool = added(False)
-    """Whether a shard stores chats as prefix trees, since answers need sequences of their own."""
 
 
 class GenesisSpec(Section):

@@ -52,13 +52,18 @@ from p2pdiloco.spec.versions import (
     protocol_to_sign,
 )
 
-DEFAULTS = "0.7"
+DEFAULTS = "0.8"
 """The value of the key `defaults` in a new draft."""
 
-KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", "0.6", DEFAULTS)
+KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", "0.6", "0.7", DEFAULTS)
 """The values that the key `defaults` may have."""
 
 _Options = TypeVar("_Options", bound=Section)
+
+
+def defaults_since(release: str) -> tuple[str, ...]:
+    """Returns the values of `defaults` that name this release or a later one."""
+    return KNOWN_DEFAULTS[KNOWN_DEFAULTS.index(release) :]
 
 
 class RunSpec(Section):
@@ -70,7 +75,7 @@ class RunSpec(Section):
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     defaults: str | None = added(None)
     """The release whose recipe, its table of tuned settings, fills in the keys that a draft leaves
-    out: "0.2" to "0.7". A file without this key is read as 0.3.0 read it. That often differs from
+    out: "0.2" to "0.8". A file without this key is read as 0.3.0 read it. That often differs from
     0.2.0, so a file from that release needs "0.2". The key is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order; in RL under the rules "0.5", also the
@@ -273,7 +278,7 @@ class RunSpec(Section):
 
     def _awaits_recipe(self, since: str) -> bool:
         """Returns whether this is a draft for the recipe of that release or of a later one."""
-        return self.defaults in KNOWN_DEFAULTS[KNOWN_DEFAULTS.index(since) :]
+        return self.defaults in defaults_since(since)
 
     # ---------------------------------------------------------------- the task
 

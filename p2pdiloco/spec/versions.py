@@ -182,11 +182,7 @@ DATA_REQUIREMENTS = (
     Requirement(11, '`data.long_rows = "split"`', lambda run: run.data.long_rows == "split"),
     Requirement(11, '`data.rules = "0.7"`', lambda run: run.data.has_rules_of_0_7),
     Requirement(11, "`data.other_tables`", lambda run: bool(run.data.other_tables)),
-    Requirement(
-        12,
-        "shared chats whose answers need sequences of their own",
-        lambda run: run.manifest and run.manifest.has_forks,
-    ),
+    Requirement(12, "`data.prefix_trees`", lambda run: run.data.prefix_trees),
 )
 """The descriptions of a run's files, data and rollouts."""
 

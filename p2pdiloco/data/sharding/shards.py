@@ -111,8 +111,6 @@ class ShardSummary:
     """The held-out examples, counted in the same way."""
     num_overlapping: int = 0
     """The held-out rows whose group is too large to be held out with them."""
-    has_forks: bool = False
-    """Whether any example is a prefix tree."""
 
     def warnings(self) -> Iterator[str]:
         if self.num_overlapping:
@@ -369,7 +367,7 @@ def _write_shard_files(
     if not held_out:
         evaluation_rows = data.examples_of(distinct(data.spool, DISTINCT_MIN))[:DISTINCT_MIN]
         (folder / ALL_TRAINED_FILE).write_text(ALL_TRAINED)
-    formats = {_write_shard(folder / HELD_OUT_SHARD, form, evaluation_rows)}
+    _write_shard(folder / HELD_OUT_SHARD, form, evaluation_rows)
     num_samples = min(SHARDS_MAX, _num_shards(data.num_bytes, form))
     # Each entry holds the examples, tokens and targets of one shard.
     counts = list[tuple[int, int, int]]()
@@ -379,7 +377,7 @@ def _write_shard_files(
     for rows, num_sample_rows in samples:
         num_rows += num_sample_rows
         if rows:
-            formats.add(_write_shard(folder / shard_name(len(counts)), form, rows))
+            _write_shard(folder / shard_name(len(counts)), form, rows)
             counts.append((len(rows), *form.count(rows)))
             tokens_max = max(tokens_max, *map(form.longest_pass, rows))
     num_examples, num_tokens, num_targets = map(sum, zip(*counts, strict=True))
@@ -395,12 +393,10 @@ def _write_shard_files(
         num_rows=num_rows,
         num_held_out_rows=num_held_out_rows,
         num_overlapping=num_overlapping,
-        has_forks=any(isinstance(each, TreeRowFormat) for each in formats),
     )
 
 
-def _write_shard(path: Path, form: RowFormat, rows: list[bytes]) -> RowFormat:
-    """Writes the rows in the oldest format that can hold them, and returns that format."""
+def _write_shard(path: Path, form: RowFormat, rows: list[bytes]) -> None:
+    """Writes the rows in the oldest format that can hold them, so that older nodes read them."""
     form, rows = form.simplest(rows)
     Shard.write(path, form.header, rows)
-    return form

@@ -1,6 +1,6 @@
 """The encoder of the task `chat`.
 
-It joins the sequences of a chat into one prefix tree, so that they are in the same step. It can
+It can join the sequences of a chat into one prefix tree, so that they are in the same step. It can
 also make several examples of a chat that is too long.
 """
 
@@ -20,7 +20,7 @@ from p2pdiloco.data.tokenizing.examples import ChatEncoder, num_characters
 
 
 class SplittingEncoder(ChatEncoder):
-    """A `ChatEncoder` that makes prefix trees, and splits long chats if the spec says so."""
+    """A `ChatEncoder` that makes prefix trees and splits long chats, if the spec says so."""
 
     def _shortened(self, whole: Conversation) -> Conversation:
         if self._data.long_rows == "split" and self._has_too_many_messages(whole):
@@ -49,10 +49,12 @@ class SplittingEncoder(ChatEncoder):
         return [replace(first, opening=opening), *others]
 
     def _trees(self, sequences: list[Example]) -> list[Example]:
-        """Joins neighbouring sequences into as few prefix trees as possible.
+        """Joins neighbouring sequences into as few prefix trees as possible, if the run has trees.
 
         No tree has more targets than the sequence length, since peers bound a step's tokens by it.
         """
+        if not self._data.prefix_trees:
+            return sequences
         groups: list[list[Example]] = []
         room = 0
         for sequence in sequences:

@@ -1,8 +1,10 @@
-"""The recipes of `defaults = "0.3"` to `"0.6"`, built from the parts in `kinds.py`.
+"""The recipes of `defaults = "0.3"` to `"0.7"`.
 
-Existing files rely on these values, so a test compares them with those of the releases.
+Those up to `"0.6"` are built from the parts in `kinds.py`, and that of `"0.7"` from the current
+recipe. Existing files rely on these values, so a test compares them with those of the releases.
 """
 
+from p2pdiloco.recipes import current
 from p2pdiloco.recipes.releases import kinds
 from p2pdiloco.recipes.releases.kinds import Recipe
 from p2pdiloco.spec import RunSpec
@@ -64,6 +66,13 @@ def recipe_of_0_6(draft: RunSpec) -> Recipe:
     if draft.sync.pacing != "fixed":
         # The run is *paced*: a busy machine may put a merge off by up to `sync.slack_steps`.
         recipe |= kinds.widest_window(recipe["sync.inner_steps"])
+    return recipe
+
+
+def recipe_of_0_7(draft: RunSpec) -> Recipe:
+    """Returns the current recipe without the changes that have been made since 0.7.0."""
+    recipe = current.recipe_for(draft)
+    recipe.pop("data.prefix_trees", None)
     return recipe
 
 

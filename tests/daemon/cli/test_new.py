@@ -72,7 +72,7 @@ def test_the_file_fits_on_a_screen_and_means_what_the_long_one_does(
 ) -> None:
     short = written(tmp_path / "a", *KINDS[kind])
     long = written(tmp_path / "b", "--all", *KINDS[kind])
-    assert short.defaults == "0.7" and with_defaults(short) == with_defaults(long)
+    assert short.defaults == DEFAULTS and with_defaults(short) == with_defaults(long)
     text = (tmp_path / "a" / "run.toml").read_text()
     assert len(text.splitlines()) <= 40 and "new --all" in text
 

@@ -86,7 +86,7 @@ def test_the_file_of_a_started_run_still_describes_it(started: RunSpec) -> None:
 )
 def test_a_fallback_is_told_with_its_cause_and_its_cure(text: str, cause: str, lost: str) -> None:
     [warning] = draft_warnings(draft(text))
-    assert cause in warning and lost in warning and warning.endswith('defaults = "0.7"')
+    assert cause in warning and lost in warning and warning.endswith('defaults = "0.8"')
 
 
 @pytest.mark.parametrize(

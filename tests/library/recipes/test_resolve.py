@@ -237,7 +237,7 @@ def test_keys_that_cannot_fit_are_refused() -> None:
 
 @pytest.mark.parametrize("defaults", ["0.9", "0.1", 0.2, 0.4, True])
 def test_unknown_defaults_are_refused(defaults: object) -> None:
-    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.7", in quotes'):
+    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.8", in quotes'):
         draft({}, defaults)
 
 
@@ -265,7 +265,7 @@ def test_new_rl_runs_are_tolerant_and_those_of_older_files_exact(model: Keys) ->
     assert with_defaults(draft(keys), old).rl == old.rl
 
 
-@pytest.mark.parametrize("defaults", [None, "0.3", "0.4", "0.5", "0.6", DEFAULTS])
+@pytest.mark.parametrize("defaults", [None, "0.3", "0.4", "0.5", "0.6", "0.7", DEFAULTS])
 def test_a_common_start_does_not_change_how_rl_learns(defaults: str | None) -> None:
     tensors = (TensorLayout(name="a", shape=(6,)),)
     genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=("0" * 64,))
@@ -302,9 +302,9 @@ def test_a_run_of_0_6_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(
 def test_every_strategy_gets_the_newest_rules(strategy: str) -> None:
     keys = LORA | {"sync.strategy": strategy}
     run = with_defaults(draft(keys))
-    assert run.sync.rules == DEFAULTS
+    assert run.sync.rules == "0.7"
     assert run.features.has_one_rank and run.features.exports_best
-    assert not draft_warnings(draft(keys | {"sync.rules": DEFAULTS}))
+    assert not draft_warnings(draft(keys | {"sync.rules": "0.7"}))
 
 
 def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:

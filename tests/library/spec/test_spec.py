@@ -223,10 +223,10 @@ def test_lists_become_tuples() -> None:
             "run.toml: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table",
         ),
         (
-            'name = "a"\nprotocol_version = 12',
+            'name = "a"\nprotocol_version = 13',
             (
-                "run.toml: protocol_version: the run needs version 12, this p2pdiloco speaks "
-                "versions up to 11; update p2pdiloco on this machine"
+                "run.toml: protocol_version: the run needs version 13, this p2pdiloco speaks "
+                "versions up to 12; update p2pdiloco on this machine"
             ),
         ),
     ],

@@ -20,6 +20,7 @@ from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DEFAULTS, DataSpec
+from p2pdiloco.spec.run import defaults_since
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.owner.drafting.drafts import config_of, data_of
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
@@ -158,7 +159,8 @@ def _data(options: DraftOptions) -> DataSpec:
     """Returns the table [data] with the rules that the draft will get from its recipe."""
     data = data_of(options.data, None, is_own=options.own_data)
     release = options.settings.get("data.rules", options.settings.get("defaults", DEFAULTS))
-    return data.model_copy(update={"rules": "0.7"}) if str(release) == DEFAULTS else data
+    has_rules_of_0_7 = str(release) in defaults_since("0.7")
+    return data.model_copy(update={"rules": "0.7"}) if has_rules_of_0_7 else data
 
 
 def _is_picture_run(file: Path) -> bool:
@@ -171,7 +173,7 @@ def _is_picture_run(file: Path) -> bool:
 def _is_older_text_run(file: Path) -> bool:
     with suppress(UserError):
         spec = read_spec_file(file)
-        return spec.defaults != DEFAULTS and not spec.traits.takes_pictures
+        return spec.defaults not in defaults_since("0.7") and not spec.traits.takes_pictures
     return False
 
 

@@ -178,7 +178,6 @@ def _write_manifest_files(
     # The manifest lists the files that exist by now.
     footprint = probe.measure(written_data.task, written_data.example_tokens_max)
     manifest = finish_files(inputs, files, model, written_data.task, footprint, is_kept)
-    manifest = manifest.model_copy(update={"has_forks": written_data.has_forks})
     manifest = inputs.workload.complete_manifest(manifest, model)
     return manifest, written_data.facts
 

@@ -46,8 +46,6 @@ class WrittenData:
     example_tokens_max: int
     facts: DataFacts | None = None
     """The description for the owner's report, if the owner has examples."""
-    has_forks: bool = False
-    """Whether the shards that members fetch store prefix trees."""
 
 
 def has_shards(inputs: Inputs) -> bool:
@@ -110,8 +108,7 @@ def write_data(
     # The owner has only a sample of members' own data, so a member may have longer examples.
     if draft.data.source != "own":
         example_tokens_max = written.example_tokens_max
-    has_forks = written.has_forks and draft.data.source != "own"
-    return WrittenData(draft.task or data_task, example_tokens_max, facts, has_forks)
+    return WrittenData(draft.task or data_task, example_tokens_max, facts)
 
 
 def _embeddable(example: Example, inputs: Inputs, num_embeddings: int) -> Example:

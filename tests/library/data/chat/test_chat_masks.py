@@ -14,7 +14,7 @@ from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
-ROOMY = DataSpec(sequence_length=1 << 20)
+ROOMY = DataSpec(sequence_length=1 << 20, prefix_trees=True)
 SYSTEM: Message = {"role": "system", "content": "S"}
 CALL = 'f{"x": 1}'
 INST = each("{{ '[I] ' ~ m.content ~ ' [/I]' if m.role == 'user' else ' ' ~ m.content ~ '</s>' }}")

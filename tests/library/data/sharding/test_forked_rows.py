@@ -68,7 +68,7 @@ def test_only_shards_with_trees_have_the_new_format(example: Example, tmp_path: 
     summary = write_shards([example], "chat", small_tokenizer(), 8, tmp_path)
     path = tmp_path / shard_name(0)
     _, kind = struct.unpack_from("<HH", path.read_bytes(), 12)
-    assert (summary.has_forks, kind) == ((True, 3) if example.forks else (False, 1))
+    assert kind == (3 if example.forks else 1)
     assert summary.example_tokens_max == 7
     assert as_lists(Shard(path)[0].sequences()) == as_lists(example.sequences())
 

@@ -38,7 +38,7 @@ def split(
     chats: Iterable[Conversation], length: int, tokenizer: PreTrainedTokenizerBase = TOKENIZER
 ) -> tuple[list[Example], DataReport]:
     report = DataReport()
-    data = DataSpec(sequence_length=length, long_rows="split")
+    data = DataSpec(sequence_length=length, long_rows="split", prefix_trees=True)
     return list(to_examples(iter(chats), data, "chat", tokenizer, report)[1]), report
 
 
@@ -297,6 +297,6 @@ def test_only_new_runs_split_by_default(strategy: str) -> None:
         return with_defaults(draft).data.long_rows
 
     own = DataSpec(source="own")
-    assert long_rows(DEFAULTS, own) == "split"
+    assert long_rows(DEFAULTS, own) == long_rows("0.7", own) == "split"
     assert {long_rows(earlier, own) for earlier in (None, "0.2", "0.5", "0.6")} == {"truncate"}
     assert long_rows(DEFAULTS, DataSpec(source="own", long_rows="truncate")) == "truncate"
