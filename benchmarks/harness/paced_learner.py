@@ -11,9 +11,7 @@ import socket
 import sys
 import time
 from collections.abc import Sequence
-from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -25,17 +23,10 @@ from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
-
-if TYPE_CHECKING or find_spec("p2pdiloco_daemon.training"):
-    from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
-    from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
-    from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME, receive_start
-    from p2pdiloco_daemon.training.learner.messages import Ready
-else:  # The names of 0.6.0, on whose code this also runs.
-    from p2pdiloco_daemon.learner.control import LearnerSocket
-    from p2pdiloco_daemon.learner.loop import LearnerProcess
-    from p2pdiloco_daemon.learner.messages import Ready
-    from p2pdiloco_daemon.learner.process import CHECKPOINT_NAME, receive_start
+from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
+from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
+from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME, receive_start
+from p2pdiloco_daemon.training.learner.messages import Ready
 
 Vector = npt.NDArray[np.float32]
 

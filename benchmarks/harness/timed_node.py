@@ -9,21 +9,15 @@ import json
 import sys
 import time
 from collections.abc import Callable
-from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from p2pdiloco_daemon.cli import main as cli
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
-
-if TYPE_CHECKING or find_spec("p2pdiloco_daemon.training"):
-    from p2pdiloco_daemon.training.learner.supervision.delivery import Delivery
-    from p2pdiloco_daemon.training.learner.supervision.learner import Learner
-else:  # The names of 0.6.0, on whose code this also runs.
-    from p2pdiloco_daemon.learner.delivery import Delivery
-    from p2pdiloco_daemon.learner.learner import Learner
+from p2pdiloco_daemon.training.learner.supervision.delivery import Delivery
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 
 
 class Job(NamedTuple):
