@@ -14,6 +14,7 @@ from tokenizers import Tokenizer, normalizers
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.errors import NotConvertibleError
+from p2pdiloco.export.llama_cpp_template import template_for_llama_cpp
 from p2pdiloco.export.same_tokens import difference
 
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|"
@@ -63,7 +64,7 @@ def add_vocabulary(
     _add_special_tokens(writer, tokenizer, end_tokens, size)
     writer.add_add_bos_token(adds_bos)
     writer.add_add_eos_token(False)
-    template = tokenizer.chat_template
+    template = template_for_llama_cpp(tokenizer)
     if isinstance(template, dict):
         writer.add_chat_template([{"name": n, "template": text} for n, text in template.items()])
     elif template:

@@ -22,7 +22,6 @@ FOUR_BITS = "q4_k_m"
 """The quantization type of Ollama's own models, as llama-quantize names it."""
 
 # These placeholders stand for messages in test prompts. No template contains them by itself.
-_SYSTEM = "Sxq0"
 _USER = "Uxq{}"
 _ANSWER = "Axq{}"
 
@@ -89,13 +88,6 @@ def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
         return False
     chat = rendered(tokenizer, None, 1) if tokenizer.chat_template else None
     return chat is None or chat.startswith(tokenizer.bos_token)
-
-
-def around_system(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str] | None:
-    """Returns the text before a system message, and the text between it and the first question."""
-    chat = rendered(tokenizer, _SYSTEM, 1) or ""
-    found = re.match(f"(.*){_SYSTEM}(.*){_turns(1)[0]}", chat, re.DOTALL)
-    return (found[1], found[2]) if found else None
 
 
 def rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int) -> str | None:

@@ -21,9 +21,10 @@ from p2pdiloco.export.conventions import texts_of
 from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export, write_gguf
 from p2pdiloco.export.gguf_requantizing import SOURCE_TYPE, requantize
 from p2pdiloco.export.gguf_types import estimated_bytes
+from p2pdiloco.export.llama_cpp_template import template_for_llama_cpp
 from p2pdiloco.export.modelfile import adds_bos, write_modelfile
 from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
-from p2pdiloco.export.settings import editing
+from p2pdiloco.export.settings import editing, replace_template
 from p2pdiloco.export.streaming import trained_model
 from p2pdiloco.models.earlier import ADAPTER_CONFIG
 from p2pdiloco.models.skeleton import meta_model
@@ -136,6 +137,8 @@ def _convert(
     # Unless these keys are set, each program applies its own default.
     with editing(source / "tokenizer_config.json") as table:
         table |= {"add_bos_token": adds_bos(tokenizer), "add_eos_token": False}
+    if template := template_for_llama_cpp(tokenizer):
+        replace_template(source, template)
     use_older_names(origin, source)
     _set_temperature(task, source)
     (source / "README.md").write_text(f"---\n{json.dumps(lineage_of(origin))}\n---\n")
