@@ -24,7 +24,7 @@ PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.x
 WORKERS ?= logical
 AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
 
-.PHONY: help install example demo test test-quick test-all test-gpu durations coverage check style types imports site format docs clean
+.PHONY: help install example demo test test-quick test-all test-gpu test-clients durations coverage check style types imports site format docs clean
 
 help:
 	@echo "make example  an owner and a friend on this machine teach a real model five chats"
@@ -33,6 +33,7 @@ help:
 	@echo "make test-quick most of the library's tests, and one real swarm"
 	@echo "make test-all the tests with every seed and case (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
+	@echo "make test-clients exports in real llama.cpp and Ollama, which it installs from conda-forge"
 	@echo "make durations store how long the tests of the last runs took, in tests/durations.json"
 	@echo "make coverage test-all, and the lines that it runs, in _build/coverage"
 	@echo "make check    style, types, import rules, and the site of the manual"
@@ -78,6 +79,21 @@ test-all: $(VENV)/installed-dev
 
 test-gpu: $(VENV)/installed-dev
 	$(PYTEST) tests/devices --device=$(or $(DEVICE),auto)
+
+# Each program gets an environment of its own. In a shared one, Ollama loads llama.cpp's build of
+# the library ggml, and crashes. Either variable may name an existing folder with a bin/ instead.
+LLAMA_CPP_PREFIX ?= _build/clients/llama.cpp-9222
+OLLAMA_PREFIX ?= _build/clients/ollama-0.24.0
+CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
+
+_build/clients/%/conda-meta/installed:
+	@test -n "$(CONDA)" || { echo "make test-clients needs micromamba, mamba or conda to install $*, found none; or name your own installations with LLAMA_CPP_PREFIX= and OLLAMA_PREFIX=" >&2; exit 1; }
+	$(CONDA) create --yes --quiet --prefix "$(CURDIR)/_build/clients/$*" --override-channels --channel conda-forge '$(subst -,=,$*)=cpu*'
+	@touch $@
+
+CLIENT_PREFIXES = $(OLLAMA_PREFIX) $(LLAMA_CPP_PREFIX)
+test-clients: $(VENV)/installed-dev $(addsuffix /conda-meta/installed,$(filter _build/clients/%,$(CLIENT_PREFIXES)))
+	PATH="$(abspath $(OLLAMA_PREFIX))/bin:$(abspath $(LLAMA_CPP_PREFIX))/bin:$$PATH" $(PYTEST) $(or $(TESTS),tests/clients)
 
 durations: $(VENV)/installed-dev
 	$(BIN)/python tests/support/durations.py _build/durations/test*.xml

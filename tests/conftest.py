@@ -23,8 +23,8 @@ os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = f"unix:path={os.devnull}"
 # No test contacts a public relay. Those of the tunnel name a relay of their own, inside a lab.
 os.environ["P2PDILOCO_RELAYS"] = "none"
 
-collect_ignore = ["devices"]
-"""`test_devices.py` runs them in a child."""
+collect_ignore = ["clients", "devices"]
+"""`make test-clients` runs the first folder, and `test_devices.py` runs the second in a child."""
 
 
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]

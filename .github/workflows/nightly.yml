@@ -31,6 +31,8 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - if: ${{ matrix.part == 1 }}
+        uses: mamba-org/setup-micromamba@v2  # for `make test-clients`
       - run: .ci/nightly
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v6

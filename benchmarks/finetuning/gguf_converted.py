@@ -3,9 +3,10 @@
     python -m benchmarks.finetuning.gguf_converted [MODEL_TYPE ...]
 
 It needs that converter, and what `benchmarks.finetuning.exports` does. A tiny random model of each
-family learns sums with LoRA, and is exported in f16. Each program gets the bare questions, and is
-compared with the model as it was trained. The converter takes only published BPE tokenizers, so the
-models have SmolLM2's, and Gemma has a small one of SentencePiece.
+family learns sums with LoRA, and is exported in f16. Each program is compared with the model as it
+was trained. A request limits only the answer's length, and the export must carry the base's greedy
+decoding. The converter takes only published BPE tokenizers, so the models have SmolLM2's, and Gemma
+has a small one of SentencePiece.
 """
 
 import json
@@ -21,13 +22,7 @@ import torch
 from transformers import GemmaTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
 from benchmarks.harness.families import FAMILIES
-from benchmarks.harness.model_servers import (
-    OLLAMA_OPTIONS,
-    Ask,
-    llama_cpp,
-    llama_cpp_version,
-    ollama,
-)
+from benchmarks.harness.model_servers import Ask, llama_cpp, llama_cpp_version, ollama
 from benchmarks.harness.reporting import RESULTS, WHOLE, machine, table, write
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.export.architectures import ARCHITECTURES
@@ -88,6 +83,8 @@ def write_inputs(model_type: str, folder: Path) -> RunSpec:
     (base := folder / "base").mkdir()
     sizes = {"vocab_size": len(write_tokenizer(model_type, base)), "initializer_range": 0.15}
     FAMILIES[model_type].model(**sizes, **CHANGES.get(model_type, {})).save_pretrained(base)
+    with editing(base / "generation_config.json") as settings:
+        settings["temperature"] = 0
     rows = (json.dumps({"question": question, "answer": answer}) for question, answer in SUMS)
     (sums := folder / "sums.jsonl").write_text("\n".join(rows))
     data = DataSpec(source="files", paths=(str(sums),))
@@ -113,8 +110,7 @@ def greedy(
 
 
 def in_ollama(ask: Ask, name: str) -> list[str]:
-    options = OLLAMA_OPTIONS | {"num_predict": ANSWER_TOKENS}
-    body = {"model": name, "stream": False, "options": options, "think": False}
+    body = {"model": name, "stream": False, "options": {"num_predict": ANSWER_TOKENS}}
     return [ask("api/chat", body | {"messages": chat})["message"]["content"] for chat in CHATS]
 
 
@@ -130,9 +126,9 @@ def compare(model_type: str, folder: Path) -> dict[str, Any]:
     (out := folder / "out").mkdir()
     export_gguf(task, anchors, out, "f16")
     ours, num_same, errors = [greedy(model, tokenizer, chat) for chat in CHATS], 0, []
-    with llama_cpp(out / "a-f16.gguf") as (ask, _):
+    with llama_cpp(out / "a-f16.gguf", options="") as (ask, _):
         for chat, (tokens, logprobs) in zip(CHATS, ours, strict=True):
-            body = {"temperature": 0, "max_tokens": ANSWER_TOKENS, "logprobs": True}
+            body = {"max_tokens": ANSWER_TOKENS, "logprobs": True}
             reply = ask("v1/chat/completions", body | {"messages": chat})["choices"][0]
             theirs = [t for t in reply["logprobs"]["content"] if t["id"] != tokenizer.eos_token_id]
             num_same += [each["id"] for each in theirs] == tokens

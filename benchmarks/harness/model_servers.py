@@ -34,20 +34,29 @@ def llama_cpp(
 
 
 @contextmanager
-def ollama() -> Iterator[tuple[Ask, Callable[[str, Path], object]]]:
-    """Also gives `ollama create`, which takes a name and a Modelfile. Its models are temporary."""
+def ollama_server() -> Iterator[tuple[Ask, str]]:
+    """Also gives its address, for OLLAMA_HOST. Its models are temporary."""
     port = _free_port()
+    address = f"127.0.0.1:{port}"
     with TemporaryDirectory() as home:
-        settings = {"HOME": home, "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
+        settings = {"HOME": home, "OLLAMA_HOST": address, "OLLAMA_NO_CLOUD": "1"}
         settings["OLLAMA_MODELS"] = f"{home}/models"
+        with _serving(["ollama", "serve"], settings, port, "api/version") as (ask, _):
+            yield ask, address
+
+
+@contextmanager
+def ollama() -> Iterator[tuple[Ask, Callable[[str, Path], object]]]:
+    """Also gives `ollama create`, which takes a name and a Modelfile."""
+    with ollama_server() as (ask, address):
 
         def create(name: str, modelfile: Path) -> None:
             command = ["ollama", "create", name, "-f", str(modelfile)]
-            done = subprocess.run(command, env=os.environ | settings, capture_output=True)
+            settings = os.environ | {"OLLAMA_HOST": address}
+            done = subprocess.run(command, env=settings, capture_output=True)
             assert done.returncode == 0, done.stderr[-500:]
 
-        with _serving(["ollama", "serve"], settings, port, "api/version") as (ask, _):
-            yield ask, create
+        yield ask, create
 
 
 def llama_cpp_version() -> str:
