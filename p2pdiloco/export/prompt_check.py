@@ -6,8 +6,12 @@ from os.path import commonprefix
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS, ChatTemplate, is_empty
+from p2pdiloco.data.formats.reservoir import evenly_spaced
 from p2pdiloco.data.records import Conversation, DataReport
 from p2pdiloco.data.tokenizing.preparation import Preparation
+
+ANSWERS_TRIED = 8
+"""The most answers of one chat that are tried. Each needs all that precedes it to be tokenized."""
 
 CHARACTERS_BEFORE = 60
 CHARACTERS_AFTER = 100
@@ -41,15 +45,16 @@ def prompt_warnings(preparation: Preparation, asking: PreTrainedTokenizerBase) -
 
 
 def _prompts(chat: Conversation, asking: PreTrainedTokenizerBase) -> Iterator[str]:
-    """Yields the prompt for each answer that is learnt, if a client can ask for that answer."""
+    """Yields the prompt for some answers that are learnt, if a client can ask for those."""
     answers = [
         index
         for index, message in enumerate(chat.messages)
         if message["role"] == "assistant" and index not in chat.context_turns
         if not is_empty(message)
     ]
-    # The earlier answers of a preference pair are its prompt.
-    for index in answers[-1:] if chat.rejected else answers:
+    if chat.rejected:
+        answers = answers[-1:]  # The earlier answers of a preference pair are its prompt.
+    for index in (answers[each] for each in evenly_spaced(len(answers), ANSWERS_TRIED)):
         try:
             text = asking.apply_chat_template(
                 chat.messages[:index], chat.tools, add_generation_prompt=True, tokenize=False

@@ -19,7 +19,6 @@ from p2pdiloco.data.chat.rendering import (
     IRREGULAR_TURNS_MAX,
     ChatTemplate,
     RenderedChat,
-    Tools,
     UnusableChatError,
 )
 from p2pdiloco.data.records import Conversation, Message, Span
@@ -30,7 +29,21 @@ and vLLM all recognize this one."""
 
 _EMPTY_THINK_BLOCK = re.compile(r"\s*(<think>)?\s*</think>")
 _UNFINISHED_TAG = re.compile(r"<[^<>\s]{0,32}\Z")
+
+# These are the parts of test chats.
 _PROBE = "5172640938"
+_CALL_ID = "123456789"
+_SYSTEM: Message = {"role": "system", "content": "Answer."}
+_QUESTION: Message = {"role": "user", "content": "?"}
+_CALL: Message = {
+    "role": "assistant",
+    "content": "",
+    "tool_calls": [
+        {"id": _CALL_ID, "type": "function", "function": {"name": "f", "arguments": {}}}
+    ],
+}
+_RESULT: Message = {"role": "tool", "name": "f", "tool_call_id": _CALL_ID, "content": "1"}
+_ANSWER: Message = {"role": "assistant", "content": "!"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +60,8 @@ class ChatSequencer:
 
     def __init__(self, template: ChatTemplate) -> None:
         self._template = template
-        self._known_stable: dict[tuple[bool, bool], bool] = {}
-        """The results of `_is_stable`, by whether a chat has a system message and tools."""
+        self._known_stable: dict[tuple[bool, ...], bool] = {}
+        """The results of `_is_stable`, by whether a chat has a system message, calls and tools."""
 
     def sequences(self, chat: RenderedChat, end: int | None = None) -> list[ChatSequence]:
         """Returns the sequences that learn the chat's answers, or raises UnusableChatError.
@@ -87,22 +100,25 @@ class ChatSequencer:
         A test chat tells that. It saves a rendering for each answer, whose cost is quadratic.
         """
         has_system = conversation.messages[0]["role"] == "system"
-        kind = has_system, bool(conversation.tools)
+        has_calls = any(message.get("tool_calls") for message in conversation.messages)
+        kind = has_system, has_calls, bool(conversation.tools)
         if kind not in self._known_stable:
-            self._known_stable[kind] = self._probe_stability(has_system, conversation.tools)
+            exchange = [_QUESTION, *([_CALL, _RESULT] if has_calls else []), _ANSWER]
+            messages = [_SYSTEM] * has_system + exchange * 2
+            test_chat = Conversation(messages, "", conversation.tools)
+            self._known_stable[kind] = self._begins_with_prompts(test_chat)
         return self._known_stable[kind]
 
-    def _probe_stability(self, has_system: bool, tools: Tools) -> bool:
-        roles = ["system"] * has_system + ["user", "assistant"] * 2
-        messages: list[Message] = [{"role": role, "content": f"{role}?"} for role in roles]
-        test_chat = Conversation(messages, "", tools)
+    def _begins_with_prompts(self, test_chat: Conversation) -> bool:
         try:
             text = self._template.text_of(test_chat)
         except UnusableChatError:
             return False
-        answers = (index for index, role in enumerate(roles) if role == "assistant")
-        prompts = (self._template.prompt(test_chat, index) for index in answers)
-        return all(text.startswith(prompt or "") for prompt in prompts)
+        roles = enumerate(message["role"] for message in test_chat.messages)
+        answers = (index for index, role in roles if role == "assistant")
+        return all(
+            text.startswith(self._template.prompt(test_chat, each) or "") for each in answers
+        )
 
     def _own_sequence(self, conversation: Conversation, index: int, prompt: str) -> ChatSequence:
         """Returns the prompt, followed by the answer at `index` as the template ends a chat."""
@@ -138,31 +154,23 @@ class ChatSequencer:
     @cached_property
     def _think_block(self) -> tuple[str, str]:
         """The text before and after reasoning. Some templates print it only before a tool call."""
-        call: Message = {"id": "123456789", "function": {"name": "f", "arguments": {}}}
-        answer: Message = {"role": "assistant", "content": "", "tool_calls": [call]}
 
         def turn(message: Message) -> str:
-            chat = self._template.render(
-                Conversation([{"role": "user", "content": "?"}, message], "")
-            )
+            chat = self._template.render(Conversation([_QUESTION, message], ""))
             return chat.text.removeprefix(self._template.prompt(chat.conversation, 1) or "")
 
         with suppress(UnusableChatError):
-            plain = turn(answer)
-            before, found, rest = turn({**answer, "reasoning_content": _PROBE}).partition(_PROBE)
+            plain = turn(_CALL)
+            before, found, rest = turn({**_CALL, "reasoning_content": _PROBE}).partition(_PROBE)
             if found and before and rest.endswith(plain):
                 return before, rest.removesuffix(plain)
         return _THINK_BLOCK
 
 
 def _is_plain(conversation: Conversation) -> bool:
-    """Returns whether questions and answers alternate, without reasoning or tool calls."""
-    messages = conversation.messages
-    turns = messages[1:] if messages[0]["role"] == "system" else messages
-    roles = [message["role"] for message in turns]
-    alternates = roles == ["user", "assistant"] * (len(turns) // 2)
-    has_calls = any(message.get("tool_calls") for message in turns)
-    return alternates and not has_calls and not reasons(conversation)
+    """Returns whether a chat has no reasoning, and no system message after its first message."""
+    has_late_system = any(message["role"] == "system" for message in conversation.messages[1:])
+    return not (has_late_system or reasons(conversation))
 
 
 def _append(sequences: list[ChatSequence], new: ChatSequence) -> None:

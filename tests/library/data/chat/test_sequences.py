@@ -1,6 +1,7 @@
 """An answer is learnt, with its reasoning, only behind the prompt that the export gives for it."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from family_templates import FAMILY_TEMPLATES, LLAMA3_1, MISTRAL, QWEN3, QWEN3_5, Family
@@ -70,6 +71,20 @@ def test_one_sequence_serves_a_chat_without_reasoning(
     family: Family, kind: str, tmp_path: Path
 ) -> None:
     assert len(train(family.tokenizer(), [row_of(kind)], tmp_path).sequences()) == 1
+
+
+@pytest.mark.parametrize("ending", [[], turns("Q")], ids=["answer", "question"])
+def test_the_renderings_of_a_chat_without_reasoning_do_not_grow_with_its_turns(
+    ending: list[Row], tmp_path: Path
+) -> None:
+    def num_renderings(num_answers: int) -> int:
+        tokenizer = small_tokenizer(chatml())
+        render = tokenizer.apply_chat_template
+        with patch.object(tokenizer, "apply_chat_template", wraps=render) as spy:
+            train(tokenizer, [{"messages": turns(*"QA" * num_answers) + ending}], tmp_path)
+        return spy.call_count
+
+    assert num_renderings(200) == num_renderings(20)
 
 
 def test_the_answers_of_one_tool_loop_share_a_sequence(tmp_path: Path) -> None:
