@@ -24,8 +24,8 @@ from p2pdiloco.data.chat.rendering import (
 from p2pdiloco.data.records import Conversation, Message, Span
 
 _THINK_BLOCK = "<think>\n", "\n</think>\n\n"
-"""The text before and after reasoning, if the template has no form of its own. llama.cpp, Ollama
-and vLLM all recognize this one."""
+"""The text before and after reasoning, if the template has no form of its own. Most models that
+reason write this one."""
 
 _EMPTY_THINK_BLOCK = re.compile(r"\s*(<think>)?\s*</think>")
 _UNFINISHED_TAG = re.compile(r"<[^<>\s]{0,32}\Z")

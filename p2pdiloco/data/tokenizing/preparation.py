@@ -135,7 +135,7 @@ class Preparation:
         if self._data.max_tokens:
             size = min(size, USUAL_CHARACTERS_PER_TOKEN * self._data.max_tokens)
         rows = islice(records, self._reader.rows_surveyed)
-        head = list(until_full(rows, lambda item: num_characters(item[1]), size))
+        head = list(until_full(rows, lambda item: _segment_share(item[1]), size))
         following = list(islice(records, 1))
         sample = [record for _, record in head]
         if following and can_sample_all(self._data):
@@ -221,6 +221,11 @@ class Preparation:
         ]
         text = json.dumps(inputs, sort_keys=True, default=repr)
         return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def _segment_share(record: Record) -> int:
+    """Returns about the characters with which a record counts towards a segment."""
+    return max(num_characters(record), PIECE_CHARACTERS_MIN)
 
 
 class _ProgressMeter:
