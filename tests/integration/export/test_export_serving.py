@@ -11,7 +11,6 @@ from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import GenerationConfig
 
 from p2pdiloco.export.context import context_tokens
-from p2pdiloco.export.conventions import ChatConventions
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
@@ -35,9 +34,7 @@ def write_rows(path: Path, pairs: list[tuple[str, str]]) -> Path:
 
 def member_with_labels(root: Path, adapter: AdapterSpec | None) -> Member:
     pairs = [(f"Is {number} odd?", "yes" if number % 2 else "no") for number in range(100)]
-    member = member_with(root, write_rows(root / "rows.jsonl", pairs), adapter)
-    member.task.conventions = ChatConventions(has_labels=True)
-    return member
+    return member_with(root, write_rows(root / "rows.jsonl", pairs), adapter)
 
 
 def gguf_export(member: Member) -> Path:
