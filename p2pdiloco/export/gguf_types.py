@@ -23,7 +23,12 @@ GGUF_TYPES = {
     "q5_0": GgufType(bits=5.5, head_type="q8_0"),
     "q4_0": GgufType(bits=4.5, head_type="q8_0"),
 }
-"""The types under llama.cpp's names, from the most accurate to the smallest."""
+"""The types under llama.cpp's names, from the most accurate to the smallest.
+
+In `benchmarks.finetuning.gguf_accuracy`, q4_0 costs a model of 135 M parameters about one point of
+accuracy beside Q4_K_M, and q5_0 at most half a point. With its large head, that model takes more
+than 6 bits a weight in q5_0.
+"""
 
 DEFAULT_GGUF_TYPE = "f16"
 
