@@ -129,15 +129,15 @@ def part(text: str, train: bool = True, kind: str = "text") -> dict[str, object]
 @pytest.mark.parametrize(
     ("row", "targets"),
     [
-        (answered([part("no ", False), part("yes")]), ["</think>", "yes"]),
-        (answered([part("x "), part("Alas", False), part(" x")]), ["</think>x", " x"]),
-        (answered([part("x"), part("x", False), part("y", False)]), ["</think>x"]),
+        (answered([part("no ", False), part("yes")]), ["yes"]),
+        (answered([part("x "), part("Alas", False), part(" x")]), ["x", " x"]),
+        (answered([part("x"), part("x", False), part("y", False)]), ["x"]),
         (answered([part("hm", False, "thinking"), part("yes")]), ["</think>yes"]),
         (answered([part("<think>hm</think>", False), part("yes")]), ["yes"]),
         (answered("yes", reasoning_content=[part("hm"), part("no", False)]), ["hm", "</think>yes"]),
         (
             answered("abcdef", train_detail=[{"begin_offset": 0, "end_offset": 2, "train": True}]),
-            ["</think>abc"],
+            ["abc"],
         ),
     ],
 )
@@ -197,9 +197,13 @@ def test_reasoning_goes_where_the_template_takes_it(key: str) -> None:
     assert (learnt.targets, learnt.remarks) == (["hm</think>yes"] * len(REASONED), "")
 
 
-@pytest.mark.parametrize("task", ["chat", "text"])
-def test_reasoning_that_a_template_has_no_place_for_is_named(task: DataFormat) -> None:
-    learnt = Learnt(*REASONED, template=thinking("nothing"), task=task)
+def test_reasoning_that_a_template_has_no_place_for_is_learnt_in_its_think_block() -> None:
+    learnt = Learnt(*REASONED, template=thinking("nothing"))
+    assert (learnt.targets, learnt.remarks) == (["hm</think>yes"] * len(REASONED), "")
+
+
+def test_the_text_task_names_reasoning_that_a_template_has_no_place_for() -> None:
+    learnt = Learnt(*REASONED, template=thinking("nothing"), task="text")
     assert all(text.count("</think>") == 1 for text in learnt.texts)
     assert "leaves out the reasoning" in learnt.remarks and "(9 in all)" in learnt.remarks
 
