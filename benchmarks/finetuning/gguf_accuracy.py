@@ -10,7 +10,7 @@ is not trained again if it has finished there.
 The model is exported in f16 and in each small type, and llama-quantize makes Q4_K_M from the file
 in f16. The named program answers the job's 400 test questions greedily, one at a time. An answer is
 right if it is exactly the label. Bits per weight are the bits of the whole file over the model's
-parameters.
+parameters. Names of files after the program, such as q5_0, measure only those again.
 
 llama-server, llama-quantize and ollama must be on the PATH. conda-forge's llama.cpp has no AVX, and
 takes over 20 minutes for the file in f16 alone. For the stored result, its server therefore had a
@@ -48,10 +48,7 @@ ANSWER_TOKENS = 24
 UNQUANTIZED = "f16"
 SMALL_TYPES = [kind for kind, each in GGUF_TYPES.items() if each.bits < 8]
 BASELINE = "Q4_K_M"
-COLUMNS = (
-    *("file", "MB", "bits per weight", "right", "accuracy"),
-    *(f"answers that differ from {UNQUANTIZED}'s", "weights by type"),
-)
+COLUMNS = ("file", "MB", "bits per weight", "right", "accuracy", "weights by type")
 
 
 class Export(NamedTuple):
@@ -120,23 +117,22 @@ def weights_by_type(file: Path) -> dict[str, int]:
     return dict(counts.most_common())
 
 
-def measure(program: str, work: Path, questions: Sequence[Question]) -> dict[str, Any]:
-    """Returns the size of each file, and its accuracy in one of `PROGRAMS`."""
+def measure(
+    program: str, names: Sequence[str], work: Path, questions: Sequence[Question]
+) -> dict[str, Any]:
+    """Returns the size of each named file, and its accuracy in one of `PROGRAMS`."""
     labels = [each.category for each in questions]
-    answers: dict[str, list[str]] = {}
     files = {}
     with TemporaryDirectory(dir=work) as scratch:
         exports = write_exports(work / "run", Path(scratch))
-        for name, export in reversed(exports.items()):  # The quickest come first.
-            version, answers[name] = PROGRAMS[program](export, questions)
-            print(f"{name}: {_num_equal(answers[name], labels)} right", file=sys.stderr)
-        for name, export in exports.items():
+        for name in names or exports:
+            version, answers = PROGRAMS[program](exports[name], questions)
             files[name] = {
-                "bytes": export.weights.stat().st_size,
-                "right": _num_equal(answers[name], labels),
-                "differ": len(labels) - _num_equal(answers[name], answers[UNQUANTIZED]),
-                "weights": weights_by_type(export.weights),
+                "bytes": exports[name].weights.stat().st_size,
+                "right": _num_equal(answers, labels),
+                "weights": weights_by_type(exports[name].weights),
             }
+            print(f"{name}: {files[name]['right']} right", file=sys.stderr)
     num_parameters = meta_model(load_config(str(work / "model"))).num_parameters()
     return {"version": version, "parameters": num_parameters, "tested": len(labels), "files": files}
 
@@ -167,7 +163,6 @@ def _row(name: str, result: Mapping[str, Any]) -> tuple[object, ...]:
         f"{8 * file['bytes'] / result['parameters']:.2f}",
         file["right"],
         f"{file['right'] / result['tested']:.2%}",
-        file["differ"],
         ", ".join(f"{share:.0%} {kind}" for kind, share in shares.items() if share >= 0.005),
     )
 
@@ -179,13 +174,16 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("work", type=Path)
     parser.add_argument("program", choices=PROGRAMS)
+    parser.add_argument("files", nargs="*")
     options = parser.parse_args()
     quiet_libraries()
     workload = Workload.read(options.data, is_tiny=False)
     if not (options.work / "model").exists():
         train(workload, options.work)
-    result = measure(options.program, options.work, workload.test)
-    stored = read_json(OUTPUT) | {options.program: result}
+    result = measure(options.program, options.files, options.work, workload.test)
+    stored = read_json(OUTPUT)
+    result["files"] = stored.get(options.program, {}).get("files", {}) | result["files"]
+    stored[options.program] = result
     settings = workload.facts() | {"seed": SEED, "types": GGUF_TYPES}
     write(OUTPUT, stored, report(stored), settings, options.program)
 

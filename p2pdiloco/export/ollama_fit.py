@@ -11,6 +11,10 @@ from p2pdiloco.export.gguf_types import GGUF_TYPES, estimated_bytes
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.spec import RunSpec
 
+TYPE_WITHOUT_CARD = "q5_0"
+"""The type if no card limits the size. It is the smallest that costs hardly any accuracy, and a CPU
+answers the faster the smaller the file is."""
+
 RESERVED_BYTES = 1 << 30
 """The part of a card that a model cannot use. Ollama sets aside 457 MiB for its driver's context,
 and a desktop takes about as much."""
@@ -45,6 +49,8 @@ class OllamaNeeds:
 
 def best_fit(spec: RunSpec, card_bytes: int | None) -> OllamaNeeds:
     """Returns the needs of the most accurate type that fits the card, or else of the smallest."""
+    if card_bytes is None:
+        return needs_of(spec, TYPE_WITHOUT_CARD)
     candidates = [needs_of(spec, kind) for kind in GGUF_TYPES]
     return next((each for each in candidates if each.fits(card_bytes)), candidates[-1])
 

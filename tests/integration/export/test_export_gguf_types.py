@@ -25,6 +25,7 @@ from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 SMALL_TYPES = [kind for kind, each in GGUF_TYPES.items() if each.bits < 8]
+HEAD_TYPES = {"q5_0": "q5_1", "q4_0": "q8_0"}
 ERROR_MAX = {"q5_0": 0.05, "q4_0": 0.1}
 """The relative error of normally distributed weights is 4.3 % in 5 bits, and 8.6 % in 4."""
 EXPERTS = {"num_experts": 32, "moe_intermediate_size": 48, "norm_topk_prob": True}
@@ -70,7 +71,7 @@ def test_the_head_the_routers_and_odd_rows_keep_a_larger_type(experts: Path, kin
         "blk.0.ffn_down_exps.weight": "f16",
         "blk.0.ffn_gate_inp.weight": "f32",
         "blk.0.attn_norm.weight": "f32",
-        "output.weight": "q8_0",
+        "output.weight": HEAD_TYPES[kind],
     }
     types = types_in(written(experts, kind))
     assert {name: types[name] for name in expected} == expected
@@ -79,7 +80,7 @@ def test_the_head_the_routers_and_odd_rows_keep_a_larger_type(experts: Path, kin
 @pytest.mark.parametrize("kind", SMALL_TYPES)
 def test_an_embedding_that_is_the_head_has_the_type_of_a_head(tmp_path: Path, kind: str) -> None:
     base = write_checkpoint(tmp_path, tiny_model(tie_word_embeddings=True))
-    assert types_in(written(base, kind))["token_embd.weight"] == "q8_0"
+    assert types_in(written(base, kind))["token_embd.weight"] == HEAD_TYPES[kind]
 
 
 @pytest.mark.parametrize("kind", SMALL_TYPES)

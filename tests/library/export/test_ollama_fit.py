@@ -53,7 +53,7 @@ def signed_run(context: int = 8192, *, has_adapter: bool = True, **changes: obje
     ("card_bytes", "kind"),
     [
         (8 * 10**9, "q4_0"),
-        (8 * GIB, "q4_0"),
+        (8 * GIB, "q5_0"),
         (10 * GIB, "q5_0"),
         (12 * 10**9, "q8_0"),
         (16 * GIB, "q8_0"),
@@ -70,8 +70,12 @@ def test_qwen3_8b_gets_the_best_type_that_fits_the_card(
     assert chosen.fits(card_bytes)
 
 
-@pytest.mark.parametrize("card_bytes", [None, 6 * GIB])
-def test_without_a_card_that_holds_it_the_type_is_the_smallest(card_bytes: int | None) -> None:
+def test_without_a_card_the_type_is_small_and_still_accurate() -> None:
+    assert best_fit(signed_run(), None).kind == "q5_0"
+
+
+def test_if_no_type_fits_the_card_it_is_the_smallest() -> None:
+    card_bytes = 6 * GIB
     chosen = best_fit(signed_run(), card_bytes)
     assert chosen.file_bytes == min(needs_of(signed_run(), kind).file_bytes for kind in GGUF_TYPES)
     assert not chosen.fits(card_bytes)

@@ -183,7 +183,7 @@ def describe_choice(needs: OllamaNeeds, card_bytes: int | None, *, is_given: boo
     elif card_bytes:
         reason = "the smallest type, since none fits the card"
     else:
-        reason = "the smallest type, since no graphics card was found for it"
+        reason = "a small type that suits a CPU, since no graphics card was found"
     figures = f"a file of about {decimal(needs.file_bytes)}"
     context = f"a context of {needs.context_tokens:,} tokens"
     if card_bytes is None:
