@@ -7,7 +7,6 @@ import shutil
 from pathlib import Path
 
 import gguf
-import numpy as np
 import peft
 import pytest
 import torch
@@ -17,9 +16,9 @@ from tiny_checkpoint import END_OF_TURN, TEMPLATE, tiny_model, write_checkpoint
 from tokenizers import AddedToken, Tokenizer, normalizers
 from transformers import AutoTokenizer, GenerationConfig, LlamaTokenizer
 
-from p2pdiloco.data.records import Example
+from p2pdiloco.data.chat.row_defaults import defaults_of_rows
+from p2pdiloco.data.records import Conversation
 from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, byte_tokenizer, load_tokenizer
-from p2pdiloco.export.conventions import conventions_of
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.gguf_vocabulary import compare_with_llama_cpp
 from p2pdiloco.export.modelfile import write_modelfile
@@ -219,24 +218,24 @@ REQUIRED = "{{ raise_exception('no') if messages[0].role != 'system' else '' }}"
         (TEMPLATE, [SYSTEM] * 17 + [None] * 3, None),
         (TEMPLATE, [f"Today is day {day}." for day in range(20)], None),
         (DEFAULT, [None] * 20, None),
+        (DEFAULT, ["Be kind."] * 20, None),
         (DEFAULT, ["Be kind. Or not."] * 20, "Be kind. Or not."),
         (FOLDED, [SYSTEM] * 20, SYSTEM),
         (FOLDED, [None] * 20, None),
         (REQUIRED, [SYSTEM] * 20, SYSTEM),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_the_system_message_is_that_of_nearly_all_chats(
     template: str, systems: list[str | None], expected: str | None
 ) -> None:
     (tokenizer := byte_tokenizer()).chat_template = template
-    examples = []
+    chats = []
     for day, system in enumerate(systems):
         chat = [{"role": "system", "content": system}] if system else []
         chat += [{"role": "user", "content": f"Day {day}?"}, {"role": "assistant", "content": "A"}]
-        tokens = np.array(tokenizer.apply_chat_template(chat, return_dict=False))
-        examples.append(Example(tokens, np.arange(len(tokens)) >= len(tokens) - 6))
-    assert conventions_of(examples, tokenizer).system == expected
+        chats.append(Conversation(chat, ""))
+    assert defaults_of_rows(chats, tokenizer).system == expected
 
 
 @pytest.mark.parametrize("system", ['a"""\nFROM b\nSYSTEM """c', "no\u00a0break {{ .Prompt }}"])
