@@ -2,7 +2,7 @@
 
 The model is used to a system message and to a certain end of its prompts, and it writes certain
 special tokens. The owner records these conventions in the run's files, since a member may hold no
-shard when it exports. A peer with data of its own records them beside its shards.
+shard when it exports. A peer with data of its own keeps a private record.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,8 +24,9 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, shard_name, shards_in
 from p2pdiloco.spec.section import added
 
 CONVENTIONS_FILE = "model/lessons.json"
-OWN_CONVENTIONS_FILE = "data/conventions.json"
-"""The record of a peer whose data is its own. It is not sent to others."""
+OWN_CONVENTIONS_FILE = "own-conventions.json"
+"""The record of a peer's own data. No manifest lists it, so it is not sent to others. It outlives
+the shards of the owner's sample, because the bootstrap peer may write the export."""
 SYSTEM_FILE = "system_message.txt"
 """The file in an export that holds the system message, for people and for `sample`. Exports before
 0.6.0 have the message nowhere else."""
@@ -49,8 +50,8 @@ class ChatConventions(BaseModel, frozen=True):
     """Whether the answers are labels, of which the likeliest is wanted rather than a sample."""
 
     def write(self, files: RunFiles, *, is_private: bool = False) -> None:
-        """Adds the conventions to the run's files, unless there are none."""
-        if self != ChatConventions():
+        """Adds the conventions to the run's files. An empty record is written only if private."""
+        if is_private or self != ChatConventions():
             path = files.root / (OWN_CONVENTIONS_FILE if is_private else CONVENTIONS_FILE)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(self.model_dump_json(), encoding="utf-8")

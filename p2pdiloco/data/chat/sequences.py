@@ -17,11 +17,12 @@ from functools import cached_property
 from p2pdiloco.data.chat.reasoning import open_think_block, reasoning_of, reasons
 from p2pdiloco.data.chat.rendering import (
     IRREGULAR_TURNS_MAX,
+    NO_REASONING,
     ChatTemplate,
     RenderedChat,
     UnusableChatError,
 )
-from p2pdiloco.data.records import Conversation, Message, Span
+from p2pdiloco.data.records import Conversation, DataReport, Message, Span
 
 _THINK_BLOCK = "<think>\n", "\n</think>\n\n"
 """The text before and after reasoning, if the template has no form of its own. Most models that
@@ -58,8 +59,9 @@ class ChatSequence:
 class ChatSequencer:
     """Makes the sequences of chats that one template renders."""
 
-    def __init__(self, template: ChatTemplate) -> None:
+    def __init__(self, template: ChatTemplate, report: DataReport) -> None:
         self._template = template
+        self._report = report
         self._known_stable: dict[tuple[bool, ...], bool] = {}
         """The results of `_is_stable`, by whether a chat has a system message, calls and tools."""
 
@@ -84,6 +86,8 @@ class ChatSequencer:
             prompt = self._template.prompt(chat.conversation, index)
             reasoning = reasoning_of(chat.conversation.messages[index])
             shows_reasoning = reasoning in chat.text[spans[0][0] : spans[-1][1]]
+            if prompt is None and not shows_reasoning:
+                self._report.warn(NO_REASONING, chat.conversation.origin)
             if prompt is None or (chat.text.startswith(prompt) and shows_reasoning):
                 shared += chat.learnt_parts(index, spans)
             else:

@@ -22,7 +22,7 @@ class TokenCounter:
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
         self._tokenizer = tokenizer
         self._template = ChatTemplate(tokenizer, DataReport())
-        self._sequencer = ChatSequencer(self._template)
+        self._sequencer = ChatSequencer(self._template, DataReport())
         added = tokenizer.added_tokens_decoder
         end_tokens = [added[index] for index in self._template.end_ids()]
         borders = [

@@ -336,7 +336,7 @@ class ChatEncoder:
 
     @cached_property
     def _sequencer(self) -> ChatSequencer:
-        return ChatSequencer(self._template)
+        return ChatSequencer(self._template, self._report)
 
     def _as_read(self, sequence: ChatSequence, conversation: Conversation) -> ChatSequence:
         """Returns the sequence as the model reads it. An override may raise UnusableChatError."""

@@ -217,7 +217,7 @@ class PairEncoder:
     @cached_property
     def _sequencer(self) -> ChatSequencer:
         assert self._template
-        return ChatSequencer(self._template)
+        return ChatSequencer(self._template, self._pair_report)
 
     def _encode_plain(self, prompt: str, *sides: str) -> list[list[int]]:
         """Tokenizes the prompt and the sides as plain text, and adds missing start and end

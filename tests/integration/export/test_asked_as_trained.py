@@ -15,15 +15,21 @@ from transformers import AutoTokenizer
 
 from benchmarks.harness.asked_as_trained import reasoning_chat
 from p2pdiloco.data.records import Message
+from p2pdiloco.export.asking import private_system_message
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.models.memory.fit import CPU_MICRO_BATCH_TOKENS, Device, Preferences
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.spec.signed import canonical_bytes
+from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.training.rl.worker.detokenizer import detokenizer_of
 from p2pdiloco_daemon.training.rl.worker.messages import Submit
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
@@ -302,3 +308,22 @@ def test_the_answers_of_a_classifier_are_recorded_as_labels() -> None:
     )
     assert Member(draft, Path.cwd()).task.conventions.has_labels
     assert not reasoning_run().task.conventions.has_labels
+
+
+def test_the_owners_peer_remembers_its_private_sample_and_a_peer_without_data_warns() -> None:
+    (BASE / "chat_template.jinja").write_text(THINKING)
+    member = run_on(BASE, {"system": SYSTEM}, source="own")
+    assert not listed(member.spec, OWN_CONVENTIONS_FILE)
+    exported = export_checkpoint(member.directory, Path("unaware"), evaluates=False)
+    assert any("setting for thinking" in each for each in exported.warnings)
+
+    data = DataSpec(source="own", paths=("chats.jsonl",))
+    draft = with_defaults(fine_tuning("a", str(BASE.absolute()), data, AdapterSpec(), 128))
+    files = RunFiles.in_directory(Path("owner").absolute())
+    Path("owner").mkdir()
+    spec = build_run(Inputs(draft, member.root), Path("owner").absolute(), is_kept=True).spec
+    shutil.rmtree(files.data)  # The check removes the sample.
+    task = open_task(spec, files)
+    assert served(task).endswith("[]")
+    assert SYSTEM not in served(task)
+    assert private_system_message(spec, task.conventions) == SYSTEM

@@ -23,7 +23,7 @@ from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.tokenizing.tokenizer import tokenizer_in_file
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.conventions import conventions_of, examples_in, texts_of
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, examples_in, texts_of
 from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.export.prompt_check import prompt_warnings
 from p2pdiloco.export.same_tokens import difference, differences
@@ -249,5 +249,6 @@ def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
     """Returns the manifest's entries. The owner's sample is left out if members bring own data."""
     paths = [path for path in sorted(files.root.rglob("*")) if path.is_file()]
     if draft.data.source == "own":
-        paths = [path for path in paths if path.parent != files.data]
+        record = files.root / OWN_CONVENTIONS_FILE
+        paths = [path for path in paths if path.parent != files.data and path != record]
     return describe_files(paths, files)

@@ -20,10 +20,11 @@ from rich.filesize import decimal
 from safetensors import SafetensorError
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
+from p2pdiloco.data.chat.thinking import thinking_off
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
 from p2pdiloco.export.asking import private_system_message
 from p2pdiloco.export.card import CARD_FILE, Outcome, write_card
-from p2pdiloco.export.conventions import SYSTEM_FILE
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, SYSTEM_FILE
 from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import dtype_of
@@ -169,7 +170,7 @@ def export_checkpoint(
     if held_out is None and evaluates:
         tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
         held_out = _evaluate_for_card(task, anchors, directory / CARD_FILE, device)
-    all_warnings = (*(warnings or ()), *system_warnings)
+    all_warnings = (*(warnings or ()), *system_warnings, *_thinking_warnings(task))
     return replace(exported, warnings=all_warnings, held_out=held_out or _NOT_EVALUATED)
 
 
@@ -284,6 +285,19 @@ def _system_message(task: Task) -> tuple[str | None, list[str]]:
         "lacks it; give it when you ask, as with `sample --system`"
     )
     return system, [warning]
+
+
+def _thinking_warnings(task: Task) -> Iterator[str]:
+    """Yields a warning if this peer has seen no chat, and so cannot know how the model thinks."""
+    spec = task.spec
+    if not (spec.data.source == "own" and spec.traits.marks_answers):
+        return
+    has_seen_chats = (task.files.root / OWN_CONVENTIONS_FILE).exists() or task.stored_examples()
+    if not has_seen_chats and task.tokenizer.chat_template and thinking_off(task.tokenizer).is_off:
+        yield (
+            "this peer has none of the members' chats, so the export keeps the base's setting for "
+            "thinking, which may not be that of the training; export on a member's machine instead"
+        )
 
 
 def _require_model_files(spec: RunSpec, files: RunFiles) -> None:

@@ -19,7 +19,7 @@ from benchmarks.harness.asked_as_trained import (
     train,
 )
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
-from p2pdiloco.data.chat.rendering import THINKING_IS_OFF
+from p2pdiloco.data.chat.rendering import NO_REASONING, THINKING_IS_OFF
 from p2pdiloco.data.records import Conversation, DataReport
 from p2pdiloco.data.task_reader import TaskReader
 from p2pdiloco.data.tokenizing.examples import to_examples
@@ -198,6 +198,11 @@ def test_reasoning_that_the_sample_has_missed_is_warned_of(tmp_path: Path) -> No
     [example] = to_examples(iter([chat]), DataSpec(sequence_length=512), "chat", asking, report)[1]
     assert "Thought" not in asking.decode(example.tokens)
     assert list(report.warnings) == [THINKING_IS_OFF]
+
+
+def test_the_lost_reasoning_of_a_greeting_is_warned_of(tmp_path: Path) -> None:
+    row = {"messages": reasoning_chat(2, 10)["messages"][1:]}
+    assert list(train(LLAMA3_1.tokenizer(), [row], tmp_path).report.warnings) == [NO_REASONING]
 
 
 def test_a_mismatch_is_a_warning_that_shows_both_texts(tmp_path: Path) -> None:
