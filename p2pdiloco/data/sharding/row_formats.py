@@ -147,7 +147,7 @@ class TreeRowFormat(RowFormat):
         end = _forks_end(row)
         if not self.is_row_size(len(row) - end):
             raise ValueError("invalid row size")
-        forks = tuple(map(Fork._make, _FORK.iter_unpack(row[_NUM_FORKS.size : end])))
+        forks = tuple(Fork(*each) for each in _FORK.iter_unpack(row[_NUM_FORKS.size : end]))
         num_tokens = self.num_tokens(row)
         starts = [0, *(fork.start for fork in forks), num_tokens]
         lengths = _branch_lengths(forks, num_tokens)

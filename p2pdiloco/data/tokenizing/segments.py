@@ -105,7 +105,7 @@ def _load(path: Path) -> tuple[Position, DataReport, list[Example]]:
         opening_spans = _spans(saved["opening_lengths"])
         keys = saved["keys"].tobytes()
         key_spans = _spans(saved["key_lengths"])
-        forks = tuple(map(Fork._make, saved["forks"].tolist()))
+        forks = tuple(Fork(*each) for each in saved["forks"].tolist())
         fork_spans = _spans(saved["fork_counts"])
     examples = [
         kind(tokens[start:end], targets[start:end])

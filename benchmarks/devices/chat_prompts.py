@@ -1,6 +1,6 @@
 """Checks that answers are learnt behind the export's prompts, and counts what that costs.
 
-    python -m benchmarks.finetuning.chat_prompts
+    python -m benchmarks.devices.chat_prompts
 
 1. Every chat template that TRL ships gets chats of three questions, of each kind in `KINDS`. An
    answer is wrong unless a sequence has the tokens of the export's prompt, and then as its targets
