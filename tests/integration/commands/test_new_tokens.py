@@ -13,6 +13,12 @@ from benchmarks.harness.daemons import PATIENCE_S, PagedDaemon, free_port
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 ANSWERS = {"<formal>": "<bow>", "<casual>": "<wave>"}
+TEMPLATE = (
+    "{% for m in messages %}"
+    "{{ '<turn>' ~ m.content if m.role == 'user' else m.content ~ '<end>' }}{% endfor %}"
+)
+"""Puts an answer right behind its question. Across a header, a random model would have to learn to
+attend to the question, and it sometimes settles on guessing before it has."""
 
 
 def write_resized_model(folder: Path) -> None:
@@ -23,6 +29,7 @@ def write_resized_model(folder: Path) -> None:
     rows = model.get_input_embeddings().weight.data
     rows[-num_new:] = rows.mean(0)
     write_checkpoint(folder, model)
+    tokenizer.chat_template = TEMPLATE
     tokenizer.save_pretrained(folder)
 
 
