@@ -16,6 +16,7 @@ from typing import Any
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
+from p2pdiloco.data.chat.rendering import RENDER_ERRORS
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.export.asking import tokenizer_as_trained
@@ -175,7 +176,7 @@ def _as_a_client_sends(trained: Trained, messages: Sequence[Row], tools: object)
     for form in forms:
         try:
             prompt = trained.prompt(form, tools)
-        except Exception:  # A template may raise anything for a form that it does not take.
+        except RENDER_ERRORS:  # The template does not take this form.
             continue
         if any(text.startswith(prompt) for text in prompts):
             return form
