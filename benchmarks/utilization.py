@@ -26,6 +26,7 @@ from typing import Any
 
 import aiohttp
 
+from benchmarks.harness.network.lab import Host, Lab, open_lab
 from benchmarks.harness.paced_learner import STEP_S
 from benchmarks.harness.pinned import pinned
 from benchmarks.harness.reporting import (
@@ -37,7 +38,6 @@ from benchmarks.harness.reporting import (
     write_report,
 )
 from benchmarks.harness.signed_run import signed_spec
-from benchmarks.lab import Host, Lab, open_lab
 from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject

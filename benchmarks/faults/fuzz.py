@@ -2,7 +2,7 @@
 
     python -m benchmarks.faults.fuzz [TARGET ...] [--seconds 20] [--seed 1]
 
-Each target of fuzz_targets.py gets that much CPU time in a process of its own. With atheris
+Each target of harness/fuzz/targets.py gets that much CPU time in a process of its own. With atheris
 (`pip install atheris`), the coverage of our Python code guides the search; pydantic, msgpack and
 zstd are not instrumented. Without it, the same mutations are applied blindly. The results keep the
 shortest input of each kind of failure in hex, for `TARGETS[name].check`. Any failure exits with 1.
@@ -16,41 +16,25 @@ import multiprocessing
 import os
 import sys
 import time
-import traceback
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.faults.fuzz_mutations import mutate
 from benchmarks.harness import reporting
+from benchmarks.harness.fuzz.mutations import mutate
+from benchmarks.harness.fuzz.tally import Tally
 
 if TYPE_CHECKING:
-    from benchmarks.faults.fuzz_targets import Target
+    from benchmarks.harness.fuzz.targets import Target
 
 atheris: Any = importlib.util.find_spec("atheris") and importlib.import_module("atheris")
 
 INPUT_BYTES_MAX = 16 * 1024
 PACKAGES = ["p2pdiloco", "p2pdiloco_bootstrap", "p2pdiloco_daemon"]
-
-
-@dataclass
-class Tally:
-    inputs: int = 0
-    accepted: int = 0
-    failures: dict[str, str] = field(default_factory=dict)
-
-    def run(self, target: "Target", data: bytes) -> None:
-        self.inputs += 1
-        try:
-            self.accepted += target.check(data)
-        except Exception as error:
-            frame = traceback.extract_tb(error.__traceback__)[-1]
-            kind = f"{type(error).__name__} at {Path(frame.filename).name}:{frame.lineno}"
-            self.failures[kind] = min(self.failures.get(kind, data.hex()), data.hex(), key=len)
 
 
 def measure(target: "Target", seconds: float, seed: int) -> dict[str, Any]:
@@ -132,7 +116,7 @@ def main() -> int:
     parser.add_argument("--output", type=Path, default=reporting.RESULTS)
     options = parser.parse_args()
     with atheris.instrument_imports(include=PACKAGES) if atheris else nullcontext():
-        from benchmarks.faults.fuzz_targets import TARGETS
+        from benchmarks.harness.fuzz.targets import TARGETS
     names, path = options.targets or list(TARGETS), options.output / "fuzz"
     if set(names) - TARGETS.keys():
         parser.error(f"the targets are {', '.join(TARGETS)}")

@@ -29,8 +29,8 @@ from benchmarks.finetuning import banking
 from benchmarks.finetuning.real_clock_job import Workload
 from benchmarks.harness.daemons import BootstrapProcess, Daemon, NodeProcess
 from benchmarks.harness.launchers import Executed, Forked
+from benchmarks.harness.network.lab import Lab, Rate, open_lab
 from benchmarks.harness.reporting import RESULTS, table, write
-from benchmarks.lab import Lab, Rate, open_lab
 from benchmarks.links.options import working_directory
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 

@@ -39,13 +39,13 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks import lab
 from benchmarks.finetuning.real_clock_forecast import forecast_report
 from benchmarks.finetuning.real_clock_job import JOBS, PHASES, SftArm, Workload, read_job
 from benchmarks.finetuning.real_clock_members import UPLINK_MBIT, run_members
 from benchmarks.finetuning.real_clock_score import score
 from benchmarks.finetuning.real_clock_tuning import CHOSEN, tune, tuning_report
 from benchmarks.finetuning.trl_setting import TrlSetting
+from benchmarks.harness.network import lab
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.learn.mixed_precision import fastest_precision
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL

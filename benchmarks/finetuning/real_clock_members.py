@@ -14,7 +14,7 @@ from benchmarks.finetuning.real_clock_job import TIMEOUT_S, Workload, phases, pi
 from benchmarks.finetuning.scores import Owner
 from benchmarks.harness.daemons import PagedDaemon
 from benchmarks.harness.launchers import Executed
-from benchmarks.lab import Lab, Rate, open_lab
+from benchmarks.harness.network.lab import Lab, Rate, open_lab
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.status.view import JsonObject

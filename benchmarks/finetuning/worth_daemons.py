@@ -14,7 +14,7 @@ from benchmarks.convergence.worth_runs import TIME_SHARE_MAX
 from benchmarks.finetuning.worth_runs import CELL, MEMBERS, loss_of, payload_scale
 from benchmarks.harness import swarm as processes
 from benchmarks.harness.daemons import BootstrapProcess
-from benchmarks.lab import Host, Rate, open_lab
+from benchmarks.harness.network.lab import Host, Rate, open_lab
 from benchmarks.links import figures
 from benchmarks.links.options import working_directory
 from benchmarks.links.peers import sent_bytes

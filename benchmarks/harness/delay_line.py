@@ -1,4 +1,4 @@
-"""Delays and drops packets for `benchmarks.lab`, because many kernels lack netem.
+"""Delays and drops packets for `benchmarks.harness.network.lab`, because many kernels lack netem.
 
 Its standard input is a TUN device, to which it writes back what it reads. Its arguments are
 DELAY_S LOSS.

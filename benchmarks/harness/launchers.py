@@ -43,7 +43,7 @@ FORK_S = 180.0
 
 
 class Machine(Protocol):
-    """The place where a process runs: here, or a host of `benchmarks.lab`."""
+    """The place where a process runs: here, or a host of `benchmarks.harness.network.lab`."""
 
     @property
     def prefix(self) -> tuple[str, ...]:

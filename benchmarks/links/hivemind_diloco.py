@@ -25,7 +25,7 @@ from hivemind.compression import BlockwiseQuantization, CompressionInfo, Float16
 from hivemind.dht import DHT
 from hivemind.p2p import P2P
 
-from benchmarks.lab import Host
+from benchmarks.harness.network.lab import Host
 from benchmarks.links.peers import Finish, paced_step, run_peers
 from benchmarks.links.probe import Probe, publish, wait_for
 from benchmarks.links.training import Workload, weights_of

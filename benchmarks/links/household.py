@@ -17,9 +17,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from signal import SIGINT
 
+from benchmarks.harness.network.interface_watch import watching_interface
+from benchmarks.harness.network.lab import Host, Lab, Rate, open_lab
 from benchmarks.harness.reporting import machine, table, write
-from benchmarks.lab import Host, Lab, Rate, open_lab
-from benchmarks.links.interface_watch import watching_interface
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import Swarm, run_swarm
 from p2pdiloco.spec import DEFAULTS, ModelSpec, RunSpec

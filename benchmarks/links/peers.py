@@ -15,7 +15,7 @@ from typing import TypeAlias
 import numpy as np
 import psutil
 
-from benchmarks.lab import Host, interface_bytes
+from benchmarks.harness.network.lab import Host, interface_bytes
 from benchmarks.links.probe import Probe, start_clock
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.optim.merge import Vector

@@ -28,8 +28,8 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from benchmarks.convergence.worth_cells import CELLS, JOBS, TOKENS_S
+from benchmarks.harness.network.lab import Host, Rate, open_lab
 from benchmarks.harness.reporting import RESULTS, commit, machine, read_json, write
-from benchmarks.lab import Host, Rate, open_lab
 from benchmarks.links import figures, scarce_report
 from benchmarks.links.hivemind_diloco import Schedule, run_on_hivemind
 from benchmarks.links.options import common_parser, new_run, working_directory

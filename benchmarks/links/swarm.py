@@ -13,7 +13,7 @@ import torch
 from benchmarks.harness import swarm as processes
 from benchmarks.harness.daemons import NodeProcess
 from benchmarks.harness.launchers import Forked
-from benchmarks.lab import Host
+from benchmarks.harness.network.lab import Host
 from benchmarks.links.probe import Probe, start_clock
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.fragments import fragments_of

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch._C._distributed_c10d import TCPStore
 
-from benchmarks.lab import Host
+from benchmarks.harness.network.lab import Host
 from benchmarks.links.peers import Finish, forked, paced_step, run_peers
 from benchmarks.links.probe import Probe, publish, wait_for
 from benchmarks.links.training import Workload, weights_of

@@ -26,12 +26,12 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.daemons import wait_until
+from benchmarks.harness.network.homes_swarm import MEMBERS, Homes, Layout, running_homes
+from benchmarks.harness.network.lab import UNSHAPED, Rate, interface_bytes
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.harness.swarm import all_reached, settle_on_one_lineage
-from benchmarks.lab import UNSHAPED, Rate, interface_bytes
 from benchmarks.links.household import percentiles, pinging
 from benchmarks.network.homes_soak import soak
-from benchmarks.network.homes_swarm import MEMBERS, Homes, Layout, running_homes
 
 Figures = dict[str, Any]
 

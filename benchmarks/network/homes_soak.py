@@ -15,8 +15,8 @@ from typing import Any
 import psutil
 
 from benchmarks.harness.daemons import Daemon, is_running
+from benchmarks.harness.network.homes_swarm import Homes
 from benchmarks.harness.swarm import settle_on_one_lineage
-from benchmarks.network.homes_swarm import Homes
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic

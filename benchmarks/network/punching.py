@@ -43,7 +43,7 @@ from unittest.mock import patch
 import psutil
 from aiohttp import ClientError, web
 
-from benchmarks import lab
+from benchmarks.harness.network import lab
 from benchmarks.harness.reporting import RESULTS, Settings, machine, read_json, table, write
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p import interfaces

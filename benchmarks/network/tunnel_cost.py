@@ -19,8 +19,8 @@ from typing import Any
 import psutil
 from aiohttp import web
 
-from benchmarks.lab import UNSHAPED, Host, Rate, open_lab
-from benchmarks.network.stand_in_relay import running_stand_in
+from benchmarks.harness.network.lab import UNSHAPED, Host, Rate, open_lab
+from benchmarks.harness.network.stand_in_relay import running_stand_in
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
 
 BLOCK = random.Random(0).randbytes(1 << 18)

@@ -11,10 +11,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 from benchmarks.harness.daemons import NodeProcess, RelayProcess
+from benchmarks.harness.network.homes_swarm import PACED, PORT, RELAY_LINK, SPEC
+from benchmarks.harness.network.lab import Host, Lab, Rate, open_lab
+from benchmarks.harness.network.stand_in_relay import StandInRelay, running_stand_in
 from benchmarks.harness.swarm import Swarm
-from benchmarks.lab import Host, Lab, Rate, open_lab
-from benchmarks.network.homes_swarm import PACED, PORT, RELAY_LINK, SPEC
-from benchmarks.network.stand_in_relay import StandInRelay, running_stand_in
 from p2pdiloco_bootstrap.membership.relay_urls import NO_RELAYS, RELAYS_VARIABLE
 from p2pdiloco_daemon.status.view import JsonObject
 

@@ -5,7 +5,7 @@
 
 Every home has 20 Mbit/s up and 100 down, and the round trip between any two hosts is 40 ms. Daemons
 are real, have the default settings, and train the Llama of `benchmarks.network.homes`. A relay in
-the lab stands in for the public ones; see `benchmarks.network.stand_in_relay`.
+the lab stands in for the public ones; see `benchmarks.harness.network.stand_in_relay`.
 
 five-homes  an owner and four members, one behind a symmetric NAT, finish a run; the owner's machine
             is off for a while. Before that, a member tries to join such a run without the tunnel.
@@ -30,10 +30,10 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
+from benchmarks.harness.network.homes_swarm import SPEC
+from benchmarks.harness.network.lab import interface_bytes
+from benchmarks.harness.network.stand_in_relay import NUM_RELAYS
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
-from benchmarks.lab import interface_bytes
-from benchmarks.network.homes_swarm import SPEC
-from benchmarks.network.stand_in_relay import NUM_RELAYS
 from benchmarks.network.tunnel_cost import measure_cost
 from benchmarks.network.tunnel_swarm import HOME_LINK, ROUND_TRIP_S, Arm, Friends, running_friends
 from p2pdiloco_daemon.status.view import JsonObject

@@ -18,10 +18,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 from benchmarks.harness.daemons import NodeProcess, PagedDaemon, wait_until
+from benchmarks.harness.network.interface_watch import watching_interface
+from benchmarks.harness.network.lab import open_lab
+from benchmarks.harness.network.stand_in_relay import running_stand_in
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from benchmarks.lab import open_lab
-from benchmarks.links.interface_watch import watching_interface
-from benchmarks.network.stand_in_relay import running_stand_in
 from benchmarks.node.merges import write_inputs
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_bootstrap.membership.invite import PREFIX

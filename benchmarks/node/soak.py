@@ -33,11 +33,11 @@ import psutil
 
 from benchmarks.harness.daemons import PagedDaemon
 from benchmarks.harness.launchers import Executed
+from benchmarks.harness.network.lab import open_lab
+from benchmarks.harness.network.stand_in_relay import running_stand_in
 from benchmarks.harness.paced_learner import STEP_VARIABLE
 from benchmarks.harness.reporting import RESULTS, machine, write
 from benchmarks.harness.swarm import Swarm
-from benchmarks.lab import open_lab
-from benchmarks.network.stand_in_relay import running_stand_in
 from benchmarks.network.tunnel_swarm import HOME_LINK
 from benchmarks.node.merges import DRAFT, write_inputs
 from benchmarks.node.soak_report import (

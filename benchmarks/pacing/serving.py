@@ -38,8 +38,8 @@ from typing import TypeAlias
 import aiohttp
 import psutil
 
+from benchmarks.harness.network.lab import Rate, open_lab, why_not
 from benchmarks.harness.reporting import WHOLE, machine, read_json, table, write_json, write_report
-from benchmarks.lab import Rate, open_lab, why_not
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, RECORDED, STATUS_PORT, Member, Swarm, run_swarm
 from benchmarks.pacing.arms import ARMS, BLOCKS, BLOCKS_FILE, SERVER, Block, blocks_of

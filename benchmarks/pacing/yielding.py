@@ -35,8 +35,8 @@ from statistics import fmean, median, quantiles
 import psutil
 
 from benchmarks.harness.launchers import Forked
+from benchmarks.harness.network.lab import Rate, open_lab
 from benchmarks.harness.reporting import WHOLE, machine, read_json, table, write_json, write_report
-from benchmarks.lab import Rate, open_lab
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, Member, Swarm, run_swarm
 from benchmarks.pacing import serving

@@ -7,9 +7,9 @@ from typing import Any, cast
 
 import pytest
 
-from benchmarks.faults import chaos_watch
-from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm
-from benchmarks.faults.chaos_watch import WINDOW_S, Watch
+from benchmarks.harness.chaos import watch as chaos_watch
+from benchmarks.harness.chaos.swarm import Broken, ChaosSwarm
+from benchmarks.harness.chaos.watch import WINDOW_S, Watch
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.view import JsonObject
 

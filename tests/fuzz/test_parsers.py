@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.faults import fuzz_samples as samples
-from benchmarks.faults.fuzz import Tally
-from benchmarks.faults.fuzz_mutations import mutate
-from benchmarks.faults.fuzz_targets import TARGETS, Target
+from benchmarks.harness.fuzz import samples
+from benchmarks.harness.fuzz.mutations import mutate
+from benchmarks.harness.fuzz.tally import Tally
+from benchmarks.harness.fuzz.targets import TARGETS, Target
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.signed import orders
 from p2pdiloco_daemon.training.rl.dispatch import turn_wire

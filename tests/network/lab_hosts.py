@@ -15,7 +15,7 @@ import pytest
 from aiohttp import ClientError, web
 from aiohttp.typedefs import Handler
 
-from benchmarks import lab
+from benchmarks.harness.network import lab
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery

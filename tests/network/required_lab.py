@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from benchmarks.lab import Lab, open_lab, why_not
+from benchmarks.harness.network.lab import Lab, open_lab, why_not
 
 
 @contextmanager

@@ -12,8 +12,8 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
-from benchmarks.lab import Host, Lab
-from benchmarks.links.interface_watch import watching_interface
+from benchmarks.harness.network.interface_watch import watching_interface
+from benchmarks.harness.network.lab import Host, Lab
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.command import cli_command

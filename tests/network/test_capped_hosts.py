@@ -15,9 +15,9 @@ from aiohttp import web
 from lab_hosts import PATIENCE_S, PORT, is_direct, opened, put_p2pd_into_namespaces, run_on, until
 from required_lab import required_lab
 
-from benchmarks.lab import Host as Machine
-from benchmarks.lab import Lab
-from benchmarks.links.interface_watch import watching_interface
+from benchmarks.harness.network.interface_watch import watching_interface
+from benchmarks.harness.network.lab import Host as Machine
+from benchmarks.harness.network.lab import Lab
 from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, WINDOW_S
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions

@@ -10,10 +10,10 @@ from lab_hosts import PORT, opened, put_p2pd_into_namespaces, until, until_both_
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import RelayProcess, wait_until
+from benchmarks.harness.network.homes_swarm import PACED, SPEC
+from benchmarks.harness.network.lab import Lab, Rate
+from benchmarks.harness.network.stand_in_relay import running_stand_in
 from benchmarks.harness.swarm import Swarm
-from benchmarks.lab import Lab, Rate
-from benchmarks.network.homes_swarm import PACED, SPEC
-from benchmarks.network.stand_in_relay import running_stand_in
 from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE

@@ -9,7 +9,7 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess
-from benchmarks.lab import Host, Rate
+from benchmarks.harness.network.lab import Host, Rate
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]

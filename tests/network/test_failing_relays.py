@@ -9,8 +9,8 @@ import pytest
 from lab_hosts import PATIENCE_S, POLL_S, PORT, put_p2pd_into_namespaces, run_on, until
 from required_lab import required_lab
 
-from benchmarks.lab import Lab, interface_bytes
-from benchmarks.network.stand_in_relay import Fault, StandInRelay, running_stand_in
+from benchmarks.harness.network.lab import Lab, interface_bytes
+from benchmarks.harness.network.stand_in_relay import Fault, StandInRelay, running_stand_in
 from p2pdiloco_bootstrap.libp2p.nat.paths import describe_tunnel
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import server_of

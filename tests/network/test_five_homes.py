@@ -8,8 +8,8 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import BootstrapProcess, RelayProcess, wait_until
+from benchmarks.harness.network.homes_swarm import PACED, PORT, SPEC, Homes, Layout, running_homes
 from benchmarks.harness.swarm import Swarm, has_two_relays, settle_on_one_lineage
-from benchmarks.network.homes_swarm import PACED, PORT, SPEC, Homes, Layout, running_homes
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.processes.command import cli_command

@@ -21,7 +21,7 @@ from lab_hosts import (
 )
 from required_lab import required_lab
 
-from benchmarks.lab import Lab
+from benchmarks.harness.network.lab import Lab
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.membership.addresses import is_relayed

@@ -13,8 +13,8 @@ from required_lab import required_lab
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, Daemon, NodeProcess, PagedDaemon, wait_until
-from benchmarks.lab import Lab
-from benchmarks.network.stand_in_relay import running_stand_in
+from benchmarks.harness.network.lab import Lab
+from benchmarks.harness.network.stand_in_relay import running_stand_in
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.cli.main import main

@@ -14,7 +14,7 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import wait_until
-from benchmarks.lab import Host, Lab, Rate, namespaces, open_lab
+from benchmarks.harness.network.lab import Host, Lab, Rate, namespaces, open_lab
 
 pytestmark = pytest.mark.loopback
 
@@ -159,7 +159,7 @@ def test_processes_left_running_are_ended_and_an_exception_passes() -> None:
 def test_what_a_killed_owner_left_is_removed_by_the_next_lab(lab: Lab) -> None:
     """`lab` only asks whether a lab can be had."""
     program = (
-        "from benchmarks.lab import open_lab; import signal, os\n"
+        "from benchmarks.harness.network.lab import open_lab; import signal, os\n"
         "with open_lab() as lab:\n"
         "    lab.public('town')\n"
         "    print(*lab.namespaces(), flush=True)\n"

@@ -18,8 +18,8 @@ from benchmarks.harness.daemons import (
     PagedDaemon,
     wait_until,
 )
-from benchmarks.links.interface_watch import watching_interface
-from benchmarks.network.stand_in_relay import running_stand_in
+from benchmarks.harness.network.interface_watch import watching_interface
+from benchmarks.harness.network.stand_in_relay import running_stand_in
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE

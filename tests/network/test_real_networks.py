@@ -11,8 +11,8 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import NodeProcess, wait_until
+from benchmarks.harness.network.lab import Host, Lab, Rate
 from benchmarks.harness.swarm import Swarm, has_two_relays, settle_on_one_lineage
-from benchmarks.lab import Host, Lab, Rate
 from p2pdiloco_daemon.status.view import JsonObject
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]

@@ -12,8 +12,8 @@ from required_lab import required_lab
 from tiny_checkpoint import write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, PagedDaemon
-from benchmarks.lab import Host
-from benchmarks.network.stand_in_relay import running_stand_in
+from benchmarks.harness.network.lab import Host
+from benchmarks.harness.network.stand_in_relay import running_stand_in
 from p2pdiloco_bootstrap.membership.invite import PREFIX, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.cli.doctor import CONNECTION_REPORT

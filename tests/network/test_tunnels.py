@@ -28,8 +28,8 @@ from lab_hosts import (
 )
 from required_lab import required_lab
 
-from benchmarks import lab as labs
-from benchmarks.network.stand_in_relay import StandInRelay, running_stand_in
+from benchmarks.harness.network import lab as labs
+from benchmarks.harness.network.stand_in_relay import StandInRelay, running_stand_in
 from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.nat.meeting_points import MEETING_PROTOCOL

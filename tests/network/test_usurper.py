@@ -15,8 +15,8 @@ from required_lab import required_lab
 
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
 from benchmarks.harness.launchers import Executed
+from benchmarks.harness.network.lab import Lab
 from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
-from benchmarks.lab import Lab
 from p2pdiloco.strategies.quorum.offers import BRIEF_S
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject

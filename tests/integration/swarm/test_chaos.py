@@ -10,10 +10,10 @@ import os
 
 import pytest
 
-from benchmarks.faults.chaos import NUM_NODES, START_S, play, settle_and_leave
-from benchmarks.faults.chaos_faults import FAULTS_MAX, RESTARTS, Kind, draw
-from benchmarks.faults.chaos_swarm import running_chaos_swarm
-from benchmarks.faults.chaos_watch import Watch
+from benchmarks.harness.chaos.episodes import NUM_NODES, START_S, play, settle_and_leave
+from benchmarks.harness.chaos.faults import FAULTS_MAX, RESTARTS, Kind, draw
+from benchmarks.harness.chaos.swarm import running_chaos_swarm
+from benchmarks.harness.chaos.watch import Watch
 from benchmarks.harness.small_run import SPEC_0_1, SPEC_0_2, SPEC_WITH_DATA
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]

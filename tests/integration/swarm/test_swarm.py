@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from releases import EARLIER
 
-from benchmarks.faults.chaos_watch import WAITING_S_MAX, WAITING_SHARE_MAX
+from benchmarks.harness.chaos.watch import WAITING_S_MAX, WAITING_SHARE_MAX
 from benchmarks.harness.daemons import (
     PATIENCE_S,
     NodeProcess,

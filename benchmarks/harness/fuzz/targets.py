@@ -18,7 +18,7 @@ from typing import Any
 import msgpack
 import numpy as np
 
-from benchmarks.faults import fuzz_samples as samples
+from benchmarks.harness.fuzz import samples
 from p2pdiloco.compress import codec
 from p2pdiloco.compress.grid import GRID, GRID_WIRE
 from p2pdiloco.compress.quantize import QUANTIZERS, Quantizer, WireFormat

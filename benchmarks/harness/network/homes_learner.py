@@ -15,7 +15,7 @@ TOKENS_PER_S = 128
 
 def as_learner() -> AbstractContextManager[object]:
     """Makes the nodes that are forked meanwhile start this module."""
-    return patch.object(Learner, "module", "benchmarks.network.homes_learner")
+    return patch.object(Learner, "module", "benchmarks.harness.network.homes_learner")
 
 
 def main(control_fd: int, memory_fd: int) -> None:

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from benchmarks.harness.daemons import NodeProcess, RelayProcess, wait_until
 from benchmarks.harness.launchers import Forked
+from benchmarks.harness.network.lab import Host, Lab, Rate, open_lab
 from benchmarks.harness.small_run import require_algorithm
 from benchmarks.harness.swarm import Swarm
-from benchmarks.lab import Host, Lab, Rate, open_lab
 from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.view import JsonObject
@@ -33,7 +33,7 @@ sequence_length = 32
 MEMBERS = ("ann", "bob", "cyd", "dan")
 HOME_LINK, RELAY_LINK = Rate(up=10, down=50), Rate(up=100, down=100)
 PORT = 8600
-_LEARNER = "benchmarks.network.homes_learner"
+_LEARNER = "benchmarks.harness.network.homes_learner"
 PACED = Forked((_LEARNER,), within=f"{_LEARNER}:as_learner")
 
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from benchmarks.faults.chaos_swarm import Broken, ChaosSwarm, Node, together
+from benchmarks.harness.chaos.swarm import Broken, ChaosSwarm, Node, together
 from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.simulation import promises
 from p2pdiloco.simulation.promises import FragmentSight, Sight

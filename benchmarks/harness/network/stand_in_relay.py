@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from benchmarks.lab import Host
+from benchmarks.harness.network.lab import Host
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.tunnel.relay_protocol import PING
 from p2pdiloco_bootstrap.tunnel.relay_server import Outbox, RelayServer

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from benchmarks.lab import Host, interface_bytes
+from benchmarks.harness.network.lab import Host, interface_bytes
 
 SAMPLE_S = 0.05
 

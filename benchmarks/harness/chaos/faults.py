@@ -1,7 +1,7 @@
 """What goes wrong in an episode of chaos, drawn from its seed alone.
 
 The same seed gives the same faults on every machine; where one of them cannot be had it is left
-out, and nothing takes its place. Not here: how a fault is done to real processes (`chaos_swarm`).
+out, and nothing takes its place. Not here: how a fault is done to real processes (`swarm`).
 """
 
 import random

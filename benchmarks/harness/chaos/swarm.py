@@ -20,10 +20,10 @@ from typing import Any, TypeVar
 
 import psutil
 
-from benchmarks import lab
-from benchmarks.faults.chaos_faults import HARMLESS_FOR_LEARNERS, Fault, Kind
+from benchmarks.harness.chaos.faults import HARMLESS_FOR_LEARNERS, Fault, Kind
 from benchmarks.harness.daemons import LEAVE_S, NodeProcess
 from benchmarks.harness.launchers import FORKED, LOOPBACK, Launcher, Machine
+from benchmarks.harness.network import lab
 from benchmarks.harness.small_run import SPEC_WITH_DATA, TEXT_FILE
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco_daemon.status.view import JsonObject
