@@ -6,16 +6,10 @@ from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any
 
-from benchmarks.convergence.adapter_cells import (
-    ADAPTER_CELLS,
-    ALONE,
-    ALONE_IN_PAIRS,
-    BATCH_SIZE,
-    AdapterCell,
-    Alone,
-)
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, ALONE, ALONE_IN_PAIRS, Alone
 from benchmarks.convergence.adapter_runs import forecast
 from benchmarks.convergence.drawn_groups import drawn_cells, stored_groups
+from benchmarks.harness.convergence.adapter_cell import BATCH_SIZE, AdapterCell
 from benchmarks.harness.reporting import table
 
 

@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from random import Random
 
-from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, AdapterCell
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS
+from benchmarks.harness.convergence.adapter_cell import AdapterCell
 
 MEMBERS_MIN = 3
 MEMBERS_MAX = 16

@@ -21,10 +21,11 @@ import numpy as np
 import torch
 
 from benchmarks.convergence import worth_runs
-from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, BATCH_SIZE, STEP_S
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS
 from benchmarks.convergence.adapter_runs import CACHE, AdapterJob
-from benchmarks.convergence.workloads import install
 from benchmarks.convergence.worth_cells import CELLS, JOBS, TOKENS_S, TUNING_SEED
+from benchmarks.harness.convergence.adapter_cell import BATCH_SIZE, STEP_S
+from benchmarks.harness.convergence.whole_run import install
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.unsigned_run import with_layout_of
 from p2pdiloco.compress.error_feedback import error_after

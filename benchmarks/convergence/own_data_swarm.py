@@ -9,9 +9,8 @@ from unittest.mock import patch
 
 from benchmarks.convergence.own_data_cells import EPOCHS, EXAMPLE_S, OVERHEAD_S, UPLINK_MBIT_S, Cell
 from benchmarks.convergence.own_data_job import OwnDataJob
-from benchmarks.convergence.own_data_owner import Owner
-from benchmarks.convergence.workloads import install
-from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER, SCRATCH
+from benchmarks.harness.convergence.owner import Owner
+from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER, SCRATCH, install
 from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.virtual_swarm import SAVE_PERIOD_S, Member, VirtualSwarm
 from p2pdiloco.learn.inner_loop import InnerLoop

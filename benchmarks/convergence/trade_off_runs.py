@@ -15,10 +15,11 @@ from unittest.mock import patch
 import numpy as np
 
 from benchmarks.convergence.text_workload import DENSE, LENGTH, TextWorkload
-from benchmarks.convergence.workloads import LEARNERS, install
+from benchmarks.convergence.workloads import LEARNERS
 from benchmarks.convergence.worth_cells import TOKENS_S
-from benchmarks.convergence.worth_runs import SCRATCH, with_settings
+from benchmarks.convergence.worth_runs import with_settings
 from benchmarks.harness import virtual_swarm
+from benchmarks.harness.convergence.whole_run import SCRATCH, install
 from benchmarks.harness.round_starts import RoundStarts
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_network import Payload, VirtualExchange, VirtualNetwork

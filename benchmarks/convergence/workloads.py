@@ -6,7 +6,6 @@ from typing import Protocol
 import torch
 
 from p2pdiloco.learn.local_model import LocalModel
-from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
 
 LEARNERS = ("a", "b", "c", "d")
@@ -24,8 +23,3 @@ class Workload(Protocol):
 
     def score(self, model: torch.nn.Module) -> dict[str, float]:
         """The held-out "loss", and the "accuracy" of a classifier."""
-
-
-def install(trainer: LocalModel, vectors: Sequence[Vector]) -> None:
-    for p, vector in enumerate(vectors):
-        trainer.overwrite_fragment(p, vector)

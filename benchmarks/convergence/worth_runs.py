@@ -1,15 +1,12 @@
 """One run of `benchmarks.worth`: a rung of data parallel, or a swarm from its start to its end."""
 
-import asyncio
 import copy
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from benchmarks.convergence.workloads import LEARNERS, install
+from benchmarks.convergence.workloads import LEARNERS
 from benchmarks.convergence.worth_cells import (
     BOOTSTRAP_PEER_MBIT_S,
     JOBS,
@@ -18,19 +15,13 @@ from benchmarks.convergence.worth_cells import (
     Job,
     Rung,
 )
+from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER, SCRATCH, install, until_the_end
 from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
-
-BOOTSTRAP_PEER = "first peer"
-POLL_S = 0.25
-TIME_SHARE_MAX = 3.0
-"""A swarm that has not ended after this multiple of its time has failed."""
-SCRATCH = "/dev/shm" if Path("/dev/shm").is_dir() else None
-"""The nodes sync every merge to disk, which would take a fifth of the time."""
 
 
 def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[str, Any]:
@@ -102,29 +93,3 @@ def with_settings(draft: Mapping[str, Any], settings: Mapping[str, Any]) -> RunS
         table, key = path.split(".")
         tree.setdefault(table, {})[key] = tuple(value) if isinstance(value, list) else value
     return with_defaults(RunSpec(**tree))
-
-
-async def until_the_end(nodes: VirtualSwarm, name: str, allowed_s: float) -> dict[str, Any]:
-    """The time runs from the start until the member holds its final model."""
-    now, heads, changed_at, plan = asyncio.get_running_loop().time, None, 0.0, None
-    while name not in nodes.shells or not nodes.shells[name].finished.is_set():
-        if now() > TIME_SHARE_MAX * allowed_s + 300:
-            raise RuntimeError(f"the run has not ended after {now():.0f} s")
-        await nodes.train(POLL_S)
-        state = nodes.shells[name].node.state
-        if state.heads != heads:
-            heads, changed_at = state.heads, now()
-            sent = [link.sent_bytes / link.rate for link in nodes.links.values()][:-1]
-        if now() <= allowed_s / 2:
-            plan = state.plan
-    ledgers = [shell.node.state.ledger.totals() for shell in nodes.shells.values()]
-    return {
-        "time_share": round(changed_at / allowed_s, 3),
-        "link_share": round(float(np.mean(sent)) / changed_at, 2),
-        "merged_share": round(
-            sum(e.merged for e in ledgers) / sum(e.processed for e in ledgers), 3
-        ),
-        "merges": min(head.version for head in state.heads),
-        "density": plan and plan.density and round(plan.density, 4),
-        "named": sorted({peer for each in nodes.shells for peer in nodes.named_by(each)}),
-    }

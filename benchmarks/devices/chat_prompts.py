@@ -20,7 +20,6 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.devices.vram import card, write_zeros
 from benchmarks.harness import reporting
 from benchmarks.harness.asked_as_trained import (
     KINDS,
@@ -31,6 +30,8 @@ from benchmarks.harness.asked_as_trained import (
     tokenizer_for,
     train,
 )
+from benchmarks.harness.devices.cards import card
+from benchmarks.harness.devices.real_sizes import write_zeros
 from benchmarks.harness.planned_step import run_of
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer

@@ -14,88 +14,26 @@ of which the same share is streamed. Nothing here says how fast a real card woul
 import argparse
 import gc
 import math
-from bisect import bisect_left
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.devices import vram
+from benchmarks.harness.devices.cards import FREE_RAM_SHARE, Machine
+from benchmarks.harness.devices.real_sizes import CHANGES, LLAMA, write_zeros
 from benchmarks.harness.planned_step import loop_of, run_of
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.stand_in_device import LEDGER
 from p2pdiloco.models.hardware.devices import AMPERE
-from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, longest_sequence, with_length
+from p2pdiloco.models.memory.capacity import longest_sequence, with_length
 from p2pdiloco.models.memory.config_sizes import config_sizes
-from p2pdiloco.models.memory.fit import (
-    Fit,
-    Preferences,
-    learner_bytes,
-    leaves_spare,
-    offloaded_bytes,
-)
-from p2pdiloco.models.memory.ladder import plan_fit
+from p2pdiloco.models.memory.fit import Fit, learner_bytes, offloaded_bytes
 from p2pdiloco.models.pass_memory import LENGTH_MAX
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.training.memory.resources import capacity_of
-from p2pdiloco_daemon.training.node_options import NodeOptions
 
 OUTPUT = RESULTS / "ladder"
-LLAMA = "Llama-3.1-8B"
 LENGTH = 2048
-FREE_RAM_SHARE = 0.75
-
-_QWEN = {"model_type": "qwen3", "vocab_size": 151_936, "hidden_size": 5120, "head_dim": 128}
-CHANGES: dict[str, dict[str, Any]] = {
-    LLAMA: {},
-    "Qwen3-14B": {
-        **_QWEN,
-        "intermediate_size": 17_408,
-        "num_attention_heads": 40,
-        "num_hidden_layers": 40,
-    },
-    "Qwen3-32B": {
-        **_QWEN,
-        "intermediate_size": 25_600,
-        "num_attention_heads": 64,
-        "num_hidden_layers": 64,
-    },
-}
-"""Where each config differs from that of Llama 3.1 8B."""
-
-
-@dataclass(frozen=True, slots=True)
-class Machine:
-    card_gib: int
-    ram_gib: int
-
-    @property
-    def capacity(self) -> Capacity:
-        free = FreeMemory(
-            host_bytes=int(FREE_RAM_SHARE * (self.ram_gib << 30)),
-            gpu_bytes={"cuda": vram.card(self.card_gib).free_bytes},
-        )
-        return capacity_of(NodeOptions(directory=Path(), listen=("", 0), device="cuda"), free)
-
-    def node_bytes(self, spec: RunSpec) -> int:
-        """Returns the RAM that a node takes apart from what it offloads."""
-        return self.capacity.estimate(spec, AMPERE).host_bytes
-
-    def fit(self, spec: RunSpec) -> Fit:
-        host_bytes = self.capacity.free.host_bytes - self.node_bytes(spec)
-        device = replace(vram.card(self.card_gib), host_bytes=host_bytes)
-        return plan_fit(spec, device, Preferences())
-
-    def longest_context(self, spec: RunSpec, needs_spare: bool = False) -> int:
-        def is_too_long(length: int) -> bool:
-            sized = with_length(spec, length)
-            fit = self.fit(sized)
-            free_bytes = vram.card(self.card_gib).free_bytes
-            if needs_spare and not leaves_spare(learner_bytes(sized, fit, AMPERE), free_bytes):
-                return True
-            return bool(fit.num_streamed_layers or self.capacity.shortage(sized))
-
-        return bisect_left(range(1, config_sizes(spec).num_positions + 1), True, key=is_too_long)
 
 
 PARTS = {
@@ -108,11 +46,11 @@ PARTS = {
 def measure(part: str, num_layers: int | None, work: Path) -> list[dict[str, Any]]:
     name, machines = PARTS[part]
     length = LENGTH_MAX if part == "context" else LENGTH
-    whole = run_of(vram.write_zeros(work / "whole", LLAMA, **CHANGES[name]), length)
+    whole = run_of(write_zeros(work / "whole", LLAMA, **CHANGES[name]), length)
     cut = whole
     if num_layers:
         changes = CHANGES[name] | {"num_hidden_layers": num_layers}
-        cut = run_of(vram.write_zeros(work / "cut", LLAMA, **changes), length)
+        cut = run_of(write_zeros(work / "cut", LLAMA, **changes), length)
     share = config_sizes(cut).num_layers / config_sizes(whole).num_layers
     rows = []
     for machine in machines:

@@ -26,8 +26,9 @@ import torch
 from torch import Tensor
 from torch.nn.attention.bias import CausalBias
 
-from benchmarks.devices import vram
 from benchmarks.harness import stand_in_device
+from benchmarks.harness.devices.cards import card
+from benchmarks.harness.devices.real_sizes import MODELS, write_zeros
 from benchmarks.harness.families import FAMILIES, SIZES
 from benchmarks.harness.planned_step import run_of
 from benchmarks.harness.reporting import RESULTS, table, write
@@ -135,9 +136,9 @@ def counting_attention() -> Iterator[Counter[str]]:
 
 
 def measure(case: Case, work: Path) -> dict[str, Any]:
-    with patch.dict(vram.MODELS, {"Qwen3-4B": (CARD_GIB, QWEN3_4B)}):
-        spec = run_of(vram.write_zeros(work / case.model, case.model), case.longest)
-    fit = plan_fit(spec, vram.card(CARD_GIB), Preferences())
+    with patch.dict(MODELS, {"Qwen3-4B": (CARD_GIB, QWEN3_4B)}):
+        spec = run_of(write_zeros(work / case.model, case.model), case.longest)
+    fit = plan_fit(spec, card(CARD_GIB), Preferences())
     chats = DrawnChats(case)
     loop = narrow_loop(spec, fit, chats)
     loop.measure_overhead_s(lambda: 0.0)  # The probes need real attention.

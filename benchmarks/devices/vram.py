@@ -15,7 +15,6 @@ the operations of an epoch with those plans on the tiny Llama, in bf16.
 
 import argparse
 import gc
-import json
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -27,10 +26,10 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
-from transformers import AutoConfig
 
-from benchmarks.finetuning.eight_b import SHAPE
 from benchmarks.harness import stand_in_device
+from benchmarks.harness.devices.cards import card
+from benchmarks.harness.devices.real_sizes import MODELS, write_zeros
 from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.planned_step import loop_of, peak_bytes, run_of
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
@@ -40,74 +39,14 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.hardware.devices import AMPERE
 from p2pdiloco.models.memory import dry_run
-from p2pdiloco.models.memory.fit import (
-    Device,
-    Fit,
-    Preferences,
-    host_embedding_bytes,
-    learner_bytes,
-)
+from p2pdiloco.models.memory.fit import Fit, Preferences, host_embedding_bytes, learner_bytes
 from p2pdiloco.models.memory.ladder import plan_fit
-from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.owner.preflight.machines import CARD_TAKEN_BYTES, CARDS_GIB
+from p2pdiloco_daemon.owner.preflight.machines import CARDS_GIB
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 OUTPUT = RESULTS / "vram"
 LENGTH, SHORT, LONG, NUM_CHATS = 1024, 256, 2048, 64
-MODELS: dict[str, tuple[int, dict[str, Any]]] = {
-    "Qwen3.5-4B": (
-        8,
-        {
-            "model_type": "qwen3_5_text",
-            "hidden_size": 2560,
-            "intermediate_size": 9216,
-            "tie_word_embeddings": True,
-        },
-    ),
-    "Gemma-4-E4B": (
-        8,
-        {
-            "model_type": "gemma4_text",
-            "hidden_size": 2560,
-            "intermediate_size": 10_240,
-            "num_hidden_layers": 42,
-            "num_key_value_heads": 2,
-            "num_kv_shared_layers": 18,
-            "final_logit_softcapping": 30.0,
-        },
-    ),
-    "Llama-3.1-8B": (8, {"model_type": "llama", **SHAPE}),
-    "gpt-oss-20b": (
-        16,
-        {"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32},
-    ),
-    "Qwen3-30B-A3B": (24, {"model_type": "qwen3_moe", "num_hidden_layers": 48, "head_dim": 128}),
-}
-"""The card in GiB, and where the config differs from transformers' defaults."""
-
-
-def write_zeros(folder: Path, name: str, **changes: int) -> Path:
-    """Writes a file for each tensor: the header of safetensors, and a hole."""
-    config, files = AutoConfig.for_model(**MODELS[name][1] | changes, dtype="bfloat16"), {}
-    config.save_pretrained(folder)
-    tensors = meta_model(config).state_dict()
-    if config.tie_word_embeddings:
-        del tensors["lm_head.weight"]
-    for index, (key, tensor) in enumerate(tensors.items()):
-        entry = {"dtype": "BF16", "shape": tensor.shape, "data_offsets": [0, 2 * tensor.numel()]}
-        header = json.dumps({key: entry}).encode().ljust(504)
-        files[key] = f"model-{index}.safetensors"
-        with (folder / files[key]).open("wb") as file:
-            file.write(len(header).to_bytes(8, "little") + header)
-            file.truncate(file.tell() + 2 * tensor.numel())
-    listing = {"metadata": {}, "weight_map": files}
-    (folder / "model.safetensors.index.json").write_text(json.dumps(listing))
-    return folder
-
-
-def card(gib: int) -> Device:
-    return Device((gib << 30) - CARD_TAKEN_BYTES, "bf16", traits=AMPERE)
 
 
 @contextmanager

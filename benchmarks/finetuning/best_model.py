@@ -12,19 +12,15 @@ patience would have stopped it, so that both decisions can be counted.
 """
 
 import argparse
-import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from random import Random
-from string import ascii_lowercase
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM
 
+from benchmarks.harness.finetuning.long_chats import CHAT_TOKENS, write_workload
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
 from p2pdiloco.learn.early_stopping import (
     evaluations_since,
     is_clearly_better,
@@ -44,10 +40,6 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 
-CHAT_TOKENS = 3000
-NUM_HELD_OUT = 20
-NUM_WORDS = 100
-WORDS_PER_CHAT = 10
 NUM_POINTS = 8
 STEPS_PER_POINT = 8
 LEARNING_RATE = 0.02
@@ -59,43 +51,9 @@ FIRST_SEED = 100
 GPU_TOKENS_PER_S = 1000
 """The assumed speed of training, from which the samples' sizes follow."""
 RUNS_S = {"paired, 5 minutes": 300.0, "paired, an hour": 3600.0}
-TEMPLATE = (
-    "{% for m in messages %}{{ m.role }}:{{ m.content }}<end>{% endfor %}"
-    "{% if add_generation_prompt %}assistant:{% endif %}"
-)
 
 Curve = Sequence[tuple[ExampleLoss, ...]]
 """The losses of all held-out chats at each point."""
-
-
-def write_workload(folder: Path, num_chats: int, seed: int) -> None:
-    """Writes the checkpoint `base`, and the chats of `chats.jsonl` and `other.jsonl`."""
-    tokenizer = byte_tokenizer()
-    tokenizer.add_special_tokens({"eos_token": "<end>"})
-    tokenizer.chat_template = TEMPLATE
-    tokenizer.save_pretrained(folder / "base")
-    config = AutoConfig.for_model(
-        "llama",
-        vocab_size=len(tokenizer),
-        hidden_size=16,
-        intermediate_size=32,
-        num_hidden_layers=1,
-        num_attention_heads=1,
-        max_position_embeddings=4096,
-        bos_token_id=None,
-        eos_token_id=tokenizer.eos_token_id,
-    )
-    torch.manual_seed(seed)
-    AutoModelForCausalLM.from_config(config).save_pretrained(folder / "base")
-    random = Random(seed)
-    vocabulary = ["".join(random.choices(ascii_lowercase, k=4)) for _ in range(NUM_WORDS)]
-    for name, count in {"chats": num_chats, "other": NUM_HELD_OUT}.items():
-        rows = []
-        for _ in range(count):
-            words = random.sample(vocabulary, WORDS_PER_CHAT)
-            answer = " ".join(random.choices(words, k=CHAT_TOKENS // 5))
-            rows.append(json.dumps({"question": words[0], "answer": answer}))
-        (folder / f"{name}.jsonl").write_text("\n".join(rows))
 
 
 def train(folder: Path, seed: int) -> tuple[Curve, HeldOutSize]:

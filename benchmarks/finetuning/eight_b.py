@@ -36,6 +36,7 @@ from transformers import LlamaConfig
 
 from benchmarks.finetuning.real_size import command
 from benchmarks.harness import stand_in_device
+from benchmarks.harness.devices.real_sizes import SHAPE
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.signed_run import signed_spec
@@ -60,15 +61,6 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 
 OUTPUT = RESULTS / "eight_b"
-SHAPE = {
-    "vocab_size": 128_256,
-    "hidden_size": 4096,
-    "intermediate_size": 14_336,
-    "num_attention_heads": 32,
-    "num_key_value_heads": 8,
-    "max_position_embeddings": 131_072,
-    "tie_word_embeddings": False,
-}
 SHARD_BYTES = 5 * 10**9
 LEARNERS = {
     "card": (AMPERE, (8 << 30) - CARD_TAKEN_BYTES),

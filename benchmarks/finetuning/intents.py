@@ -30,11 +30,12 @@ import numpy as np
 import torch
 from torch.nn.functional import cross_entropy
 
-from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, BATCH_SIZE, AdapterCell
-from benchmarks.convergence.adapter_runs import play
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS
 from benchmarks.convergence.worth_runs import with_settings
 from benchmarks.finetuning.sft_baseline import epoch_trainer
 from benchmarks.finetuning.update_cost import charging, measured_cost, whole_updates
+from benchmarks.harness.convergence.adapter_cell import BATCH_SIZE, AdapterCell
+from benchmarks.harness.convergence.adapter_swarm import play
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.tokenizing.validation import Validation

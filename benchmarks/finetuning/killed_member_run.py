@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER
 from benchmarks.finetuning.worth_runs import payload_scale
+from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER
 from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.models.memory.fit import Device, Preferences

@@ -30,12 +30,12 @@ from torch import Tensor
 from torch.nn.functional import logsigmoid
 from transformers import PreTrainedModel
 
-from benchmarks.convergence.adapter_cells import BATCH_SIZE, AdapterCell
-from benchmarks.convergence.adapter_runs import play
 from benchmarks.convergence.worth_runs import with_settings
-from benchmarks.finetuning.dpo_baseline import dpo_trainer
 from benchmarks.finetuning.intents import ATTENTION, SYSTEM
 from benchmarks.finetuning.update_cost import charging, measured_cost, whole_updates
+from benchmarks.harness.convergence.adapter_cell import BATCH_SIZE, AdapterCell
+from benchmarks.harness.convergence.adapter_swarm import play
+from benchmarks.harness.finetuning.dpo_baseline import dpo_trainer
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.tokenizing.validation import Validation

@@ -40,11 +40,12 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.finetuning.real_clock_forecast import forecast_report
-from benchmarks.finetuning.real_clock_job import JOBS, PHASES, SftArm, Workload, read_job
+from benchmarks.finetuning.real_clock_job import JOBS, SftArm, Workload, read_job
 from benchmarks.finetuning.real_clock_members import UPLINK_MBIT, run_members
 from benchmarks.finetuning.real_clock_score import score
 from benchmarks.finetuning.real_clock_tuning import CHOSEN, tune, tuning_report
 from benchmarks.finetuning.trl_setting import TrlSetting
+from benchmarks.harness.finetuning.forecast import PHASES
 from benchmarks.harness.network import lab
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.learn.mixed_precision import fastest_precision

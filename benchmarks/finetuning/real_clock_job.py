@@ -24,11 +24,6 @@ TINY_PROBLEMS = 8
 NUM_CATEGORIES, TRAIN_STRIDE = 10, 4
 TINY_ROWS = 24
 TIMEOUT_S = 3600.0
-PHASES = {
-    "before_s": "until the first step",
-    "training_s": "training",
-    "after_s": "after the last step",
-}
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.finetuning import banking
-from benchmarks.finetuning.real_clock_forecast import printed_forecast
 from benchmarks.finetuning.real_clock_job import TIMEOUT_S, Workload, phases, pinned_to
 from benchmarks.finetuning.scores import Owner
 from benchmarks.harness.daemons import PagedDaemon
+from benchmarks.harness.finetuning.forecast import printed_forecast
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.network.lab import Lab, Rate, open_lab
 from p2pdiloco_bootstrap.membership.invite import PREFIX

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from benchmarks.convergence.adapter_cells import BATCH_SIZE, STEP_S, AdapterCell
+from benchmarks.harness.convergence.adapter_cell import BATCH_SIZE, STEP_S, AdapterCell
 from benchmarks.harness.virtual_learner import Trainer
 from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.planning.batch import UpdateCost

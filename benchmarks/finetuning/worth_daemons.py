@@ -9,10 +9,10 @@ from unittest.mock import patch
 
 import psutil
 
-from benchmarks.convergence.adapter_cells import STEP_S
-from benchmarks.convergence.worth_runs import TIME_SHARE_MAX
 from benchmarks.finetuning.worth_runs import CELL, MEMBERS, loss_of, payload_scale
 from benchmarks.harness import swarm as processes
+from benchmarks.harness.convergence.adapter_cell import STEP_S
+from benchmarks.harness.convergence.whole_run import TIME_SHARE_MAX
 from benchmarks.harness.daemons import BootstrapProcess
 from benchmarks.harness.network.lab import Host, Rate, open_lab
 from benchmarks.links import figures

@@ -10,9 +10,11 @@ from unittest.mock import patch
 
 from transformers import AutoTokenizer, PreTrainedModel
 
-from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, REAL_VALUES, STEP_S
-from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER, until_the_end, with_settings
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS
+from benchmarks.convergence.worth_runs import with_settings
 from benchmarks.finetuning.update_cost import measured_cost, whole_updates
+from benchmarks.harness.convergence.adapter_cell import REAL_VALUES, STEP_S
+from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER, until_the_end
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.learn.evaluate import total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop

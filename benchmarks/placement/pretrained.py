@@ -15,10 +15,10 @@ from statistics import geometric_mean
 
 import torch
 
+from benchmarks.harness.placement.world import BASELINE, POLICIES, REPORT_S, Turn, Workload, World
 from benchmarks.harness.reporting import RESULTS, machine, table, write_json, write_report
 from benchmarks.placement.real import Run, Runs, Setting
 from benchmarks.placement.replica import RealReplica, Texts, calibrated_engine
-from benchmarks.placement.world import BASELINE, POLICIES, REPORT_S, Turn, Workload, World
 from benchmarks.rollouts.review import MODEL, load, source_text
 from p2pdiloco.data.records import Message
 from p2pdiloco.protocol.ids import PeerId

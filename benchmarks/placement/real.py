@@ -21,9 +21,7 @@ from statistics import fmean, geometric_mean
 
 import torch
 
-from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
-from benchmarks.placement.replica import RealReplica, Texts, calibrated_engine, scaled
-from benchmarks.placement.world import (
+from benchmarks.harness.placement.world import (
     BASELINE,
     GROUP_SIZE,
     POLICIES,
@@ -32,6 +30,8 @@ from benchmarks.placement.world import (
     World,
     agentic,
 )
+from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
+from benchmarks.placement.replica import RealReplica, Texts, calibrated_engine, scaled
 from benchmarks.rollouts.policies import practise, preset
 from benchmarks.rollouts.workload import ByteCodec
 from p2pdiloco.protocol.ids import PeerId

@@ -14,7 +14,7 @@ from hashlib import blake2b
 
 from transformers import PreTrainedModel
 
-from benchmarks.placement.world import Finished, Job, Turn, Workload
+from benchmarks.harness.placement.world import Finished, Job, Turn, Workload
 from benchmarks.rollouts.workload import dialogues, observations
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Request

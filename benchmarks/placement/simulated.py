@@ -16,9 +16,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean, geometric_mean
 
-from benchmarks.harness.reporting import RESULTS, read_json, write_json
-from benchmarks.placement.engine import Machine, SimulatedEngine
-from benchmarks.placement.world import (
+from benchmarks.harness.placement.engine import Machine, SimulatedEngine
+from benchmarks.harness.placement.world import (
     BASELINE,
     GROUP_SIZE,
     POLICIES,
@@ -26,6 +25,7 @@ from benchmarks.placement.world import (
     World,
     agentic,
 )
+from benchmarks.harness.reporting import RESULTS, read_json, write_json
 from p2pdiloco.protocol.ids import PeerId
 
 REPLICAS: dict[str, Sequence[Machine]] = {

@@ -27,6 +27,7 @@ import torch
 
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
+from benchmarks.harness.rl.response_template import RESPONSE_TEMPLATE
 from benchmarks.harness.swarm import Swarm
 from benchmarks.rl import two_nodes
 from benchmarks.rl.lockstep import Lockstep
@@ -52,24 +53,6 @@ WIRE_ARMS = ("dense", "sparse")
 NUM_STEPS = 16
 NUM_TASKS = 128
 
-RESPONSE_TEMPLATE = {
-    "defaults": {"role": "assistant"},
-    "start_anchor": "<|im_start|>assistant\n",
-    "fields": {
-        "tool_calls": {
-            "open_pattern": r"@\s*(?P<name>[\w.-]+)\s*(?=\{)",
-            "close_pattern": r"(?<=\})",
-            "repeats": True,
-            "content": "json",
-            "transform": {
-                "type": "function",
-                "function": {"name": "{name}", "arguments": "{content}"},
-            },
-        },
-        "content": {"close": "<|im_end|>", "content": "text"},
-    },
-}
-"""The calls of the warm start's chat template, for TRL, which cannot derive their syntax."""
 
 Result = dict[str, Any]
 

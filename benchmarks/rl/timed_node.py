@@ -14,7 +14,7 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from benchmarks.harness.daemons import PATIENCE_S
-from benchmarks.placement.world import BASELINE, POLICIES
+from benchmarks.harness.placement.world import BASELINE, POLICIES
 from benchmarks.rl import agent_environment, journal
 from benchmarks.rl.arms import repeat_tasks_within_blocks
 from benchmarks.rl.two_nodes import NODES

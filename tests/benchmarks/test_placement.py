@@ -7,9 +7,8 @@ from functools import cache
 
 import pytest
 
-from benchmarks.placement.engine import Machine, SimulatedEngine
-from benchmarks.placement.replica import RealReplica, Texts, calibrated_engine, scaled
-from benchmarks.placement.world import (
+from benchmarks.harness.placement.engine import Machine, SimulatedEngine
+from benchmarks.harness.placement.world import (
     BASELINE,
     POLICIES,
     Finished,
@@ -20,6 +19,7 @@ from benchmarks.placement.world import (
     World,
     agentic,
 )
+from benchmarks.placement.replica import RealReplica, Texts, calibrated_engine, scaled
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.engine import Engine

@@ -1,6 +1,6 @@
 """Only a replay of its tokens can expose the cheat of `test_tolerant_swarm.py`."""
 
-from benchmarks.harness.cheat import best_end
+from benchmarks.harness.rl.cheat import best_end
 from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco.tasks.rl.rules import rulebook_of

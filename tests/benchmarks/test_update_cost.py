@@ -4,8 +4,8 @@ from typing import cast
 
 import pytest
 
-from benchmarks.convergence.adapter_cells import AdapterCell
 from benchmarks.finetuning.update_cost import charging, measured_cost
+from benchmarks.harness.convergence.adapter_cell import AdapterCell
 from benchmarks.harness.virtual_learner import Trainer
 from p2pdiloco.planning.batch import UpdateCost
 from p2pdiloco.spec import InnerSpec, RunSpec

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, AdapterCell, Alone
+from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, Alone
 from benchmarks.convergence.adapter_report import arm_name, speed_up, speed_ups
 from benchmarks.convergence.adapter_runs import AdapterJob, forecast
 from benchmarks.convergence.drawn_groups import drawn_cells, stored_groups
+from benchmarks.harness.convergence.adapter_cell import AdapterCell
 from benchmarks.harness.reporting import RESULTS, read_json
 from benchmarks.harness.virtual_clock import run_virtual
 from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualNetwork

@@ -15,9 +15,9 @@ from chat_loss import answer_loss
 from seeds import seeds
 from tiny_checkpoint import tiny_model, unseen_chats, write_chats, write_checkpoint
 
-from benchmarks.convergence.adapter_cells import REAL_VALUES, AdapterCell
-from benchmarks.convergence.adapter_runs import play
-from benchmarks.convergence.workloads import install
+from benchmarks.harness.convergence.adapter_cell import REAL_VALUES, AdapterCell
+from benchmarks.harness.convergence.adapter_swarm import play
+from benchmarks.harness.convergence.whole_run import install
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim import replica, robust_merge
 from p2pdiloco.optim.merge_payload import merge_payload

@@ -1,4 +1,4 @@
-"""Counts the inputs that a fuzzed parser accepts, and keeps the shortest of each kind of failure."""
+"""Counts the inputs that a fuzzed parser accepts, and keeps one of each kind of failure."""
 
 import traceback
 from dataclasses import dataclass, field

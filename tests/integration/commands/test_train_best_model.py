@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.finetuning.best_model import write_workload
+from benchmarks.harness.finetuning.long_chats import write_workload
 from tests.integration.commands.test_train import command, started
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]

@@ -13,8 +13,8 @@ from tiny_checkpoint import TEMPLATE, tiny_model, write_chats, write_checkpoint
 from tokenizers import pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.finetuning.gguf_converted import write_inputs
 from benchmarks.harness.families import FAMILIES
+from benchmarks.harness.finetuning.convertible_bases import write_inputs
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.recipes import fine_tuning

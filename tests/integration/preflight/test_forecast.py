@@ -8,8 +8,8 @@ import pytest
 import torch
 from tiny_checkpoint import write_checkpoint
 
-from benchmarks.finetuning.real_clock_forecast import printed_forecast
 from benchmarks.harness.families import FAMILIES
+from benchmarks.harness.finetuning.forecast import printed_forecast
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import fine_tuning

@@ -12,7 +12,7 @@ import torch
 from own_tasks import write_sources
 from tiny_checkpoint import tiny_model, write_checkpoint
 
-from benchmarks.rl.agent import RESPONSE_TEMPLATE
+from benchmarks.harness.rl.response_template import RESPONSE_TEMPLATE
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint

@@ -23,7 +23,7 @@ num_groups = 6
 group_size = 4
 replayed_share = 1.0
 """
-CHEAT = Executed((sys.executable, "-m", "benchmarks.harness.cheat"))
+CHEAT = Executed((sys.executable, "-m", "benchmarks.harness.rl.cheat"))
 
 
 def accusations(node: NodeProcess) -> list[str]:

@@ -99,7 +99,7 @@ def disturb(model: torch.nn.Module) -> None:
 def test_loss_gradient_and_accuracy_equal_the_trainer_s(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, form: str, is_second: bool
 ) -> None:
-    from benchmarks.finetuning.dpo_baseline import dpo_trainer  # trl takes seconds
+    from benchmarks.harness.finetuning.dpo_baseline import dpo_trainer  # trl takes seconds
 
     task, model = begun(tmp_path, form, is_second)
     trl = dpo_trainer(task, ROWS[form])

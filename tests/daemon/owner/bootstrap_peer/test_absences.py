@@ -3,8 +3,8 @@
 import asyncio
 from pathlib import Path
 
-from benchmarks.convergence.own_data_owner import Owner
-from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER
+from benchmarks.harness.convergence.owner import Owner
+from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER
 from benchmarks.harness.drifting_trainer import DriftingTrainer, drifting_swarm
 from benchmarks.harness.virtual_swarm import Member
 from p2pdiloco.optim.fragments import fragments_of

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from benchmarks.devices.ladder import CHANGES, Machine
-from benchmarks.devices.vram import card, write_zeros
+from benchmarks.harness.devices.cards import Machine, card
+from benchmarks.harness.devices.real_sizes import CHANGES, write_zeros
 from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.planned_step import run_of
 from p2pdiloco.errors import UserError

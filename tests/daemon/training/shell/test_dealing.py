@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.convergence.dealing import CASES, Case, times_read
+from benchmarks.harness.convergence.dealt_epochs import CASES, Case, times_read
 from benchmarks.harness.drifting_trainer import drifting_swarm
 from p2pdiloco.spec import InnerSpec
 from p2pdiloco.spec.files import deck_of

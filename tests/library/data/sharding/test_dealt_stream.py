@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.convergence.dealing import write_numbered_shards
+from benchmarks.harness.convergence.dealt_epochs import write_numbered_shards
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.stream import ShardStream

@@ -9,9 +9,9 @@ import pytest
 import rollout_swarm
 from rollout_swarm import ANNA, BERT, CLEO, GROUP_SIZE, NUM_TRAJECTORIES, World, step_of, swarm
 
+from benchmarks.harness.placement import world as benchmark
+from benchmarks.harness.placement.engine import Machine, SimulatedEngine
 from benchmarks.harness.virtual_clock import run_virtual
-from benchmarks.placement import world as benchmark
-from benchmarks.placement.engine import Machine, SimulatedEngine
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.placement import INSTALL_WAIT_S_MIN, Placement
 from p2pdiloco.tasks.rl.dispatch.turns import Action, Event, Load, Place

@@ -2,7 +2,7 @@
 
 Agentic trajectories, links and tools are given beforehand, so each policy has the same work. What a
 replica is, and how long it takes, is `Replica`: `engine.py` simulates one,
-`replica.py` has a real engine.
+`benchmarks.placement.replica` has a real engine.
 """
 
 import heapq

@@ -1,6 +1,6 @@
 """A node that cheats: its rollout worker knows every answer, and says that the policy gave it.
 
-    python -m benchmarks.harness.cheat PYTHON -P -m p2pdiloco_daemon.cli.main join ...
+    python -m benchmarks.harness.rl.cheat PYTHON -P -m p2pdiloco_daemon.cli.main join ...
 
 It plays each guessing game to the best end that there is: prompt, environment and reward are as
 they must be, so that only who computes its tokens again can tell. Takes the place of the command

@@ -1,9 +1,9 @@
-"""The owner of a run of `benchmarks.convergence.own_data`, who has invited each member by name."""
+"""The owner of a virtual swarm whose members keep their own data, and are invited by name."""
 
 import asyncio
 from collections.abc import Sequence
 
-from benchmarks.convergence.worth_runs import BOOTSTRAP_PEER
+from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER
 from benchmarks.harness.virtual_swarm import VirtualSwarm
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.presence.roster import next_roster

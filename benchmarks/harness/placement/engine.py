@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
 
-from benchmarks.placement.world import Finished, Job
+from benchmarks.harness.placement.world import Finished, Job
 from p2pdiloco.rollout.costs import CostTable
 from p2pdiloco.tasks.rl.dispatch.turns import Load
 
