@@ -1,4 +1,4 @@
-"""Writes that overlap, and what a shared folder refuses: to sync a directory, and to lock."""
+"""Writes that overlap or meet a power cut, and what a shared folder refuses: syncs and locks."""
 
 import errno
 import fcntl
@@ -25,6 +25,38 @@ def test_writes_of_one_file_may_overlap_and_leave_it_whole(tmp_path: Path) -> No
         seen = set(threads.map(write_and_read, contents))
     assert seen <= set(contents)
     assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize("sizes", [(5,), (5, 7), (5, 1 << 20), (5, 1 << 20, 7)], ids=str)
+def test_a_power_cut_leaves_the_old_file_or_the_whole_new_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sizes: tuple[int, ...]
+) -> None:
+    """The cut keeps of a file only what it held when it was synced, but may keep any renaming."""
+    path = tmp_path / "file"
+    synced: dict[int, bytes] = {}
+    after_a_cut: list[bytes | None] = []
+    name_is_synced: list[bytes] = []
+    replace = Path.replace
+
+    def fsync(fd: int) -> None:
+        inode = os.fstat(fd).st_ino
+        if inode == tmp_path.stat().st_ino:
+            name_is_synced.append(path.read_bytes())
+        else:
+            [file] = (each for each in tmp_path.iterdir() if each.stat().st_ino == inode)
+            synced[inode] = file.read_bytes()
+
+    def replace_and_cut(source: Path, target: Path) -> Path:
+        replace(source, target)
+        after_a_cut.append(synced.get(path.stat().st_ino))
+        return target
+
+    path.write_bytes(b"old")
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(Path, "replace", replace_and_cut)
+    head, *body = parts = [bytes([number + 1]) * size for number, size in enumerate(sizes)]
+    write_whole(path, head, body)
+    assert after_a_cut == name_is_synced == [b"".join(parts)]
 
 
 def refuse_to_sync_folders(monkeypatch: pytest.MonkeyPatch, number: int) -> None:
