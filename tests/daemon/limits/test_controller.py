@@ -209,6 +209,27 @@ def test_above_its_memory_a_node_tries_its_smallest_fit_and_then_pauses(tmp_path
     assert load_record(tmp_path).standing.needed_bytes > 10_000_000
 
 
+@pytest.mark.parametrize("excess_bytes", [1, 5 * 10**7, 10**9])
+def test_any_lasting_excess_in_the_smallest_fit_pauses_and_asks_for_more_than_was_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, excess_bytes: int
+) -> None:
+    limit_bytes = 10**9
+    used_bytes = limit_bytes + excess_bytes
+    save_record(tmp_path, replace(NEW_RECORD, limits=Limits(memory_bytes=limit_bytes)))
+    monkeypatch.setattr(sensors, "tree_bytes", lambda: used_bytes)
+
+    async def scenario(control: Controller) -> None:
+        control.state.use_min_memory = True
+        async with control.watching():
+            control.begin()
+            assert await control.allows_memory(limit_bytes)
+            await until(control, lambda: control.state.record.standing.needed_bytes > 0)
+            assert control.must_stop and cause(control) == "memory"
+
+    asyncio.run(scenario(started(tmp_path)))
+    assert load_record(tmp_path).standing.needed_bytes > used_bytes
+
+
 def test_a_node_that_starts_anew_does_not_say_that_it_leaves(tmp_path: Path) -> None:
     stopping = Status(
         protocol_version=1,
