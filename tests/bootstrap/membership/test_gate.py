@@ -151,6 +151,30 @@ def test_a_revoked_sponsor_vouches_for_nobody_but_another_can_replace_it(run: Ru
     assert meet(other, absent) is Refusal.EXPIRED
 
 
+@pytest.mark.parametrize("place", [0, 1], ids=["the sponsor's sponsor", "the sponsor"])
+@pytest.mark.parametrize("how", ["by name", "with its invite", "kept"])
+def test_no_chain_outlives_an_invite_through_a_member_that_is_shut_out_in_any_way(
+    run: Run, how: str, place: int
+) -> None:
+    """Such a member could backdate an admission. One that is kept still vouches."""
+    invites = [Identity.generate(), Identity.generate()]
+    upper = run.member(invite=invites[0])
+    chain = [upper, run.member(upper, invites[1])]
+    holder = run.member(chain[-1]).certificate
+    run.now += 2 * DAY_S
+    assert run.judge(holder) is None
+    peer, closed = PeerId(peer_of(chain[place])), (invites[place].public_key,)
+    revocations = {
+        "by name": Revocation(members=(peer,)),
+        "with its invite": Revocation(invites=closed),
+        "kept": Revocation(invites=closed, kept=(fingerprint(peer),)),
+    }
+    run.revoke(revocations[how])
+    expected = None if how == "kept" else Refusal.EXPIRED
+    assert run.judge(holder) is expected
+    assert run.first.admits(holder.credential.peer) == (expected is None)
+
+
 def test_a_member_cannot_spoil_our_certificate_or_our_log(run: Run) -> None:
     newcomer, sponsor = run.newcomer(), run.member()
     before, stranger = newcomer.certificate, Owner()
