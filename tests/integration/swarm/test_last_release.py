@@ -20,7 +20,6 @@ from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_daemon.status.view import JsonObject
 
 pytestmark = [
-    pytest.mark.exhaustive,
     pytest.mark.loopback,
     pytest.mark.slow,
     pytest.mark.timeout(1200),
@@ -30,7 +29,7 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Executed:
     if not is_in_history(LAST_RELEASE):
-        refuse = pytest.fail if os.environ.get("REQUIRE_LAST_RELEASE") else pytest.skip
+        refuse = pytest.fail if "CI" in os.environ else pytest.skip
         refuse(f"the git history of this checkout lacks {LAST_RELEASE}")
     return unpack_release(LAST_RELEASE, tmp_path_factory.mktemp("release"))
 
@@ -46,7 +45,7 @@ def wait_for_joint_merges_led_by(leader: NodeProcess, follower: NodeProcess) -> 
     follower.until(f"a merge of both that {leader.name} has led", has_one)
 
 
-@pytest.mark.parametrize("owner", ["old", "new"])
+@pytest.mark.parametrize("owner", ["old", pytest.param("new", marks=pytest.mark.exhaustive)])
 def test_an_old_and_a_new_node_train_one_model(
     tmp_path: Path, released: Executed, owner: str
 ) -> None:
