@@ -1,11 +1,9 @@
 """The final model reaches an owner who was offline at the end, whoever comes back first."""
 
-import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import psutil
 import pytest
 
 from benchmarks.harness.daemons import (
@@ -14,10 +12,9 @@ from benchmarks.harness.daemons import (
     Daemon,
     NodeProcess,
     free_port,
-    is_running,
     wait_until,
 )
-from benchmarks.harness.launchers import FORKED, Executed, Launcher
+from benchmarks.harness.launchers import FORKED, Launcher
 from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member.delivery_lease import revoke_lease
@@ -86,42 +83,6 @@ def test_the_final_model_reaches_the_owner(
     assert "the final model of the run" not in capsys.readouterr().err
     start_as_service(node, stack).process.wait(PATIENCE_S)
     assert "so it is not started" in node.words()
-
-
-@pytest.mark.parametrize("cause", ["delivered", "leave", "the run goes on"])
-def test_join_exits_and_a_process_without_a_learner_serves_on(
-    cause: str, tmp_path: Path, stack: ExitStack
-) -> None:
-    node = finish_without_bootstrap_peer(
-        tmp_path, port := free_port(), stack, Executed(is_supervised=False)
-    )
-    stack.callback(revoke_lease, node.directory)
-    server = psutil.Process(int(re.findall(r"process (\d+) serves .* 24 h", node.words())[0]))
-    wait_until("its page", lambda: tokens_merged(node))
-    (p2pd,) = server.children(recursive=True)
-    if cause == "the run goes on":
-        assert main(["amend", "--dir", str(tmp_path / "boot"), "--no-end"]) == 0
-    if cause == "leave":
-        assert main(["leave", "--dir", str(node.directory)]) == 0
-    else:
-        stack.callback((first := BootstrapProcess(tmp_path, port=port, spec=ENDING)).end)
-    wait_until("its exit", lambda: not (is_running(server) or is_running(p2pd)))
-    if cause == "delivered":
-        first.line_starting("the final model")
-        assert exported(first.directory, tmp_path / "a") == exported(node.directory, tmp_path / "b")
-
-
-def test_a_serving_node_trains_again_if_the_end_is_moved(tmp_path: Path, stack: ExitStack) -> None:
-    node = finish_without_bootstrap_peer(
-        tmp_path, port := free_port(), stack, Executed(is_supervised=False)
-    )
-    again = start_as_service(node, stack)
-    again.line_starting("taking over")
-    assert main(["amend", "--dir", str(tmp_path / "boot"), "--no-end"]) == 0
-    stack.callback(BootstrapProcess(tmp_path, port=port, spec=ENDING).end)
-    wait_until("a new start", lambda: "starts anew to train" in again.words())
-    wait_until("a learner", lambda: len(again.daemon().children()) > 2)
-    assert not is_undelivered(node.directory)
 
 
 def test_nothing_is_owed_to_a_bootstrap_peer_that_keeps_no_model(
