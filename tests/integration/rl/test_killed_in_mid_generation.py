@@ -18,7 +18,6 @@ from tests.support.accusations import ACCUSATIONS
 pytestmark = [
     pytest.mark.loopback,
     pytest.mark.slow,
-    pytest.mark.exhaustive,
     pytest.mark.timeout(1200),
 ]
 
@@ -61,8 +60,15 @@ def in_mid_generation(swarm: Swarm, step: int, *, dispatches: bool) -> NodeProce
     return None
 
 
-@pytest.mark.parametrize("dispatches", [False, True], ids=["member", "dispatcher"])
-@pytest.mark.parametrize("process", ["worker", "daemon"])
+@pytest.mark.parametrize(
+    ("process", "dispatches"),
+    [
+        pytest.param("daemon", True, id="daemon-dispatcher"),
+        pytest.param("daemon", False, id="daemon-member", marks=pytest.mark.exhaustive),
+        pytest.param("worker", True, id="worker-dispatcher", marks=pytest.mark.exhaustive),
+        pytest.param("worker", False, id="worker-member", marks=pytest.mark.exhaustive),
+    ],
+)
 def test_a_step_survives_sigkill(swarm: Swarm, process: str, dispatches: bool) -> None:
     step = wait_until("a version", swarm.head)[0] + 2
     (hold := swarm.root / HOLD.format(step=step)).touch()

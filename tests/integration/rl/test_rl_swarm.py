@@ -68,6 +68,7 @@ def serves(node: NodeProcess) -> bool:
     return bool(status and status["rollouts"] and status["rollouts"]["state"] == "serving")
 
 
+@pytest.mark.exhaustive
 def test_a_swarm_learns_from_rollouts_whoever_is_killed(nodes: list[NodeProcess]) -> None:
     wait_until("all learn", lambda: all(node.sees(3) for node in nodes))
     go_on(nodes, 2)

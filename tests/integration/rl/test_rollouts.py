@@ -142,7 +142,6 @@ def test_another_peer_is_answered_over_the_network(
     assert done == "data: [DONE]"
 
 
-@pytest.mark.exhaustive
 def test_answers_come_from_newer_and_newer_policies(node: NodeProcess) -> None:
     first = choice_of(node)["policy_versions"][-1]
 

@@ -1,4 +1,4 @@
-"""Twenty episodes of chaos for one swarm of real daemons; see `benchmarks.faults.chaos`.
+"""Episodes of chaos for one swarm of real daemons; see `benchmarks.faults.chaos`.
 
 Each seed kills, stops, cuts off and starves nodes, then waits until all is well again. A seed that
 fails says what it did; `python -m benchmarks.faults.chaos --seed N` repeats it. Faults
@@ -14,23 +14,28 @@ from benchmarks.harness.chaos.episodes import NUM_NODES, START_S, play, settle_a
 from benchmarks.harness.chaos.faults import FAULTS_MAX, RESTARTS, Kind, draw
 from benchmarks.harness.chaos.swarm import running_chaos_swarm
 from benchmarks.harness.chaos.watch import Watch
-from benchmarks.harness.small_run import SPEC_0_1, SPEC_0_2, SPEC_WITH_DATA
+from benchmarks.harness.small_run import SPEC_0_1, SPEC_WITH_DATA
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
-SEEDS = range(20)
+FIRST_SEEDS = (1, 4)
+"""A node sleeps, a disk is full, and the swarm is cut in half."""
+MORE_SEEDS = (0, 5, 10, 14, 15)
+"""They have all other kinds of fault. Seed 5 once found a bug."""
+SEEDS = FIRST_SEEDS + MORE_SEEDS
 
 
 @pytest.mark.parametrize(
     ("spec", "seeds"),
     [
-        pytest.param(SPEC_WITH_DATA, SEEDS[:1], id="new"),
-        pytest.param(SPEC_WITH_DATA, SEEDS[1:], id="new-more", marks=pytest.mark.exhaustive),
-        pytest.param(SPEC_0_2, SEEDS[1:2], id="0.2.0", marks=pytest.mark.exhaustive),
-        pytest.param(SPEC_0_1, SEEDS[2:3], id="0.1.0", marks=pytest.mark.exhaustive),
+        pytest.param(SPEC_WITH_DATA, FIRST_SEEDS, id="new"),
+        pytest.param(SPEC_WITH_DATA, MORE_SEEDS, id="new-more", marks=pytest.mark.exhaustive),
+        pytest.param(SPEC_0_1, (2,), id="0.1.0", marks=pytest.mark.exhaustive),
     ],
 )
-def test_the_swarm_survives_agrees_and_leaves_nothing_behind(spec: str, seeds: range) -> None:
+def test_the_swarm_survives_agrees_and_leaves_nothing_behind(
+    spec: str, seeds: tuple[int, ...]
+) -> None:
     with running_chaos_swarm(NUM_NODES, spec) as swarm:
         if swarm.missing and "CI" in os.environ:
             pytest.fail(f"all faults are required here, but {'; '.join(swarm.missing)}")

@@ -13,7 +13,6 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
 
 pytestmark = [
-    pytest.mark.exhaustive,
     pytest.mark.loopback,
     pytest.mark.slow,
     pytest.mark.timeout(1800),
@@ -41,6 +40,7 @@ def says(node: NodeProcess, words: str) -> bool:
     return status is not None and words in status["sentence"]
 
 
+@pytest.mark.exhaustive
 @with_spec(BELOW_QUORUM)
 def test_too_few_for_a_merge_mix_until_the_third_is_back_and_lose_nothing(swarm: Swarm) -> None:
     anna, bert, cleo = [swarm.join(name) for name in ("anna", "bert", "cleo")]
@@ -84,6 +84,7 @@ def _swapped(node: NodeProcess) -> int:
     return int(kinds["mix"]["received_bytes"]) if "mix" in kinds else 0
 
 
+@pytest.mark.exhaustive
 @with_spec(FACTORED)
 def test_nodes_that_wait_for_a_quorum_tell_how_far_their_predictions_are_apart(
     swarm: Swarm,

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from releases import ALL
 
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
+from benchmarks.harness.small_run import SPECS
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco_daemon.cli.main import main
 
@@ -16,9 +16,9 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(900)]
 Command = Callable[..., str]
 
 
-@pytest.fixture(params=ALL)
+@pytest.fixture(params=["new", pytest.param("0.1.0", marks=pytest.mark.exhaustive)])
 def swarm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Swarm]:
-    with Swarm(tmp_path, request.param) as running:
+    with Swarm(tmp_path, SPECS[request.param]) as running:
         yield running
 
 

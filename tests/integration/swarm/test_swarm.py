@@ -27,7 +27,7 @@ from p2pdiloco_daemon.storage.store import Store
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 NAMES = ("node-0", "node-1", "node-2")
-KILLS = 10
+KILLS = 4
 
 
 @pytest.fixture(scope="module")
