@@ -20,7 +20,6 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 KEYS = {name: Identity.from_secret(name.encode().ljust(32)) for name in ("owner", "ann")}
 OWNER = KEYS["owner"].peer_id
-CLIENT_FAULTS = [Fault.REFUSES_OUR_CLIENT, Fault.DROPS_PROBES]
 
 
 @dataclass
@@ -65,10 +64,9 @@ async def dial_until_reached(tunnel: Tunnel) -> None:
     [
         (Fault.REFUSES, "connections are refused with HTTP 503"),
         pytest.param(Fault.HANGS, "no answer", marks=pytest.mark.exhaustive),
-        pytest.param(Fault.VANISHES, "no answer", marks=pytest.mark.exhaustive),
         pytest.param(Fault.DROPS_DATAGRAMS, "nothing is passed on", marks=pytest.mark.exhaustive),
     ],
-    ids=["refuses", "hangs", "vanishes", "drops"],
+    ids=["refuses", "hangs", "drops"],
 )
 def test_tunnels_meet_at_the_only_relay_that_works(homes: Homes, fault: Fault, words: str) -> None:
     working, *failing = homes.relay.urls
@@ -123,9 +121,7 @@ def test_an_invalid_peer_id_is_rejected_without_a_search(homes: Homes) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "fault", [each for each in Fault if each not in (Fault.NONE, *CLIENT_FAULTS)]
-)
+@pytest.mark.parametrize("fault", [Fault.VANISHES, Fault.ONLY_ECHOES])
 def test_a_home_relay_that_fails_is_left_and_later_used_again(homes: Homes, fault: Fault) -> None:
     nearest = homes.owners_nearest
 

@@ -65,6 +65,7 @@ def supervisor(start: str, root: Path) -> Iterator[psutil.Popen]:
         process.communicate()
 
 
+@pytest.mark.parametrize("start", ["forked"], indirect=True)
 def test_a_second_bootstrap_peer_on_one_directory_is_refused(
     root: Path, supervisor: psutil.Popen
 ) -> None:

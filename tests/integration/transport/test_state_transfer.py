@@ -108,9 +108,8 @@ def donors(state_file: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[s
             donor.kill()
 
 
-@pytest.mark.parametrize("percent", [10, 50, 90])
 def test_a_donor_killed_on_the_way_costs_at_most_the_chunks_it_was_asked_for(
-    donors: dict[str, Donor], percent: int
+    donors: dict[str, Donor],
 ) -> None:
     victim = donors["anna"]
 
@@ -119,7 +118,7 @@ def test_a_donor_killed_on_the_way_costs_at_most_the_chunks_it_was_asked_for(
             transfer, body = Transfer(session, donors), Download(NUM_BYTES)
 
             def kill_at_last() -> None:
-                if transfer.received >= NUM_BYTES * percent // 100 and victim.is_alive:
+                if transfer.received >= NUM_BYTES // 2 and victim.is_alive:
                     victim.kill()
 
             transfer.on_bytes = kill_at_last
