@@ -76,6 +76,7 @@ def test_a_host_is_dialed_by_ipv4_and_by_ipv6(lab: Lab, tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.exhaustive
 def test_a_rented_machine_is_dialed_directly_in_a_run_that_has_a_relay(
     lab: Lab, tmp_path: Path
 ) -> None:

@@ -20,7 +20,7 @@ from p2pdiloco_daemon.cli.doctor import CONNECTION_REPORT
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.system.processes.command import cli_command
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 
 def doctor(host: Host, folder: Path, *words: str) -> dict[str, Any]:

@@ -154,7 +154,11 @@ def test_ordinary_nats_go_direct_and_a_symmetric_one_is_relayed(homes: Homes) ->
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hung"])
+@pytest.mark.parametrize(
+    "fault",
+    [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.exhaustive)],
+    ids=["killed", "hung"],
+)
 def test_a_dead_tunnel_is_reported_and_replaced(
     homes: Homes,
     fault: signal.Signals,

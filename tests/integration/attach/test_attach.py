@@ -129,6 +129,7 @@ def test_scripts_join_survive_their_node_and_end_with_one_model(tmp_path: Path) 
                 assert is_same or name.endswith("num_batches_tracked"), name
 
 
+@pytest.mark.exhaustive
 def test_the_run_gets_a_short_scripts_steps_and_not_what_it_loads_after_them(
     tmp_path: Path,
 ) -> None:

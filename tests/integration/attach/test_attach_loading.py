@@ -16,7 +16,7 @@ import p2pdiloco
 from p2pdiloco_daemon.workflows.attach.swarm import Swarm, _close_all
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 Weights = dict[str, Tensor]
 assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0)

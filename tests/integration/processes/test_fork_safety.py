@@ -11,6 +11,7 @@ from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.swarm import Swarm
 
 pytestmark = [
+    pytest.mark.exhaustive,
     pytest.mark.loopback,
     pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="elsewhere children are executed"),

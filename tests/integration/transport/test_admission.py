@@ -105,7 +105,18 @@ def certificate_for(refusal: Refusal, hosts: Hosts, member: Host) -> Certificate
     return owner.certificate(peer, invite, -1 if refusal is Refusal.EXPIRED else 3600)
 
 
-@pytest.mark.parametrize("refusal", [each for each in Refusal if each is not Refusal.MALFORMED])
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        Refusal.MISSING,
+        Refusal.COPIED,
+        Refusal.REVOKED_INVITE,
+        *(
+            pytest.param(each, marks=pytest.mark.exhaustive)
+            for each in (Refusal.OTHER_RUN, Refusal.FORGED, Refusal.EXPIRED, Refusal.REVOKED)
+        ),
+    ],
+)
 def test_every_route_and_the_dht_refuse_an_outsider_and_count_it(
     tmp_path: Path, refusal: Refusal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
