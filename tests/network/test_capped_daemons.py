@@ -12,6 +12,7 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
+from benchmarks.harness.network.homes_swarm import PACED
 from benchmarks.harness.network.interface_watch import watching_interface
 from benchmarks.harness.network.lab import Host, Lab
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
@@ -87,12 +88,11 @@ def test_capped_nodes_merge_and_serve_a_newcomer_below_their_caps(lab: Lab, tmp_
     with ExitStack() as stack:
 
         def join(host: Host, *options: str) -> NodeProcess:
-            options = ("--threads", "1", *options)
-            node = NodeProcess(tmp_path / host.name, first.invite, machine=host, options=options)
+            node = NodeProcess(tmp_path / host.name, first.invite, 0, host, options, PACED)
             stack.callback(node.end)
             return node
 
-        first = BootstrapProcess(tmp_path, lab.public("first"), spec=SPEC)
+        first = BootstrapProcess(tmp_path, lab.public("first"), spec=SPEC, launcher=PACED)
         stack.callback(first.end)
         home, town = join(hosts[0], "--name", "Zoë's PC"), join(hosts[1])
         for node in (home, town):
