@@ -19,7 +19,22 @@ from p2pdiloco.spec import RunSpec
 
 Runs = Callable[[str, int], RunSpec]
 EXHAUSTIVE = pytest.mark.exhaustive
-FITS = {"bf16": Fit("bf16", 1), "4bit": Fit("4bit", 1, True)}
+BF16, FOUR_BITS = Fit("bf16", 1), Fit("4bit", 1, True)
+CASES = {
+    "llama": (256, FOUR_BITS, AMPERE),
+    "qwen3": (2048, FOUR_BITS, AMPERE),
+    "qwen3_moe": (256, FOUR_BITS, AMPERE),
+    "qwen3_5_text": (256, Fit("bf16", 8), AMPERE),
+    "gemma2": (2048, BF16, AMPERE),
+    "gemma3_text": (2048, BF16, AMPERE),
+    "gemma4_text": (256, FOUR_BITS, MPS),
+    "phi3": (256, BF16, AMPERE),
+    "ministral3": (256, BF16, AMPERE),
+    "lfm2": (2048, FOUR_BITS, AMPERE),
+    "granitemoehybrid": (256, BF16, AMPERE),
+    "gpt_oss": (256, FOUR_BITS, AMPERE),
+}
+"""The length, the fit and the device with which each family is tested."""
 
 
 @pytest.fixture(scope="module")
@@ -31,25 +46,18 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
     return cache(build)
 
 
+def test_each_family_has_a_case() -> None:
+    assert CASES.keys() == FAMILIES.keys()
+
+
 @pytest.mark.parametrize(
     ("kind", "length", "fit", "row"),
     [
         *(
-            pytest.param(
-                kind,
-                n,
-                fit,
-                AMPERE,
-                id=f"{kind}-{n}-{name}",
-                marks=() if (kind, n, name) == ("gpt_oss", 256, "4bit") else EXHAUSTIVE,
-            )
-            for kind in FAMILIES
-            for n in (256, 2048)
-            for name, fit in FITS.items()
+            pytest.param(kind, *case, id=kind, marks=() if kind == "llama" else EXHAUSTIVE)
+            for kind, case in CASES.items()
         ),
-        pytest.param("qwen3_5_text", 256, Fit("bf16", 8), AMPERE, marks=EXHAUSTIVE),
-        pytest.param("llama", 256, Fit("float32", 4), MPS, marks=EXHAUSTIVE),
-        pytest.param("gemma4_text", 256, Fit("4bit", 1, True), MPS, marks=EXHAUSTIVE),
+        pytest.param("llama", 256, Fit("float32", 4), MPS, id="llama on a Mac", marks=EXHAUSTIVE),
     ],
 )
 def test_the_plan_is_near_the_peak(

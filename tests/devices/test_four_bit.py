@@ -27,7 +27,12 @@ def run_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[bool], SampleR
 
 
 @pytest.mark.parametrize(
-    ("row", "is_tied", "num_tables"), [(AMPERE, False, 1), (AMPERE, True, 1), (MPS, False, 2)]
+    ("row", "is_tied", "num_tables"),
+    [
+        (AMPERE, False, 1),
+        pytest.param(AMPERE, True, 1, marks=pytest.mark.exhaustive),
+        pytest.param(MPS, False, 2, marks=pytest.mark.exhaustive),
+    ],
 )
 def test_the_device_holds_what_was_planned_with_its_tables_in_16_bits(
     row: DeviceTraits,

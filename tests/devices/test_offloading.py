@@ -58,13 +58,12 @@ def train(spec: RunSpec, fit: Fit, ledger: Ledger) -> tuple[bytes, int]:
     return losses.tobytes() + weights.tobytes(), loading_bytes
 
 
-@pytest.mark.parametrize("kind", ["llama", "qwen3_moe"])
 @pytest.mark.exhaustive
 def test_eight_layers_learn_the_same_bits_wherever_they_are(
-    kind: str, ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(frozen_experts, "UNPACKED_VALUES", 5 * 128 * 64)  # two unequal blocks
-    FAMILIES[kind].model(num_hidden_layers=8).save_pretrained(tmp_path)
+    FAMILIES["qwen3_moe"].model(num_hidden_layers=8).save_pretrained(tmp_path)
     spec = run_of(tmp_path, 24)
     expected, resident_bytes = train(spec, RESIDENT, ledger)
     assert train(spec, OFFLOADED, ledger)[0] == expected
@@ -102,6 +101,7 @@ def test_other_checkpoints_stream_too(kind: str, ledger: Ledger, tmp_path: Path)
     assert found == expected and streaming_bytes < resident_bytes
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("part", ["dpo", "pictures"])
 def test_other_tasks_train_and_evaluate_alike(part: str, tmp_path: Path) -> None:
     run = sample_runs.build(RUNS[part], tmp_path)

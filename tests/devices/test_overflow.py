@@ -71,6 +71,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> SampleRun:
     return sample_runs.build(gemma, tmp_path_factory.mktemp("gemma"))
 
 
+@pytest.mark.exhaustive
 def test_the_model_is_finite_in_bf16(tmp_path: Path) -> None:
     with imitating(AMPERE):
         report = check(gemma(tmp_path), tmp_path)
@@ -79,7 +80,11 @@ def test_the_model_is_finite_in_bf16(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("has_adapter", "wanted", "expected"),
-    [(True, "4bit", "4bit"), (True, None, "float32"), (False, None, "float32")],
+    [
+        (True, None, "float32"),
+        pytest.param(True, "4bit", "4bit", marks=pytest.mark.exhaustive),
+        pytest.param(False, None, "float32", marks=pytest.mark.exhaustive),
+    ],
 )
 def test_the_check_does_without_fp16_and_says_so(
     has_adapter: bool, wanted: Precision | None, expected: Precision, tmp_path: Path
@@ -102,7 +107,7 @@ def test_damaged_weights_are_not_taken_for_an_overflow(tmp_path: Path) -> None:
         check(gemma(tmp_path, math.nan), tmp_path)
 
 
-@pytest.mark.parametrize("wanted", [None, "4bit"])
+@pytest.mark.parametrize("wanted", [pytest.param(None, marks=pytest.mark.exhaustive), "4bit"])
 def test_a_learner_finds_the_overflow_by_its_probe_and_by_its_steps(
     wanted: Precision | None, run: SampleRun
 ) -> None:

@@ -32,7 +32,11 @@ from p2pdiloco_daemon.workflows.export.checkpoint import describe_held_out
 from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 
-@pytest.mark.parametrize("adapter", [AdapterSpec(), None], ids=["lora", "whole"])
+@pytest.mark.parametrize(
+    "adapter",
+    [AdapterSpec(), pytest.param(None, marks=pytest.mark.exhaustive)],
+    ids=["lora", "whole"],
+)
 def test_the_device_changes_nothing_that_is_signed(
     adapter: AdapterSpec | None, device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -66,6 +70,7 @@ def test_an_rl_run_is_checked_on_a_device_without_float64(
     assert checked.report.step.device == device
 
 
+@pytest.mark.exhaustive
 def test_a_step_that_only_lowers_the_loss_scale_fails_no_check(
     device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,7 +104,9 @@ def large_on_card(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mixed_precision, "BF16_MIN_PARAMETERS", 0)
 
 
-@pytest.mark.parametrize(("part", "row"), [("text", AMPERE), ("chat", VOLTA)])
+@pytest.mark.parametrize(
+    ("part", "row"), [("text", AMPERE), pytest.param("chat", VOLTA, marks=pytest.mark.exhaustive)]
+)
 @pytest.mark.usefixtures("large_on_card")
 def test_check_times_the_fit_of_a_member(
     part: str, row: DeviceTraits, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -141,8 +148,13 @@ def test_an_export_goes_without_a_score_if_a_learner_fills_the_card(
     assert "lacks the memory" in describe_held_out(run.task(), run.first_weights())
 
 
-@pytest.mark.parametrize("stored", [torch.float32, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("row", [AMPERE, VOLTA], ids=["ampere", "volta"])
+@pytest.mark.parametrize(
+    ("stored", "row"),
+    [
+        pytest.param(torch.bfloat16, VOLTA, id="bf16 on volta"),
+        pytest.param(torch.float32, AMPERE, id="float32 on ampere", marks=pytest.mark.exhaustive),
+    ],
+)
 @pytest.mark.usefixtures("large_on_card")
 def test_check_decodes_in_the_precision_of_a_member(
     stored: torch.dtype, row: DeviceTraits, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -193,7 +205,12 @@ def test_a_check_on_the_cpu_leaves_the_card_alone(
 
 @pytest.mark.parametrize(
     ("part", "precision"),
-    [("chat", "float32"), ("chat", "fp16"), ("chat", "4bit"), ("text", "float32")],
+    [
+        ("chat", "4bit"),
+        ("text", "float32"),
+        pytest.param("chat", "float32", marks=pytest.mark.exhaustive),
+        pytest.param("chat", "fp16", marks=pytest.mark.exhaustive),
+    ],
 )
 @pytest.mark.usefixtures("card_is_best")
 def test_a_check_computes_in_the_owner_s_precision(

@@ -25,28 +25,30 @@ from p2pdiloco.models.hardware.devices import AMPERE, MPS, VOLTA, DeviceTraits
 from p2pdiloco.models.memory.fit import Fit, Precision, TokenBudget
 
 EXAMPLES = chats(130, [12, 30, 5, 20])
+ROUNDED_IN_4_BITS = {"qwen3", "qwen3_moe", "gemma2"}
+EXACT_IN_4_BITS = FAMILIES.keys() - ROUNDED_IN_4_BITS
+"""Each family has a base in 4 bits in one of the first two tests, and a plain one in the other."""
 
 
 def is_fused(loop: InnerLoop) -> bool:
     return not any("fused" in remark for remark in loop.remarks)
 
 
-def cases(precisions: tuple[Precision, Precision], quick: tuple[str, Precision]) -> list[object]:
-    """Each family with a plain base, and with one in 4 bits and checkpointing."""
+def cases(precision: Precision, in_4_bits: set[str], quick: str) -> list[object]:
+    """Each family once: with a plain base, or with one in 4 bits and checkpointing."""
     return [
         pytest.param(
             kind,
-            Fit(precision, 4, gradient_checkpointing=precision == "4bit"),
-            id=f"{kind}-{precision}",
-            marks=() if (kind, precision) == quick else pytest.mark.exhaustive,
+            Fit("4bit", 4, gradient_checkpointing=True) if kind in in_4_bits else Fit(precision, 4),
+            id=f"{kind}-{'4bit' if kind in in_4_bits else precision}",
+            marks=() if kind == quick else pytest.mark.exhaustive,
         )
         for kind in FAMILIES
-        for precision in precisions
     ]
 
 
 @pytest.mark.usefixtures("ledger")
-@pytest.mark.parametrize(("kind", "fit"), cases(("float32", "4bit"), ("gemma3_text", "4bit")))
+@pytest.mark.parametrize(("kind", "fit"), cases("float32", EXACT_IN_4_BITS, "gemma3_text"))
 def test_each_family_is_exact_in_float32(kind: str, fit: Fit, tmp_path: Path) -> None:
     FAMILIES[kind].model().save_pretrained(tmp_path)
     with imitating(MPS):
@@ -58,7 +60,7 @@ def test_each_family_is_exact_in_float32(kind: str, fit: Fit, tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("ledger")
-@pytest.mark.parametrize(("kind", "fit"), cases(("bf16", "4bit"), ("llama", "bf16")))
+@pytest.mark.parametrize(("kind", "fit"), cases("bf16", ROUNDED_IN_4_BITS, "llama"))
 def test_each_family_rounds_in_bf16_as_transformers_does(
     kind: str, fit: Fit, tmp_path: Path
 ) -> None:

@@ -86,6 +86,7 @@ def test_the_length_that_is_named_is_the_one_that_is_chosen_and_the_card_takes_t
     assert report.step.device == DEVICE
 
 
+@pytest.mark.exhaustive
 def test_a_script_still_starts_a_run_for_the_others_unless_it_asks_for_the_node(
     tmp_path: Path,
 ) -> None:
@@ -96,6 +97,7 @@ def test_a_script_still_starts_a_run_for_the_others_unless_it_asks_for_the_node(
     assert lengths_in(warning) == lengths_in(refusal.value) != []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("short_row", ["", '{"prompt": "Ready?", "completion": "Yes."}'])
 def test_a_length_that_loses_the_answers_is_not_chosen(tmp_path: Path, short_row: str) -> None:
     rows = [json.dumps({"prompt": "jqxz" * 480, "completion": letter * 20}) for letter in "jqxz"]
@@ -107,12 +109,14 @@ def test_a_length_that_loses_the_answers_is_not_chosen(tmp_path: Path, short_row
         check(tmp_path, OwnNode(chooses_length=True))
 
 
+@pytest.mark.exhaustive
 def test_an_owner_who_does_not_train_is_told_that_the_step_was_the_cpu_s(tmp_path: Path) -> None:
     report = check(tmp_path, None).report
     assert report.step.device == "cpu" and "are the CPU's, because" in "".join(report.warnings)
     assert report.length.chosen is None and 0 < report.length.trainable < report.length.longest
 
 
+@pytest.mark.exhaustive
 def test_a_card_takes_the_step_with_the_attention_that_its_probe_finds_and_nothing_spare(
     ledger: Ledger, tmp_path: Path
 ) -> None:
@@ -133,6 +137,7 @@ def test_a_step_that_exhausts_the_card_is_repeated_on_the_cpu(
     assert report.step.device == "cpu" and "ran out of memory" in "".join(report.warnings)
 
 
+@pytest.mark.exhaustive
 def test_no_length_is_advised_that_does_not_fit(tmp_path: Path) -> None:
     write_long_chats(tmp_path, num_turns=1, num_letters=3000)
     with pytest.raises(UserError, match="more memory than this machine has") as refusal:
@@ -148,6 +153,7 @@ def test_the_memory_limit_counts(tmp_path: Path) -> None:
         check(tmp_path, node, 128, "cpu")
 
 
+@pytest.mark.exhaustive
 def test_a_small_machine_without_a_gpu_still_starts_a_run_for_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

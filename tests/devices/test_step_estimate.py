@@ -85,9 +85,8 @@ def run_of(adapter: AdapterSpec | None) -> RunSpec:
 @pytest.mark.parametrize(
     ("adapter", "fit", "row"),
     [
-        (LORA, Fit("fp16", ROWS), VOLTA),
-        pytest.param(None, Fit("bf16", ROWS), AMPERE, marks=pytest.mark.exhaustive),
-        pytest.param(LORA, Fit("bf16", ROWS), AMPERE, marks=pytest.mark.exhaustive),
+        (None, Fit("bf16", ROWS), AMPERE),
+        pytest.param(LORA, Fit("fp16", ROWS), VOLTA, marks=pytest.mark.exhaustive),
         pytest.param(LORA, Fit("bf16", ROWS, True), MPS, marks=pytest.mark.exhaustive),
     ],
 )

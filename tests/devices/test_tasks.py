@@ -42,21 +42,18 @@ def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> N
         ("text", AMPERE, "bf16"),
         ("rollout", AMPERE, "bf16"),
         ("rl", VOLTA, "fp16"),
-        ("chat", VOLTA, "fp16"),
-        ("dpo", AMPERE, "bf16"),
-        ("pictures", VOLTA, "fp16"),
         *(
             pytest.param(*case, marks=pytest.mark.exhaustive)
             for case in [
-                ("chat", AMPERE, "bf16"),
+                ("chat", VOLTA, "fp16"),
+                ("dpo", AMPERE, "bf16"),
+                ("pictures", VOLTA, "fp16"),
                 ("rl", AMPERE, "bf16"),
                 ("rollout", VOLTA, "fp16"),
                 ("experts", AMPERE, "bf16"),
                 ("resnet", AMPERE, "bf16"),
                 ("vit", VOLTA, "fp16"),
                 ("4bit", VOLTA, "4bit"),
-                ("dpo", VOLTA, "fp16"),
-                ("pictures", AMPERE, "bf16"),
             ]
         ),
     ],
@@ -74,6 +71,7 @@ def test_a_part_agrees_in_a_card_s_precision(
 
 
 @pytest.mark.usefixtures("ledger")
+@pytest.mark.exhaustive
 def test_in_float32_the_stand_in_differs_by_rounding_only(sample: Sample) -> None:
     assert max(compare_training(sample("chat"), DEVICE, "float32").values()) < 1e-3
 

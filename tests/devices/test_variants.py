@@ -29,6 +29,7 @@ def short_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(variants, "PREFIX_TOKENS", 30)
 
 
+@pytest.mark.exhaustive
 def test_each_shortcut_is_taken_and_agrees_with_the_plain_path(device: str, tmp_path: Path) -> None:
     finding = try_part("shortcuts", device, tmp_path)
     assert finding.level is Level.OK, "\n".join(finding.lines())

@@ -62,9 +62,9 @@ def test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix(
         assert {remark.partition(":")[0] for remark in remarks} == expected
 
 
-@pytest.mark.parametrize("checkpoints", [False, pytest.param(True, marks=EXHAUSTIVE)])
 @pytest.mark.parametrize(
-    "kind", [pytest.param(kind, marks=() if kind == "llama" else EXHAUSTIVE) for kind in FAMILIES]
+    ("kind", "checkpoints"),
+    [("llama", False), *(pytest.param(kind, True, marks=EXHAUSTIVE) for kind in FAMILIES)],
 )
 def test_each_family_is_exact_in_4_bits(kind: str, checkpoints: bool, tmp_path: Path) -> None:
     FAMILIES[kind].model().save_pretrained(tmp_path)

@@ -32,8 +32,8 @@ def test_tokens_are_those_of_the_rule_applied_to_each_sequence_alone() -> None:
 
 
 def workload() -> list[Request]:
-    """3,200 tokens, prompts that begin alike, every kind of sampling."""
-    return requests(64, num_tokens=50, shared_tokens=20)
+    """2,000 tokens, prompts that begin alike, every kind of sampling."""
+    return requests(40, num_tokens=50, shared_tokens=20)
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,7 @@ def one_by_one() -> dict[str, list[int]]:
     return tokens_of(generate(small_engine(num_rows_max=1), workload()))
 
 
-@pytest.mark.parametrize("num_rows", [1, 8, 32])
+@pytest.mark.parametrize("num_rows", [pytest.param(1, marks=pytest.mark.exhaustive), 8, 32])
 def test_drafts_and_batches_do_not_change_tokens(
     one_by_one: dict[str, list[int]], num_rows: int
 ) -> None:
@@ -73,7 +73,7 @@ def test_reused_prefixes_do_not_change_tokens(one_by_one: dict[str, list[int]]) 
     assert tokens_of(generate(engine, wanted)) == one_by_one
     num_stored = engine.cache.prefixes.num_slots
     assert tokens_of(generate(engine, wanted)) == one_by_one
-    assert num_stored == engine.cache.prefixes.num_slots > 64 * 24
+    assert num_stored == engine.cache.prefixes.num_slots > len(wanted) * 24
 
 
 def test_a_wide_margin_sends_choices_to_the_referee_and_changes_nothing(

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 from rollout_builders import VOCABULARY, requests, small_engine, small_model
+from seeds import seeds
 
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Request
@@ -74,7 +75,7 @@ def test_new_weights_free_the_parked_rows() -> None:
     assert play(engine, wanted) == play(engine_without_reuse(1), wanted)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3, 1))
 def test_parked_rows_change_no_token_however_the_turns_arrive(seed: int) -> None:
     rng = random.Random(seed)
     engine = tight_engine()
