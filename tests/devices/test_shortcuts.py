@@ -25,30 +25,40 @@ from p2pdiloco.models.hardware.devices import AMPERE, MPS, VOLTA, DeviceTraits
 from p2pdiloco.models.memory.fit import Fit, Precision, TokenBudget
 
 EXAMPLES = chats(130, [12, 30, 5, 20])
-ROUNDED_IN_4_BITS = {"qwen3", "qwen3_moe", "gemma2"}
-EXACT_IN_4_BITS = FAMILIES.keys() - ROUNDED_IN_4_BITS
-"""Each family has a base in 4 bits in one of the first two tests, and a plain one in the other."""
+EXACT: list[tuple[str, Precision]] = [("llama", "float32"), *((kind, "4bit") for kind in FAMILIES)]
+ROUNDED: list[tuple[str, Precision]] = [
+    ("llama", "bf16"),
+    ("qwen3_moe", "4bit"),
+    ("qwen3_5_text", "bf16"),
+    ("gemma3_text", "bf16"),
+    ("gemma4_text", "bf16"),
+    ("phi3", "bf16"),
+    ("lfm2", "bf16"),
+    ("granitemoehybrid", "bf16"),
+    ("gpt_oss", "bf16"),
+]
+"""The families that are left out have their kinds of layer in common with these."""
 
 
 def is_fused(loop: InnerLoop) -> bool:
     return not any("fused" in remark for remark in loop.remarks)
 
 
-def cases(precision: Precision, in_4_bits: set[str], quick: str) -> list[object]:
-    """Each family once: with a plain base, or with one in 4 bits and checkpointing."""
+def cases(pairs: list[tuple[str, Precision]], quick: tuple[str, Precision]) -> list[object]:
+    """A base in 4 bits is tested with checkpointing."""
     return [
         pytest.param(
             kind,
-            Fit("4bit", 4, gradient_checkpointing=True) if kind in in_4_bits else Fit(precision, 4),
-            id=f"{kind}-{'4bit' if kind in in_4_bits else precision}",
-            marks=() if kind == quick else pytest.mark.exhaustive,
+            Fit(precision, 4, gradient_checkpointing=precision == "4bit"),
+            id=f"{kind}-{precision}",
+            marks=() if (kind, precision) == quick else pytest.mark.exhaustive,
         )
-        for kind in FAMILIES
+        for kind, precision in pairs
     ]
 
 
 @pytest.mark.usefixtures("ledger")
-@pytest.mark.parametrize(("kind", "fit"), cases("float32", EXACT_IN_4_BITS, "gemma3_text"))
+@pytest.mark.parametrize(("kind", "fit"), cases(EXACT, ("gemma3_text", "4bit")))
 def test_each_family_is_exact_in_float32(kind: str, fit: Fit, tmp_path: Path) -> None:
     FAMILIES[kind].model().save_pretrained(tmp_path)
     with imitating(MPS):
@@ -60,8 +70,8 @@ def test_each_family_is_exact_in_float32(kind: str, fit: Fit, tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("ledger")
-@pytest.mark.parametrize(("kind", "fit"), cases("bf16", ROUNDED_IN_4_BITS, "llama"))
-def test_each_family_rounds_in_bf16_as_transformers_does(
+@pytest.mark.parametrize(("kind", "fit"), cases(ROUNDED, ("llama", "bf16")))
+def test_each_kind_of_layer_rounds_in_bf16_as_transformers_does(
     kind: str, fit: Fit, tmp_path: Path
 ) -> None:
     FAMILIES[kind].model().bfloat16().save_pretrained(tmp_path)

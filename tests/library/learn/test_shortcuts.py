@@ -48,12 +48,9 @@ def step(model: Any, fit: Fit, examples: list[Example] = EXAMPLES) -> tuple[list
     return require_exact_step(loop, expected), loop.remarks
 
 
-@pytest.mark.parametrize("checkpoints", [pytest.param(False, marks=EXHAUSTIVE), True])
 @pytest.mark.parametrize("kind", FAMILIES)
-def test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix(
-    kind: str, checkpoints: bool
-) -> None:
-    shapes, remarks = step(adapted(FAMILIES[kind].model()), Fit("float32", 4, checkpoints))
+def test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix(kind: str) -> None:
+    shapes, remarks = step(adapted(FAMILIES[kind].model()), Fit("float32", 4, True))
     if FAMILIES[kind].packs:
         assert (shapes, remarks) == ([TREE], set())
     else:
@@ -64,9 +61,15 @@ def test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix(
 
 @pytest.mark.parametrize(
     ("kind", "checkpoints"),
-    [("llama", False), *(pytest.param(kind, True, marks=EXHAUSTIVE) for kind in FAMILIES)],
+    [
+        ("llama", False),
+        *(
+            pytest.param(kind, True, marks=EXHAUSTIVE)
+            for kind in ("qwen3_moe", "gemma4_text", "gpt_oss")
+        ),
+    ],
 )
-def test_each_family_is_exact_in_4_bits(kind: str, checkpoints: bool, tmp_path: Path) -> None:
+def test_a_base_in_4_bits_is_exact(kind: str, checkpoints: bool, tmp_path: Path) -> None:
     FAMILIES[kind].model().save_pretrained(tmp_path)
     model = adapted(load_checkpoint(str(tmp_path), "4bit").train())
     shapes, remarks = step(model, Fit("4bit", 4, checkpoints))
