@@ -17,7 +17,6 @@ from p2pdiloco_daemon.status.view import JsonObject
 pytestmark = [
     pytest.mark.loopback,
     pytest.mark.slow,
-    pytest.mark.exhaustive,
     pytest.mark.train_command,
 ]
 
@@ -58,6 +57,7 @@ def test_an_end_in_tokens_is_reached_without_the_friend(tmp_path: Path) -> None:
     assert has_learnt(tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("command", ["finish", "start"])
 def test_a_script_that_ends_the_wait_gets_a_trained_model(tmp_path: Path, command: str) -> None:
     with owner_who_invites_anna(tmp_path) as owner:
@@ -68,6 +68,7 @@ def test_a_script_that_ends_the_wait_gets_a_trained_model(tmp_path: Path, comman
     assert has_learnt(tmp_path)
 
 
+@pytest.mark.exhaustive
 def test_a_late_friend_trains_her_part_of_the_default_epochs(tmp_path: Path) -> None:
     with owner_who_invites_anna(tmp_path) as owner, ExitStack() as stack:
         invite = owner.line_starting(PREFIX)
@@ -82,6 +83,7 @@ def test_a_late_friend_trains_her_part_of_the_default_epochs(tmp_path: Path) -> 
     assert "ended without" not in owner.words()
 
 
+@pytest.mark.exhaustive
 def test_a_friend_is_waited_for_and_the_last_model_with_her_is_exported(tmp_path: Path) -> None:
     model = tmp_path / "base"
     with owner_who_invites_anna(tmp_path, "--epochs", "1000") as owner, ExitStack() as stack:

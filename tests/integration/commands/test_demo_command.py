@@ -20,9 +20,10 @@ from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.command import cli_command
-from tests.support.accusations import is_accusation
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+MERGES = 6
 
 
 def free_ports(count: int) -> int:
@@ -67,9 +68,7 @@ def says_that_node_2_merges(said: Path) -> bool:
     return bool(re.search(r"node-2 [^;]* merges [1-9]", said.read_text()))
 
 
-def outcome_with_a_kill(
-    tmp_path: Path, *arguments: str, merges: int = 6, gain: float = 1.0
-) -> JsonObject:
+def outcome_with_a_kill(tmp_path: Path, *arguments: str, gain: float = 1.0) -> JsonObject:
     """Of a demo in which the second of three nodes is killed after some merges, and which goes on
     for twice as many."""
     port = free_ports(3)
@@ -83,13 +82,13 @@ def outcome_with_a_kill(
         )
     try:
         for offset in range(3):
-            wait_until("all to merge", partial(has_merged, demo, port + offset, merges))
+            wait_until("all to merge", partial(has_merged, demo, port + offset, MERGES))
         wait_until("the demo to tell so", partial(says_that_node_2_merges, tmp_path / "said"))
         pid = pid_of(tmp_path / "demo" / "node-2")
         assert f"{port + 1}/ (process {pid})" in (tmp_path / "said").read_text()
         os.kill(pid, signal.SIGKILL)
         before = wait_until("a status", lambda: status_of(port))["merges_total"]
-        wait_until("more merges", partial(has_merged, demo, port, before + 2 * merges))
+        wait_until("more merges", partial(has_merged, demo, port, before + 2 * MERGES))
         demo.send_signal(signal.SIGINT)
         output, _ = demo.communicate(timeout=PATIENCE_S)
     finally:
@@ -114,7 +113,6 @@ def outcome_with_a_kill(
     return outcome
 
 
-@pytest.mark.exhaustive
 def test_a_node_is_killed_and_the_others_agree(tmp_path: Path) -> None:
     outcome = outcome_with_a_kill(tmp_path)
     assert outcome["anchors_identical"] is True
@@ -131,39 +129,11 @@ def test_the_chat_demo_fine_tunes_a_checkpoint(tmp_path: Path) -> None:
     assert outcome["anchors_identical"] is True
 
 
-@pytest.mark.parametrize(
-    ("task", "chance", "without_tools", "words"),
-    [("rl", 0.1, None, "What color is the"), ("agent", 0.025, 0.1, "get_order(id)")],
-)
 @pytest.mark.exhaustive
-def test_an_rl_demo_runs_its_reward_file_and_names_chance(
-    tmp_path: Path, task: str, chance: float, without_tools: float | None, words: str
-) -> None:
-    model, port = str(write_checkpoint(tmp_path / "model")), free_ports(2)
-    command = cli_command("demo", "--task", task, "--json")
-    where = ["--model", model, "--nodes", "2", "--dir", str(tmp_path / "demo"), "--port", str(port)]
-    with subprocess.Popen([*command, *where], stdout=subprocess.PIPE, text=True) as demo:
-        try:
-            wait_until("some steps", partial(has_merged, demo, port, 3))
-        finally:
-            demo.send_signal(signal.SIGINT)
-        outcome = json.loads(demo.communicate(timeout=PATIENCE_S)[0].splitlines()[-1])
-    assert demo.returncode == 0 and outcome["anchors_identical"]
-    assert outcome["reward_by_chance"] == chance and words in outcome["sample"]
-    assert outcome["reward_without_tools"] == without_tools
-    assert not any(is_accusation(log.read_text()) for log in (tmp_path / "demo").glob("*.log"))
-
-
-@pytest.mark.parametrize(("strategy", "merges"), [("gossip", 6), ("factored", 2)])
-@pytest.mark.exhaustive
-def test_nodes_that_gossip_go_on_without_one_and_stay_near_each_other(
-    tmp_path: Path, strategy: str, merges: int
-) -> None:
-    """A merge of factored is of the whole model, one of gossip of a sixth of it."""
-    outcome = outcome_with_a_kill(tmp_path, "--strategy", strategy, merges=merges)
+def test_nodes_that_gossip_go_on_without_one_and_stay_near_each_other(tmp_path: Path) -> None:
+    outcome = outcome_with_a_kill(tmp_path, "--strategy", "gossip")
     assert outcome["gossips"] is True
     assert outcome["disagreement"] < 0.2
-    if strategy == "gossip":  # factored brings all to the same where all are in time
-        assert outcome["anchors_identical"] is False
+    assert outcome["anchors_identical"] is False
     living = [node for node in outcome["nodes"] if node["end"] is None]
     assert all(not node["lost"] and not node["rejected"] for node in living)

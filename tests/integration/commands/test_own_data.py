@@ -14,7 +14,6 @@ from p2pdiloco_daemon.cli.main import main
 pytestmark = [
     pytest.mark.loopback,
     pytest.mark.slow,
-    pytest.mark.exhaustive,
     pytest.mark.train_command,
 ]
 
@@ -34,7 +33,10 @@ def files_with(secret: str, *folders: Path) -> list[Path]:
     return [path for path in files if secret.encode() in path.read_bytes()]
 
 
-@pytest.mark.parametrize(("adapter", "hides"), [("lora", False), ("none", True)])
+@pytest.mark.parametrize(
+    ("adapter", "hides"),
+    [("lora", False), pytest.param("none", True, marks=pytest.mark.exhaustive)],
+)
 def test_everybody_learns_a_result_and_nothing_else(
     tmp_path: Path, adapter: str, hides: bool
 ) -> None:

@@ -11,7 +11,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from releases import ALL
 
 from benchmarks.harness.daemons import LEAVE_S, NodeProcess, free_port, wait_until
 from benchmarks.harness.small_run import SPEC
@@ -32,10 +31,8 @@ Start = Callable[..., NodeProcess]
 
 
 @pytest.fixture(scope="module")
-def swarm(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Swarm]:
-    with Swarm(tmp_path_factory.mktemp("swarm"), getattr(request, "param", SPEC)) as running:
+def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
+    with Swarm(tmp_path_factory.mktemp("swarm"), SPEC) as running:
         running.join("steady")
         yield running
 
@@ -81,7 +78,6 @@ def contributes(node: NodeProcess) -> JsonObject:
     return node.until("merged tokens", lambda s: s["tokens"]["merged"] > before)
 
 
-@pytest.mark.parametrize("swarm", ALL, indirect=True)
 @pytest.mark.essential
 def test_a_node_pauses_takes_a_limit_and_leaves(
     swarm: Swarm, start: Start, capsys: pytest.CaptureFixture[str]
@@ -140,7 +136,6 @@ def test_a_node_that_cannot_start_after_a_pause_waits_until_it_can(start: Start)
     assert "Traceback" not in node.words()
 
 
-@pytest.mark.exhaustive
 def test_a_node_that_starts_paused_remembers_its_data(start: Start, tmp_path: Path) -> None:
     (mine := tmp_path / "mine.txt").write_text("my own words")
     hour = time.localtime().tm_hour
@@ -150,7 +145,6 @@ def test_a_node_that_starts_paused_remembers_its_data(start: Start, tmp_path: Pa
     assert remembered_paths(RunFiles.in_directory(node.directory)) == [str(mine)]
 
 
-@pytest.mark.exhaustive
 def test_a_paused_node_is_killed_starts_paused_resumes_and_leaves(
     swarm: Swarm, start: Start
 ) -> None:
@@ -172,7 +166,6 @@ def test_a_paused_node_is_killed_starts_paused_resumes_and_leaves(
     assert "Traceback" not in node.words()
 
 
-@pytest.mark.exhaustive
 def test_each_limit_pauses_or_restarts_a_node(
     start: Start, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -227,7 +220,6 @@ def test_a_node_pauses_and_ends_while_it_imports(start: Start) -> None:
     assert node.process.returncode == 0 and "Traceback" not in node.words()
 
 
-@pytest.mark.exhaustive
 def test_requests_need_the_header_and_a_json_object(start: Start) -> None:
     node = start()
     with pytest.raises(urllib.error.HTTPError, match="403") as refusal:

@@ -192,7 +192,6 @@ def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None
     assert [path.name for path in tmp_path.glob("result*")] == ["result"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.train_command
 def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> None:
     with ExitStack() as stack:
@@ -223,7 +222,6 @@ def test_the_owners_node_is_forked_and_stays_supervised_after_a_pause(tmp_path: 
         wait_until("its children to end", owner.left_nothing)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.train_command
 def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path: Path) -> None:
     with ExitStack() as stack:
@@ -235,8 +233,8 @@ def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path:
 
 @pytest.mark.exhaustive
 def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
-    """The run must outlast several updates of the live line, which one epoch does not."""
-    words, said = command(tmp_path, "--wait-for", "2", "--epochs", "40"), b""
+    directory, said = str(tmp_path / "peer"), b""
+    words = command(tmp_path, "--wait-for", "2", "--epochs", "1000", "--dir", directory)
     keyboard, terminal = pty.openpty()
     environment = os.environ | {"HOME": str(tmp_path), "XDG_DATA_HOME": ""}
     owner = subprocess.Popen(
@@ -252,37 +250,13 @@ def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
         while not re.search(b"press Enter.*1 of 2", said, re.DOTALL):
             said += os.read(keyboard, 1 << 16)
         os.write(keyboard, b"\n")
+        while b"training loss" not in said:
+            said += os.read(keyboard, 1 << 16)
+        assert main(["finish", "--dir", directory]) == 0
         while not re.search(b"training loss.*for peft: .*for Ollama: ", said, re.DOTALL):
             said += os.read(keyboard, 1 << 16)
         assert owner.wait(PATIENCE_S) == 0
     assert (tmp_path / "sums-model" / "model.safetensors").exists()
-
-
-@pytest.mark.exhaustive
-@pytest.mark.timeout(900)
-def test_a_run_that_overfits_stops_early_and_exports_its_best_model(tmp_path: Path) -> None:
-    """The held-out answers contradict the trained ones, so their loss rises."""
-    more = ["--eval-data", str(tmp_path / "other.jsonl"), "--adapter", "none", "--lr", "1e-4"]
-    words = command(tmp_path, *more, "--end-tokens", "80k", "--patience", "1")
-    for name, answer in {"chats": "yes", "other": "zqxj"}.items():
-        rows = (json.dumps({"question": f"{name} {n}?", "answer": answer}) for n in range(20))
-        (tmp_path / f"{name}.jsonl").write_text("\n".join(rows))
-    with ExitStack() as stack:
-        owner = started(stack, tmp_path, "owner", words)
-        status = owner.until("a curve", lambda s: len(s["overview"]["training_curve"]) > 2)
-        assert owner.process.wait(600) == 0, owner.words()
-    for told in ("stopping early", "was clearly better", "; exact match: 0.0% before"):
-        assert told in owner.words()
-    for which in ("best", "newest"):
-        assert (
-            main(["export", str(tmp_path / which), f"--{which}", "--from", status["directory"]])
-            == 0
-        )
-    ours, best, newest = (
-        (tmp_path / name / "model.safetensors").read_bytes()
-        for name in ("sums-model", "best", "newest")
-    )
-    assert ours == best != newest
 
 
 @pytest.mark.exhaustive

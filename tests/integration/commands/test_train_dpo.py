@@ -10,7 +10,7 @@ from tiny_checkpoint import write_checkpoint
 from benchmarks.harness.daemons import PATIENCE_S, PagedDaemon, free_port
 from p2pdiloco_daemon.cli.main import main
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 
 @pytest.mark.train_command
