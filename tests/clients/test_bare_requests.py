@@ -12,19 +12,23 @@ from real_clients import LlamaCpp, Ollama, Reply
 
 from benchmarks.harness.model_servers import Ask, llama_cpp
 
+pytestmark = [pytest.mark.exhaustive, pytest.mark.usefixtures("has_llama_cpp")]
+
 COMMAND_S = 120
-RUNS = {
-    f"{name}-{'reasoning' if reasons else 'plain'}": (family, reasons)
-    for name, family in FAMILY_TEMPLATES.items()
-    for reasons in (False, True)
-}
+RUNS = [
+    *("qwen3-reasoning", "qwen3.5-reasoning", "qwen3.5-plain"),
+    *("llama3.1-plain", "gemma-reasoning", "mistral-plain"),
+]
+"""Each family once. Qwen3.5 also runs plain, since its prompt then closes the think block and
+Ollama gets another parser."""
 Client = LlamaCpp | Ollama
 
 
 @pytest.fixture(scope="module", params=RUNS)
 def export(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Export:
-    family, reasons = RUNS[request.param]
-    return export_of(family, tmp_path_factory.mktemp("run"), reasons=reasons)
+    name, kind = request.param.split("-")
+    folder = tmp_path_factory.mktemp("run")
+    return export_of(FAMILY_TEMPLATES[name], folder, reasons=kind == "reasoning")
 
 
 @pytest.fixture(scope="module")

@@ -15,6 +15,8 @@ from p2pdiloco.export.modelfile import write_modelfile
 from p2pdiloco.export.ollama.chats import Call, Chat, Turn
 from p2pdiloco.export.ollama.probing import layout_of
 
+pytestmark = pytest.mark.exhaustive
+
 AWKWARD = 'a <b> & "c" \\u003c {} [], é: 語\n\tand more than sixteen plain bytes'
 PROPERTIES = {
     "z": {"type": "array", "items": {"type": "string", "enum": []}, "description": AWKWARD},

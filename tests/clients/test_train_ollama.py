@@ -15,7 +15,7 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.workflows.export.ollama import model_id
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.loopback, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
