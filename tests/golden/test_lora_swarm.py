@@ -83,7 +83,7 @@ def final_loss(run: SampleRun, seed: int = 0) -> float:
 
 
 @pytest.mark.essential
-@pytest.mark.parametrize("seed", seeds(4, quick=1))
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_the_swarm_reaches_its_known_loss(run: SampleRun, seed: int) -> None:
     assert final_loss(run, seed) == EXPECTED_LOSS
 

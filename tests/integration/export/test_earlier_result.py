@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from costly_cases import exhaustive, exhaustive_but
 from huggingface_hub import constants
 from local_hub import local_hub
 from peft import (
@@ -85,7 +86,7 @@ def first_logits(task: Task) -> torch.Tensor:
     return probe_logits(model)
 
 
-@pytest.mark.parametrize("kind", PLAIN)
+@pytest.mark.parametrize("kind", exhaustive_but(PLAIN, "all-linear", "alpha-pattern"))
 def test_plain_lora_goes_on_training_on_the_same_base(kind: str) -> None:
     logits = trained(PLAIN[kind])
     assert new("earlier") == 0
@@ -111,6 +112,7 @@ def test_our_own_adapter_comes_back_with_its_template() -> None:
     assert (task.files.tokenizer / template.name).read_text().startswith("Hello")
 
 
+@pytest.mark.exhaustive
 def test_our_own_adapter_on_experts_comes_back() -> None:
     sizes = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
     write_checkpoint(Path("base"), tiny_model("qwen3_moe", **sizes))
@@ -145,7 +147,7 @@ def test_an_adapter_and_its_base_come_from_the_hub(tmp_path: Path) -> None:
     torch.testing.assert_close(first_logits(task), logits)
 
 
-@pytest.mark.parametrize("kind", OTHERS)
+@pytest.mark.parametrize("kind", exhaustive_but(OTHERS, "dora", "tied-ends"))
 def test_any_other_adapter_is_merged_into_a_copy_of_its_base(kind: str) -> None:
     logits = trained(OTHERS[kind])
     Path("base/LICENSE").write_text("free")
@@ -228,7 +230,7 @@ def test_a_tuned_prompt_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert not list(SPEC.parent.iterdir())
 
 
-@pytest.mark.parametrize("change", [("rank = 4", "rank = 8"), ('"q_proj", ', "")])
+@pytest.mark.parametrize("change", [("rank = 4", "rank = 8"), exhaustive(('"q_proj", ', ""))])
 def test_no_part_of_the_adapter_is_lost_to_an_edited_spec(change: tuple[str, str]) -> None:
     trained(PLAIN["rslora"])
     new("earlier")
@@ -237,7 +239,7 @@ def test_no_part_of_the_adapter_is_lost_to_an_edited_spec(change: tuple[str, str
         signed()
 
 
-@pytest.mark.parametrize("sizes", [{"num_hidden_layers": 1}, {"hidden_size": 32}])
+@pytest.mark.parametrize("sizes", [{"num_hidden_layers": 1}, exhaustive({"hidden_size": 32})])
 def test_an_adapter_of_another_base_is_refused(sizes: dict[str, int]) -> None:
     trained(PLAIN["rslora"])
     write_checkpoint(Path("base"), tiny_model(**sizes))

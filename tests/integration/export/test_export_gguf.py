@@ -8,6 +8,7 @@ from pathlib import Path
 import gguf
 import numpy as np
 import pytest
+from costly_cases import exhaustive
 from exporting import Member, as_of_transformers_4
 from tiny_checkpoint import TEMPLATE, tiny_model, write_chats, write_checkpoint
 from tokenizers import pre_tokenizers
@@ -83,7 +84,9 @@ def bare_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ("model_type", "options", "words"),
     [
         ("bloom", {}, "since its architecture is bloom: git clone"),
-        ("llama", {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}, "git clone"),
+        exhaustive(
+            "llama", {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}, "git clone"
+        ),
         ("llama", {"hidden_act": "gelu"}, "llama.cpp assumes 'silu'"),
     ],
 )
@@ -201,7 +204,7 @@ def test_a_tokenizer_that_llama_cpp_would_apply_differently_is_refused(tmp_path:
         write_gguf(base, tmp_path, "a", "f16")
 
 
-@pytest.mark.parametrize("place", [".", "out"])
+@pytest.mark.parametrize("place", [exhaustive("."), "out"])
 def test_what_a_killed_export_left_is_removed_but_not_the_work_of_a_running_one(
     tmp_path: Path, place: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

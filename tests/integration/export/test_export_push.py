@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from costly_cases import exhaustive
 from exporting import Member
 from huggingface_hub import constants
 from local_hub import READ_TOKEN, TOKEN, Answer, LocalHub, local_hub
@@ -125,7 +126,9 @@ REFUSALS: list[tuple[str, Answer, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("path", "answer", "words"), REFUSALS)
+@pytest.mark.parametrize(
+    ("path", "answer", "words"), [*REFUSALS[:2], *(exhaustive(*each) for each in REFUSALS[2:])]
+)
 def test_a_refusal_is_told_and_the_export_is_kept(
     push: Push, hub: LocalHub, tmp_path: Path, path: str, answer: Answer, words: str
 ) -> None:

@@ -8,6 +8,7 @@ from zipfile import ZipFile
 import pytest
 import torch
 import transformers
+from costly_cases import exhaustive, exhaustive_but
 from exporting import Member, as_of_transformers_4, edit_json, json_in, small_files, tensors_in
 from huggingface_hub import ModelCard
 from peft import LoraConfig, PeftModel, get_peft_model
@@ -94,7 +95,7 @@ CHECKPOINTS: list[Callable[[], None]] = [
 
 
 @pytest.mark.parametrize("adapter", [None, AdapterSpec()], ids=["whole", "lora"])
-@pytest.mark.parametrize("write", CHECKPOINTS)
+@pytest.mark.parametrize("write", exhaustive_but(CHECKPOINTS, sharded_in_bf16, with_experts))
 def test_tensors_keep_their_files_names_and_bytes_until_they_are_trained(
     write: Callable[[], None], adapter: AdapterSpec | None
 ) -> None:
@@ -328,14 +329,7 @@ def test_an_adapter_of_a_model_without_a_head_is_refused_as_gguf() -> None:
 
 
 @pytest.mark.parametrize(
-    "form",
-    [
-        "merged",
-        *(
-            pytest.param(each, marks=pytest.mark.exhaustive)
-            for each in ("adapter", "adapter merged by new")
-        ),
-    ],
+    "form", ["merged", exhaustive("adapter"), exhaustive("adapter merged by new")]
 )
 def test_every_round_keeps_the_terms_of_the_original_checkpoint(form: str) -> None:
     write_checkpoint(BASE)

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from checkpoint_kinds import TEXT_MODELS, WITH_TOWERS, model_with_tower
+from costly_cases import exhaustive, exhaustive_but
 from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file, save_file
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
@@ -44,10 +45,6 @@ from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 BASE, FIRST, LORA = Path("base"), Path("first"), AdapterSpec(alpha=256.0)
-
-
-def quick(kinds: dict, *chosen: str) -> list:
-    return [k if k in chosen else pytest.param(k, marks=pytest.mark.exhaustive) for k in kinds]
 
 
 @pytest.fixture(autouse=True)
@@ -105,8 +102,15 @@ def adapted(task: Task) -> set[str]:
     return {name.partition(".lora_")[0].rpartition(".")[2] for name in names(task)}
 
 
-@pytest.mark.parametrize("adapter", [None, LORA], ids=["whole", "lora"])
-@pytest.mark.parametrize("kind", quick(WITH_TOWERS, "gemma4", "mistral3", "qwen3_5"))
+@pytest.mark.parametrize(
+    ("kind", "adapter"),
+    [
+        pytest.param("mistral3", None, id="mistral3-whole"),
+        pytest.param("gemma4", LORA, id="gemma4-lora"),
+        *(exhaustive(kind, None, id=f"{kind}-whole") for kind in ("gemma4", "llama4")),
+        *(exhaustive(kind, LORA, id=f"{kind}-lora") for kind in WITH_TOWERS if kind != "gemma4"),
+    ],
+)
 def test_a_model_with_a_tower_trains_its_text_model(kind: str, adapter: AdapterSpec | None) -> None:
     write_checkpoint(BASE, model_with_tower(kind))
     task, warnings = start(adapter)
@@ -117,7 +121,7 @@ def test_a_model_with_a_tower_trains_its_text_model(kind: str, adapter: AdapterS
         Sampler(Path(export), 2, seed=0).continue_text("How")
 
 
-@pytest.mark.parametrize("kind", quick(TEXT_MODELS, "mamba", "gpt_oss", "phimoe"))
+@pytest.mark.parametrize("kind", exhaustive_but(TEXT_MODELS, "gpt_oss"))
 def test_the_default_targets_fit_any_architecture(kind: str) -> None:
     write_checkpoint(BASE, tiny_model(kind, **TEXT_MODELS[kind]))
     task, _ = start(LORA)
@@ -125,7 +129,7 @@ def test_the_default_targets_fit_any_architecture(kind: str) -> None:
     require_faithful_exports(task)
 
 
-@pytest.mark.parametrize("kind", ["qwen3_moe", "mistral3"])
+@pytest.mark.parametrize("kind", ["qwen3_moe", exhaustive("mistral3")])
 def test_a_member_builds_the_signed_first_states_from_the_checkpoint(kind: str) -> None:
     is_text = kind in TEXT_MODELS
     write_checkpoint(
@@ -142,6 +146,7 @@ def test_a_member_builds_the_signed_first_states_from_the_checkpoint(kind: str) 
     assert [built_path(FIRST, p).exists() for p in (0, 1)] == [False, True]
 
 
+@pytest.mark.exhaustive
 def test_dropout_leaves_the_experts_out_and_says_so() -> None:
     options = TEXT_MODELS["qwen3_moe"] | {"mlp_only_layers": [0]}
     write_checkpoint(BASE, tiny_model("qwen3_moe", **options))
@@ -150,6 +155,7 @@ def test_dropout_leaves_the_experts_out_and_says_so() -> None:
     require_faithful_exports(task)
 
 
+@pytest.mark.exhaustive
 def test_experts_can_be_named_as_a_target() -> None:
     write_checkpoint(BASE, tiny_model("qwen3_moe", **TEXT_MODELS["qwen3_moe"]))
     with pytest.raises(UserError, match=r"'up_proj' cannot be adapted.*choose from.*experts"):
@@ -158,7 +164,7 @@ def test_experts_can_be_named_as_a_target() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings=True`")
-@pytest.mark.parametrize(("is_tied", "freeze_a"), [(False, True), (True, False)])
+@pytest.mark.parametrize(("is_tied", "freeze_a"), [exhaustive(False, True), (True, False)])
 def test_the_embedding_and_the_head_take_an_adapter(is_tied: bool, freeze_a: bool) -> None:
     write_checkpoint(BASE, tiny_model("gemma3_text", head_dim=32, tie_word_embeddings=is_tied))
     targets = ("q_proj", "v_proj", "embed_tokens", "lm_head")
@@ -169,7 +175,13 @@ def test_the_embedding_and_the_head_take_an_adapter(is_tied: bool, freeze_a: boo
 
 
 @pytest.mark.parametrize(
-    ("kind", "adapter"), [("gemma3", None), ("gemma3", LORA), ("qwen3_5", LORA), ("bamba", LORA)]
+    ("kind", "adapter"),
+    [
+        ("gemma3", None),
+        exhaustive("gemma3", LORA),
+        exhaustive("qwen3_5", LORA),
+        exhaustive("bamba", LORA),
+    ],
 )
 def test_a_run_of_an_earlier_release_keeps_its_tensors(
     kind: str, adapter: AdapterSpec | None
@@ -204,7 +216,7 @@ def write_in_4_bits(model: PreTrainedModel) -> torch.Tensor:
     return probe_logits(load_checkpoint(str(BASE), "4bit"))
 
 
-@pytest.mark.parametrize("kind", ["llama", "gpt2", "mistral3"])
+@pytest.mark.parametrize("kind", ["llama", exhaustive("gpt2"), exhaustive("mistral3")])
 def test_a_base_in_4_bits_is_the_same_model_in_every_precision(kind: str) -> None:
     logits = write_in_4_bits(model_with_tower(kind) if kind in WITH_TOWERS else tiny_model(kind))
     task, _ = start(LORA)
@@ -278,7 +290,17 @@ WRITERS = {
 }
 
 
-@pytest.mark.parametrize("kind", WRITERS)
+@pytest.mark.parametrize(
+    "kind",
+    exhaustive_but(
+        WRITERS,
+        "qwen3_moe",
+        "4 bits",
+        "tied and stored twice",
+        "tied in its config only",
+        "shards in bf16",
+    ),
+)
 def test_a_skeleton_gives_a_run_what_the_loaded_checkpoint_would(kind: str) -> None:
     WRITERS[kind]()
     expected, warnings = [], []
@@ -287,9 +309,14 @@ def test_a_skeleton_gives_a_run_what_the_loaded_checkpoint_would(kind: str) -> N
     assert warnings == expected
 
 
-@pytest.mark.parametrize("kind", quick(TEXT_MODELS, "qwen3_moe", "mamba"))
 @pytest.mark.parametrize(
-    "dtype", [torch.bfloat16, pytest.param(torch.float16, marks=pytest.mark.exhaustive)], ids=str
+    ("kind", "dtype"),
+    [
+        ("phi3", torch.bfloat16),
+        *(exhaustive(kind, torch.bfloat16) for kind in ("mamba", "falcon_h1", "qwen3_moe")),
+        *(exhaustive(kind, torch.float16) for kind in ("gpt2", "falcon", "gpt_oss")),
+    ],
+    ids=str,
 )
 def test_a_base_in_16_bits_is_held_so_and_exported_as_exactly_as_in_float32(
     kind: str, dtype: torch.dtype
@@ -364,7 +391,7 @@ def test_other_formats_beside_the_weights_do_no_harm() -> None:
     assert objection_to_files(["model.safetensors", "small.gguf", "consolidated.pth"]) is None
 
 
-@pytest.mark.parametrize("wire", ["int8", "sparse"])
+@pytest.mark.parametrize("wire", [exhaustive("int8"), "sparse"])
 def test_a_fragment_that_never_changes_is_merged_like_any_other(wire: str) -> None:
     write_checkpoint(BASE)
     spec = start(None)[0].spec

@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from costly_cases import exhaustive, exhaustive_but
 from tiny_checkpoint import write_chats, write_checkpoint
 from transformers import PreTrainedModel
 
@@ -38,10 +39,7 @@ def start(model: PreTrainedModel, folder: Path, defaults: str = DEFAULTS) -> tup
     return task, "\n".join(checked.report.warnings)
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [k if k == "gpt_oss" else pytest.param(k, marks=pytest.mark.exhaustive) for k in FAMILIES],
-)
+@pytest.mark.parametrize("kind", exhaustive_but(FAMILIES, "gpt_oss"))
 def test_a_step_has_the_loss_of_transformers(kind: str, tmp_path: Path) -> None:
     family = FAMILIES[kind]
     task, _ = start(theirs := family.model(initializer_range=0.1), tmp_path)
@@ -57,10 +55,7 @@ def test_a_step_has_the_loss_of_transformers(kind: str, tmp_path: Path) -> None:
     assert (theirs.config._attn_implementation == "sdpa") == family.fuses_attention
 
 
-@pytest.mark.parametrize(
-    ("defaults", "asks"),
-    [("0.4", False), pytest.param(DEFAULTS, True, marks=pytest.mark.exhaustive)],
-)
+@pytest.mark.parametrize(("defaults", "asks"), [("0.4", False), exhaustive(DEFAULTS, True)])
 def test_an_older_run_or_a_config_that_asks_keeps_the_balancing_loss_with_a_warning(
     defaults: str, asks: bool, tmp_path: Path
 ) -> None:

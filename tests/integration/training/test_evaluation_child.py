@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from costly_cases import exhaustive
 from tiny_checkpoint import END_OF_TURN, write_checkpoint
 
 from p2pdiloco.errors import UserError
@@ -91,6 +92,7 @@ def test_one_child_scores_both_models_and_has_each_answer(chat: Run) -> None:
 
 
 @pytest.mark.loopback
+@pytest.mark.exhaustive
 def test_a_failure_after_the_score_does_not_lose_it(tmp_path: Path) -> None:
     run = Run(tmp_path, "text")
     genesis_path(run.directory, 0).unlink()
@@ -140,7 +142,7 @@ def test_a_task_with_a_loss_of_its_own_sees_no_share_above_one_and_is_not_paired
     assert score.nats_per_token == 100 and score.reported_examples() == ()
 
 
-@pytest.mark.parametrize("kind", ["chat", "text"])
+@pytest.mark.parametrize("kind", ["chat", exhaustive("text")])
 def test_a_part_of_the_sample_is_fixed_and_costs_that_part_of_the_tokens(
     tmp_path: Path, kind: str
 ) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import learner_stage
 import pytest
+from costly_cases import exhaustive
 
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.errors import P2PDilocoError
@@ -22,18 +23,17 @@ pytestmark = pytest.mark.loopback
 
 SPEC = made_up_spec(RunSpec(name="hanging", data=DataSpec(sequence_length=32)))
 LEARNER = "p2pdiloco_daemon.training.learner.child"
-further = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 
 @pytest.mark.parametrize(
     ("order", "words"),
     [
         ("torch.autograd backward stopped", "taking its first step"),
-        (f"{LEARNER}.fragment_server:FragmentServer _send_snapshot holding_the_gil", ""),
-        (f"{LEARNER}.task_evaluator answers_of spinning", "evaluating"),
-        further("torch.nn.functional linear spinning", "warming up"),
-        further("torch seed deadlocked", "loading"),
-        further("torch.autograd backward rank", "taking its first step"),
+        exhaustive(f"{LEARNER}.fragment_server:FragmentServer _send_snapshot holding_the_gil", ""),
+        exhaustive(f"{LEARNER}.task_evaluator answers_of spinning", "evaluating"),
+        exhaustive("torch.nn.functional linear spinning", "warming up"),
+        exhaustive("torch seed deadlocked", "loading"),
+        exhaustive("torch.autograd backward rank", "taking its first step"),
     ],
 )
 def test_a_hung_learner_is_restarted(

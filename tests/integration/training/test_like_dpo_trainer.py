@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from costly_cases import exhaustive
 from tiny_checkpoint import tiny_model, write_checkpoint
 from token_builders import turns
 from two_ranks import on_two_ranks
@@ -94,7 +95,14 @@ def disturb(model: torch.nn.Module) -> None:
 
 
 @pytest.mark.parametrize(
-    ("form", "is_second"), [*((form, False) for form in ROWS), ("conversational", True)]
+    ("form", "is_second"),
+    [
+        ("conversational", False),
+        ("standard", False),
+        exhaustive("conversational, implicit", False),
+        exhaustive("standard, implicit", False),
+        exhaustive("conversational", True),
+    ],
 )
 def test_loss_gradient_and_accuracy_equal_the_trainer_s(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, form: str, is_second: bool
@@ -128,10 +136,10 @@ def test_loss_gradient_and_accuracy_equal_the_trainer_s(
 @pytest.mark.parametrize(
     ("is_second", "kind", "targets"),
     [
-        (False, "llama", ("embed_tokens", "q_proj", "lm_head")),
+        exhaustive(False, "llama", ("embed_tokens", "q_proj", "lm_head")),
         (True, "llama", ("embed_tokens", "q_proj", "lm_head")),
-        (False, "mixtral", ()),
-        (True, "gpt2", ()),
+        exhaustive(False, "mixtral", ()),
+        exhaustive(True, "gpt2", ()),
     ],
 )
 def test_the_reference_stays_the_model_that_the_run_began_with(

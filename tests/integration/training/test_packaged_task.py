@@ -133,6 +133,7 @@ def test_no_definition_imports_torch(site: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_new_writes_the_tasks_keys_and_check_steps_with_its_loss(
     project: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from costly_cases import exhaustive
 from peft import PeftModel
 from PIL import Image
 from tiny_checkpoint import write_checkpoint
@@ -50,11 +51,8 @@ SIZES = [(32, 32), (96, 48), (30, 70), (64, 64)]
 
 needs_torchvision = pytest.mark.skipif(not find_spec("torchvision"), reason="needs torchvision")
 FAMILIES = [
-    *("idefics3", "gemma3", "qwen3_vl"),
-    *(
-        pytest.param(name, marks=pytest.mark.exhaustive)
-        for name in ("llava", "gemma4", "qwen2_5_vl")
-    ),
+    "idefics3",
+    *(exhaustive(name) for name in ("gemma3", "qwen3_vl", "llava", "gemma4", "qwen2_5_vl")),
     pytest.param("mistral3", marks=[pytest.mark.exhaustive, needs_torchvision]),
 ]
 
@@ -256,6 +254,7 @@ def test_a_chat_is_cut_between_its_pictures_but_never_inside_one() -> None:
     assert "ends inside a picture: chats.jsonl, line 3" in "\n".join(report.data.files.problems())
 
 
+@pytest.mark.exhaustive
 def test_rows_are_copies_only_if_their_pictures_are() -> None:
     write_vlm(BASE)
     table = write_labelled_pictures(Path("colours"), 210)

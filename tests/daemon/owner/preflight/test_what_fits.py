@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from costly_cases import exhaustive, exhaustive_but
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from benchmarks.harness.devices.cards import Machine, card
@@ -105,8 +106,9 @@ def learner_fits(spec: RunSpec, device: Device) -> bool:
     return learner_bytes(spec, fit, device.traits) <= device.free_bytes
 
 
-@pytest.mark.parametrize("gib", CARDS_GIB)
-@pytest.mark.parametrize("length", [500, 3400, 8000])
+@pytest.mark.parametrize(
+    ("length", "gib"), [(3400, 8), exhaustive(500, 8), *(exhaustive(8000, n) for n in CARDS_GIB)]
+)
 def test_8_b_fits_every_card(
     gib: int, length: int, runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,7 +181,7 @@ def test_a_smaller_card_never_takes_a_higher_fit(runs: Runs) -> None:
     assert steps == sorted(steps) and {0, 1, 2, 3} < set(steps)
 
 
-@pytest.mark.parametrize("ram_gb", [0, 2, 4, 16])
+@pytest.mark.parametrize("ram_gb", exhaustive_but([0, 2, 4, 16], 0, 2))
 def test_failures_lead_down_the_ladder_as_far_as_the_ram_allows(ram_gb: int, runs: Runs) -> None:
     spec = runs("Llama-3.1-8B")
     device = replace(card(12), host_bytes=ram_gb * 10**9)
@@ -266,10 +268,10 @@ def test_a_t4_quantizes_rather_than_emulate_bf16(runs: Runs) -> None:
     ("name", "device", "least", "most"),
     [
         pytest.param("Qwen3-8B", card(8), 4096, 4096, id="8 B on 8 GB"),
-        pytest.param("Qwen3-4B", card(12), 4096, 4096, id="RTX 3060"),
-        pytest.param("Qwen3-4B", T4, 4096, 4096, id="T4"),
-        pytest.param("Qwen3-4B", fusing(RADEON), 4096, 4096, id="Radeon that fuses"),
-        pytest.param("Qwen3-4B", RADEON, 4096, 4096, id="Radeon"),
+        exhaustive("Qwen3-4B", card(12), 4096, 4096, id="RTX 3060"),
+        exhaustive("Qwen3-4B", T4, 4096, 4096, id="T4"),
+        exhaustive("Qwen3-4B", fusing(RADEON), 4096, 4096, id="Radeon that fuses"),
+        exhaustive("Qwen3-4B", RADEON, 4096, 4096, id="Radeon"),
         pytest.param("Qwen3-4B", fusing(MAC), 4096, 4096, id="Mac that fuses"),
         pytest.param("Qwen3-4B", MAC, 2048, 3500, id="Mac"),
     ],

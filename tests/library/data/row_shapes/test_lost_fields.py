@@ -15,6 +15,7 @@ from typing import Any
 import openpyxl
 import pyarrow.parquet
 import pytest
+from costly_cases import exhaustive_but
 from PIL import Image
 
 from p2pdiloco.data.chat.conversations import holds_messages
@@ -115,7 +116,7 @@ def with_planted_text(row: Any) -> Iterator[Any]:
 
 @pytest.mark.parametrize(
     "ending",
-    ["json", "jsonl.gz", "zip", "csv", "xlsx", "parquet", "arrow"],
+    exhaustive_but(["json", "jsonl.gz", "zip", "csv", "xlsx", "parquet", "arrow"], "json", "csv"),
 )
 def test_a_text_planted_anywhere_in_any_format_is_seen_or_reported(
     tmp_path: Path, ending: str
