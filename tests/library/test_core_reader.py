@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from cases import exhaustive
 from protocol_builders import B, C, training
 
 from p2pdiloco.core_reader import CoreReader
@@ -32,7 +33,7 @@ def read_all(node: Node) -> list[Any]:
     ]
 
 
-@pytest.mark.parametrize("simulate", [simulate_adaptive_rounds, run_gossip_trial])
+@pytest.mark.parametrize("simulate", [exhaustive(simulate_adaptive_rounds), run_gossip_trial])
 def test_a_swarm_that_is_read_has_the_same_history_and_leaves_old_views_alone(
     simulate: Callable[[int], World], monkeypatch: pytest.MonkeyPatch
 ) -> None:

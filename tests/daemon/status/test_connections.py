@@ -7,6 +7,7 @@ from functools import partial
 import aiohttp
 import pytest
 from aiohttp import web
+from cases import exhaustive
 
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.app import build_app, serving_page
@@ -17,7 +18,7 @@ from tests.daemon.status.test_view import status as any_status
 NUM_CLIENTS = CONNECTIONS_MAX + 40
 
 
-@pytest.mark.parametrize("through_train", [False, True])
+@pytest.mark.parametrize("through_train", [exhaustive(False), True])
 def test_each_of_a_burst_gets_its_answer_or_a_429_and_the_page_stays_open(
     through_train: bool,
 ) -> None:

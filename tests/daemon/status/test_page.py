@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from browser import opened, required_browser
+from cases import exhaustive
 from full_disk import FullDisk
 from playwright.sync_api import Browser, Page, expect
 from protocol_builders import B, C
@@ -134,6 +135,7 @@ def shows(page: Page, node: Served, shown: view.Status) -> str:
     return page.content()
 
 
+@pytest.mark.exhaustive
 def test_it_shows_each_members_path_and_the_tunnel(page: Page, node: Served) -> None:
     ways = {
         "ann": ("direct", "direct, by tunnel"),
@@ -149,6 +151,7 @@ def test_it_shows_each_members_path_and_the_tunnel(page: Page, node: Served) -> 
     assert "meets others at euc1-1" in html
 
 
+@pytest.mark.exhaustive
 def test_it_shows_each_workers_share_of_the_tokens(page: Page, node: Served) -> None:
     worker = view.DispatchedWorker(
         peer="ann", turns=0, tokens=0, cached_share=None, failures=0, lies=0
@@ -166,6 +169,7 @@ def test_it_shows_each_workers_share_of_the_tokens(page: Page, node: Served) -> 
     expect(rows).to_have_text(["0 turns, 0 tokens"])
 
 
+@pytest.mark.exhaustive
 def test_a_node_that_only_serves_shows_nothing_of_training(page: Page, node: Served) -> None:
     run = Reported(end_tokens=4000)
     run.order(Finish())
@@ -209,6 +213,7 @@ def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served
     expect(page.locator("#controls")).to_be_hidden()
 
 
+@pytest.mark.exhaustive
 def test_the_owner_sees_a_friend_who_is_stuck_before_any_heartbeat(
     page: Page, node: Served
 ) -> None:
@@ -230,6 +235,7 @@ def test_the_owner_sees_a_friend_who_is_stuck_before_any_heartbeat(
     assert MARKUP not in html and "undefined" not in html
 
 
+@pytest.mark.exhaustive
 def test_a_command_in_advice_is_shown_as_code(page: Page, node: Served) -> None:
     told = diagnose(facts_of("swarm", "old_driver"))
     shows(page, node, replace(status(), findings=told.findings))
@@ -239,6 +245,7 @@ def test_a_command_in_advice_is_shown_as_code(page: Page, node: Served) -> None:
     )
 
 
+@pytest.mark.exhaustive
 def test_a_node_that_waits_for_the_others_offers_to_train_alone(page: Page, node: Served) -> None:
     asked = threading.Event()
     node.control.on_resume = asked.set
@@ -270,6 +277,7 @@ def test_each_pause_button_pauses_and_resume_resumes(page: Page, node: Served) -
     assert node.control.status.pause is None
 
 
+@pytest.mark.exhaustive
 def test_a_paused_node_shows_its_tokens_once_it_has_any(page: Page, node: Served) -> None:
     tokens = view.TokenLedger(processed=900, merged=800, pending=100)
     node.shown = replace(node.shown, fragments=(), tokens=view.TokenLedger())
@@ -340,6 +348,7 @@ def test_leave_asks_first_and_the_end_is_no_alarm(page: Page, node: Served) -> N
     expect(button(page, "Pause 1 hour")).to_be_visible()
 
 
+@pytest.mark.exhaustive
 def test_a_restart_is_ridden_over_and_a_loss_is_told(browser: Browser, node: Served) -> None:
     with opened(browser, node.url) as page:
         page.clock.install()
@@ -359,6 +368,7 @@ def test_a_restart_is_ridden_over_and_a_loss_is_told(browser: Browser, node: Ser
         expect(page.locator("#lost")).to_be_hidden()
 
 
+@pytest.mark.exhaustive
 def test_a_limit_that_a_full_disk_refuses_is_not_called_saved(
     page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -370,6 +380,7 @@ def test_a_limit_that_a_full_disk_refuses_is_not_called_saved(
     expect(page.locator("#problems")).to_contain_text("No space left")
 
 
+@pytest.mark.exhaustive
 def test_the_owner_of_an_rl_run_sees_each_reward_under_its_name(page: Page, node: Served) -> None:
     curves = {f"rewards/{MARKUP}": [(0, 0.25), (1, 0.5)], "completions/cut": [(0, 1.0), (1, 0.75)]}
     owner = bootstrap_peer().reporter.status()
@@ -391,6 +402,7 @@ def test_the_owner_sees_each_members_result_as_text(page: Page, node: Served) ->
     expect(page.locator("#own-results-warnings")).to_contain_text("its loss has risen")
 
 
+@pytest.mark.exhaustive
 def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Served) -> None:
     running = replace(bootstrap_peer().reporter.status(), control=None)
     shows(page, node, running)
@@ -409,7 +421,7 @@ def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Serve
     assert texts.nth(1).bounding_box()["x"] < texts.nth(2).bounding_box()["x"]
 
 
-@pytest.mark.parametrize(("invite", "shown"), [("bob", "bob"), ("default", "kitchen")])
+@pytest.mark.parametrize(("invite", "shown"), [("bob", "bob"), exhaustive("default", "kitchen")])
 def test_the_owner_sees_a_member_under_its_invites_name(
     page: Page, node: Served, invite: str, shown: str
 ) -> None:
@@ -447,6 +459,7 @@ def test_the_page_of_train_shows_the_training_while_its_node_trains(
     expect(page.locator("#state")).to_have_text("Following")
 
 
+@pytest.mark.exhaustive
 def test_a_page_without_an_evaluation_says_what_it_waits_for(page: Page, node: Served) -> None:
     words, why = "fits into its share of the training time", "#chart-why"
     member = replace(status(), learning=None, loss_curve=[(1, 5.0)], held_out_per_token_curve=())
@@ -495,6 +508,7 @@ def test_the_chat_box_keeps_answers_as_text_with_their_versions(page: Page, node
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+@pytest.mark.exhaustive
 def test_the_page_of_train_chats_while_its_node_serves(page: Page, node: Served) -> None:
     reporter = bootstrap_peer().reporter
 
@@ -519,6 +533,7 @@ def test_the_page_of_train_chats_while_its_node_serves(page: Page, node: Served)
     expect(page.locator("#chat-card")).to_be_hidden()
 
 
+@pytest.mark.exhaustive
 def test_an_accuracy_has_the_name_that_its_task_gives_it(page: Page, node: Served) -> None:
     run = replace(status().run, accuracy_name="exact match", scored_on="training-set")
     assert "<dt>Training-set exact match</dt>" in shows(page, node, replace(status(), run=run))

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from cases import exhaustive
 from merge_history import P, make_history
 from tiny_run import (
     GENESIS,
@@ -38,7 +39,9 @@ from p2pdiloco_daemon.workflows.export.checkpoint import current_model, newest_s
 
 HISTORY = make_history(21, is_robust=True)
 GOSSIP = old_run(strategy="gossip")
-RUNS = pytest.mark.parametrize("draft", [new_run(), old_run()], ids=["new run", "0.1.0"])
+RUNS = pytest.mark.parametrize(
+    "draft", [new_run(), exhaustive(old_run())], ids=["new run", "0.1.0"]
+)
 
 
 @pytest.fixture
@@ -134,7 +137,7 @@ def test_a_joiner_and_a_killed_node_catch_up_with_what_is_only_in_memory(
     play_swarm(tmp_path, scenario, draft)
 
 
-@pytest.mark.parametrize("draft", [new_run(), GOSSIP], ids=["new run", "gossip"])
+@pytest.mark.parametrize("draft", [new_run(), exhaustive(GOSSIP)], ids=["new run", "gossip"])
 @pytest.mark.usefixtures("spent")
 def test_after_a_crash_of_all_the_run_goes_on_from_the_last_flush(
     tmp_path: Path, draft: RunSpec

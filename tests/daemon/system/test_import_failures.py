@@ -107,6 +107,7 @@ def test_the_line_is_that_of_the_manual(tmp_path: Path, monkeypatch: pytest.Monk
     assert command_for_tested_versions() in manual.replace("SOURCE", "git+file:///a@1f")
 
 
+@pytest.mark.exhaustive
 def test_a_script_gets_all_of_hivemind_from_a_torch_without_torchscript(tmp_path: Path) -> None:
     done = run([sys.executable, "-c", HIVEMIND], tmp_path)
     assert done.returncode == 0, done.stderr

@@ -204,6 +204,7 @@ def test_each_daemon_queues_from_its_first_word(held: Held, command: str) -> Non
     assert f"p2pdiloco {command}" in held.release()
 
 
+@pytest.mark.exhaustive
 @on_terminal
 def test_the_child_that_exports_for_train_does_not_wait_for_the_terminal(held: Held) -> None:
     program = """

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import numpy.typing as npt
 import pytest
+from cases import exhaustive
 
 from p2pdiloco.compress.codec import decode, encode
 from p2pdiloco.compress.difference import Sent, decode_difference
@@ -161,7 +162,9 @@ def steady(wire: WireFormat, *, by_difference: bool) -> float:
     return float(np.mean(levels[40:]))
 
 
-@pytest.mark.parametrize(("wire", "cost"), [("bf16", 0.02), ("int8", 0.01), ("int4", 0.03)])
+@pytest.mark.parametrize(
+    ("wire", "cost"), [exhaustive("bf16", 0.02), ("int8", 0.01), exhaustive("int4", 0.03)]
+)
 def test_by_difference_a_swarm_at_rest_agrees_as_with_float32(
     wire: WireFormat, cost: float
 ) -> None:
@@ -169,11 +172,14 @@ def test_by_difference_a_swarm_at_rest_agrees_as_with_float32(
     assert agreement(wire, by_difference=True) == pytest.approx(EXACT_AGREEMENT, rel=cost)
 
 
+@pytest.mark.exhaustive
 def test_float32_agrees_as_the_ring_contracts() -> None:
     assert agreement("float32", by_difference=True) == pytest.approx(EXACT_AGREEMENT, rel=0.01)
 
 
-@pytest.mark.parametrize(("wire", "floor"), [("bf16", 0.043), ("int8", 0.161), ("int4", 2.02)])
+@pytest.mark.parametrize(
+    ("wire", "floor"), [("bf16", 0.043), exhaustive("int8", 0.161), exhaustive("int4", 2.02)]
+)
 def test_without_differences_agreement_ends_at_the_rounding_of_the_parameters(
     wire: WireFormat, floor: float
 ) -> None:
@@ -181,6 +187,7 @@ def test_without_differences_agreement_ends_at_the_rounding_of_the_parameters(
     assert agreement(wire, by_difference=False) == pytest.approx(floor, rel=0.05)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("wire", "by_difference", "level"),
     [

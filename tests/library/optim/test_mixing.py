@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 import numpy as np
 import numpy.typing as npt
 import pytest
+from cases import exhaustive
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -185,7 +186,7 @@ def test_the_limit_of_plain_steps_is_the_papers() -> None:
     assert limits == [1.0, 1.5, 2.0, 3.0]
 
 
-@pytest.mark.parametrize(("rate", "mu"), [(1.0, 0.0), (0.7, 0.3), (0.7, 0.9)])
+@pytest.mark.parametrize(("rate", "mu"), [exhaustive(1.0, 0.0), (0.7, 0.3), exhaustive(0.7, 0.9)])
 @pytest.mark.parametrize(
     ("factors", "rho1", "rho2"),
     [

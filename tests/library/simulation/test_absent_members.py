@@ -4,6 +4,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from cases import exhaustive
+from seeds import seeds
 
 from p2pdiloco.data.own_size import own_data_size
 from p2pdiloco.errors import PeerError
@@ -110,6 +112,7 @@ class Friends:
             self.run(1)
 
 
+@pytest.mark.exhaustive
 def test_a_late_member_is_waited_for_and_its_data_lengthens_the_run() -> None:
     friends = Friends(num_present=2)
     anna, _, carl = friends.members
@@ -212,7 +215,7 @@ def test_heartbeats_tell_older_nodes_that_an_end_in_tokens_leaves_no_time_to_wai
     assert first.node.state.wait.left_s == ((wire.tag_of_peer(absent.invite), 0),)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_the_run_rests_while_a_synchronizer_is_away_even_without_the_owner(seed: int) -> None:
     friends = Friends(seed)
     assert friends.observer.node.attendance.have_all_merged_since(())
@@ -229,6 +232,7 @@ def test_the_run_rests_while_a_synchronizer_is_away_even_without_the_owner(seed:
     assert friends.ends() == {9 * TOKENS}
 
 
+@pytest.mark.exhaustive
 def test_neither_a_restart_nor_a_newcomer_moves_the_deadline() -> None:
     friends = Friends(num_present=1)
     anna, bert, carl = friends.members
@@ -273,7 +277,7 @@ def test_the_owner_ends_a_wait_while_the_bootstrap_peer_is_down() -> None:
     assert not friends.rests()
 
 
-@pytest.mark.parametrize("is_owners", [True, False])
+@pytest.mark.parametrize("is_owners", [exhaustive(True), False])
 def test_a_lone_partner_may_forget_our_data_only_if_it_is_the_owner(
     monkeypatch: pytest.MonkeyPatch, is_owners: bool
 ) -> None:
@@ -315,6 +319,7 @@ def test_a_member_that_keeps_leaving_gets_no_new_wait() -> None:
     assert not friends.rests()
 
 
+@pytest.mark.exhaustive
 def test_a_newcomer_that_downloads_is_waited_for_longer_but_not_for_ever() -> None:
     friends = Friends(num_present=2)
     friends.downloading = friends.invited
@@ -405,6 +410,7 @@ def test_a_member_without_shards_announces_nothing_and_still_counts_as_present(
     assert not friends.rests() and not friends.observer.node.attendance.absent
 
 
+@pytest.mark.exhaustive
 def test_a_late_revocation_leaves_time_for_the_rates_to_decay() -> None:
     friends = Friends()
     while friends.observer.node.strategy.tokens_merged <= EPOCHS * TOKENS:

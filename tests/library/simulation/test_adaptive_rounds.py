@@ -4,6 +4,7 @@ from dataclasses import replace
 from statistics import mean, median
 
 import pytest
+from cases import exhaustive
 from seeds import seeds
 
 from p2pdiloco.protocol.ids import RoundId
@@ -39,17 +40,21 @@ def merged_shares(world: World) -> list[float]:
     return [each.merged / (each.processed - each.pending) for each in totals]
 
 
-@pytest.mark.parametrize("seed", seeds(10, quick=0))
+@pytest.mark.parametrize("seed", seeds(4, quick=0))
 def test_every_promise_holds_under_faults(seed: int) -> None:
     assert simulate_adaptive_rounds(seed).records
 
 
 @pytest.mark.parametrize(
     ("steps_s", "mbit"),
-    [([10, 1, 1, 1], [5] * 4), ([30, 1, 1, 1], [5] * 4), ([1] * 4, [0.5, 5, 5, 5])],
+    [
+        ([10, 1, 1, 1], [5] * 4),
+        exhaustive([30, 1, 1, 1], [5] * 4),
+        exhaustive([1] * 4, [0.5, 5, 5, 5]),
+    ],
     ids=["ten times slower", "a step longer than the period", "a tenth of the uplink"],
 )
-@pytest.mark.parametrize("settings", [{}, UNSCALED], ids=["scaled", "unscaled"])
+@pytest.mark.parametrize("settings", [{}, exhaustive(UNSCALED)], ids=["scaled", "unscaled"])
 def test_a_weak_member_contributes_and_holds_up_nobody(steps_s, mbit, settings) -> None:
     world = trained(10, steps_s, mbit, **settings)
     equals = trained(10, [1] * 4, [5] * 4, **settings)
@@ -57,6 +62,7 @@ def test_a_weak_member_contributes_and_holds_up_nobody(steps_s, mbit, settings) 
     assert len(world.records) > 0.85 * len(equals.records)
 
 
+@pytest.mark.exhaustive
 def test_slow_members_witness_a_fast_one_without_slowing_its_rounds() -> None:
     ours, by_key = (
         trained(1, [0.1, 10, 10], [50] * 3, seconds=60, by_invite=rule) for rule in (True, False)
@@ -81,6 +87,7 @@ def test_a_frozen_learner_does_not_make_rounds_wait() -> None:
     assert all("all invited" in record.reason for record in list(world.records.values())[-12:])
 
 
+@pytest.mark.exhaustive
 def test_an_outage_does_not_pass_for_a_slow_link() -> None:
     world = World(1, replace(Swarm(num_machines=3).with_defaults(10**6), quorum=3))
     world.start_all()
@@ -96,6 +103,7 @@ def test_an_outage_does_not_pass_for_a_slow_link() -> None:
     world.checkers.merged_since(215)
 
 
+@pytest.mark.exhaustive
 def test_large_merges_have_several_synchronizers_and_are_passed_on() -> None:
     world = trained(135, [1] * 6, [5] * 6, seconds=200)
     makers = {(record.version, record.synchronizer) for record in world.records.values()}
@@ -104,13 +112,14 @@ def test_large_merges_have_several_synchronizers_and_are_passed_on() -> None:
     assert min(register.version for register in world.up[0].node.state.registers) >= 3
 
 
+@pytest.mark.exhaustive
 def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypatch) -> None:
     monkeypatch.setattr(current, "NEW_MODEL_STEPS", 4)
     world = trained(135, [1] * 6, [5] * 6, seconds=200)
     assert median(world.errands.copies.values()) <= 3  # of five
 
 
-@pytest.mark.parametrize(("settings", "least"), [({}, 0.9), (UNSCALED, 0.85)])
+@pytest.mark.parametrize(("settings", "least"), [({}, 0.9), exhaustive(UNSCALED, 0.85)])
 def test_two_stages_merge_more_members_than_one_admits(settings, least) -> None:
     world = trained(10, [1] * 12, [5] * 12, seconds=80, most=4, **settings)
     last = list(world.records.values())[-10:]

@@ -5,6 +5,7 @@ should.
 from collections.abc import Callable
 
 import pytest
+from cases import exhaustive
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.accounting.ledger import Ledger
@@ -121,14 +122,14 @@ def makers_are_asked_first(patch: pytest.MonkeyPatch) -> None:
         (lighter_lineage_wins, "another lineage|is not heavier|different heads"),
         (nothing_is_settled, "the learner counted"),
         (lost_branches_stay_merged, "its ledger says"),
-        (fences_are_ignored, "has seen the fence"),
+        exhaustive(fences_are_ignored, "has seen the fence"),
         (the_learner_receives_twice, "twice"),
         (rounds_never_end, "did not deal with its deadline"),
         (nobody_looks_at_heads, "was not merged since|is still missing|another lineage"),
         (a_restart_forgets_the_ledger, "its ledger says"),
         (rounds_leave_their_bytes, "rounds with outer gradients"),
         (the_disk_keeps_everything, "are on disk"),
-        (one_synchronizes_for_ever, "of the merges are its own"),
+        exhaustive(one_synchronizes_for_ever, "of the merges are its own"),
     ],
 )
 def test_a_planted_bug_is_caught(
@@ -141,6 +142,7 @@ def test_a_planted_bug_is_caught(
     assert "python -m p2pdiloco.simulation" in str(caught.value)
 
 
+@pytest.mark.exhaustive
 def test_records_that_are_not_passed_on_spread_too_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
     announce = Announcer.announce
 

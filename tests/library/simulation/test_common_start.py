@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from cases import exhaustive_but
 from simulated_swarms import SWARMS
 
 from p2pdiloco.protocol import events
@@ -31,7 +32,7 @@ def steps_after(seconds: float, world: World, members: list[Machine]) -> list[in
     return [machine.learner.steps_total for machine in members]
 
 
-@pytest.mark.parametrize("kind", SWARMS)
+@pytest.mark.parametrize("kind", exhaustive_but(SWARMS, "scaled", "gossip"))
 def test_nobody_steps_or_times_out_until_the_last_is_ready_and_then_all_begin(kind: str) -> None:
     world, members = waiting(kind)
     assert steps_after(0, world, members) == [0, 0, 0, 0]

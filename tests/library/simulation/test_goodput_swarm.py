@@ -1,6 +1,7 @@
 """Goodput of swarms that run the production protocol."""
 
 import pytest
+from cases import exhaustive
 
 from p2pdiloco.simulation.goodput import Question, run_table
 from p2pdiloco.simulation.goodput_decoupled import merge_under_failures
@@ -9,7 +10,7 @@ from p2pdiloco.simulation.goodput_mixed import run_mixed
 from p2pdiloco.simulation.goodput_volunteers import run_volunteers
 
 
-@pytest.mark.parametrize(("learners", "chips"), [(2, 600_000), (4, 2_400_000)])
+@pytest.mark.parametrize(("learners", "chips"), [(2, 600_000), exhaustive(4, 2_400_000)])
 def test_decoupled_cells_come_close_to_the_paper(learners: int, chips: int) -> None:
     """One short seed; with three all cells are within 3 points (`benchmarks.faults.goodput`)."""
     question = Question(chips=(chips,), learners=(learners,), seeds=1)
@@ -32,6 +33,7 @@ def test_without_failures_nothing_is_lost() -> None:
     assert merging.longest_pause_s < 2.5
 
 
+@pytest.mark.exhaustive
 def test_nobody_waits_for_slower_accelerators_and_grace_takes_them_in() -> None:
     waiting, first, grace = run_mixed(seed=1)
     assert waiting.goodput == pytest.approx(0.84, abs=0.01)

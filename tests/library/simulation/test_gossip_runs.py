@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
+from cases import exhaustive
 from seeds import seeds
 from simulated_swarms import SIZES
 
@@ -54,12 +55,12 @@ def count(world: World) -> int:
 # -------------------------------------------------------------------- drawn faults
 
 
-@pytest.mark.parametrize("seed", seeds(10, quick=1))
+@pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_the_promises_hold_under_drawn_faults(seed: int) -> None:
     run_gossip_trial(seed)
 
 
-@pytest.mark.parametrize("seed", seeds(5, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_the_promises_hold_under_drawn_faults_in_a_mix2_with_partners(seed: int) -> None:
     sizes = replace(SIZES, mix="hypercube", outer_wait_share=0.3, partner_mix2_values=10**5)
     plan = GossipPlan(mix1=hypercube, mix2=everybody, seed="test", by_quorum=True, sizes=sizes)
@@ -79,7 +80,9 @@ def test_one_seed_gives_one_history() -> None:
 # -------------------------------------------------------------------- nothing goes wrong
 
 
-@pytest.mark.parametrize("mix1", [everybody, hypercube, PAIRS, ring])
+@pytest.mark.parametrize(
+    "mix1", [exhaustive(everybody), hypercube, exhaustive(PAIRS), exhaustive(ring)]
+)
 def test_without_faults_both_ends_count_every_exchange(mix1: Topology) -> None:
     world = world_of(4, mix1)
     world.run(until=90.0)
@@ -197,7 +200,7 @@ def test_a_machine_that_lost_its_disk_begins_where_the_others_are() -> None:
 # -------------------------------------------------------------------- below the quorum
 
 
-@pytest.mark.parametrize("seed", seeds(5, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_a_swarm_that_loses_its_quorum_mixes_and_is_one_lineage_again_afterwards(
     seed: int,
 ) -> None:

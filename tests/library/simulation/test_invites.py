@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+from cases import exhaustive
 
 from benchmarks.harness.misconduct import framing
 from p2pdiloco.protocol.wire import Heartbeat, Message
@@ -42,7 +43,9 @@ def test_many_keys_cannot_frame_a_member() -> None:
     assert not any(state.faulty for state in run(world, 15)[4:])
 
 
-@pytest.mark.parametrize("conduct", [Conduct(is_harmful=True), Conduct(merges_falsely=True)])
+@pytest.mark.parametrize(
+    "conduct", [Conduct(is_harmful=True), exhaustive(Conduct(merges_falsely=True))]
+)
 def test_a_named_key_takes_its_invite_with_it_even_a_later_key(conduct: Conduct) -> None:
     world = new_world(6, num_sharing=3)
     bad, fellow, later, *honest = world.machines.values()

@@ -13,7 +13,7 @@ from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 from p2pdiloco.strategies.gossip.topology import everybody
 
 
-@pytest.mark.parametrize("seed", seeds(10, quick=1))
+@pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_the_promises_hold_under_drawn_losses(seed: int) -> None:
     simulate_lossy_gossip(seed)
 

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from cases import exhaustive
 from seeds import seeds
 
 from benchmarks.harness.takeover_runs import ATTACKS, Forger
@@ -13,7 +14,6 @@ from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.world import World
 
-EXHAUSTIVE = pytest.mark.exhaustive
 ONCE_BROKEN = (80009, 80024, 80033, 80046, 80235, 80450, 80456, 80470, 900097)
 
 
@@ -40,12 +40,12 @@ def trains_the_run(world: World, within_s: float) -> None:
     assert 1 <= trained / world.swarm.end_tokens <= OVERSHOOT_MAX
 
 
-@pytest.mark.parametrize("seed", [*ONCE_BROKEN, *seeds(60, quick=1)])
+@pytest.mark.parametrize("seed", [*map(exhaustive, ONCE_BROKEN), *seeds(8, quick=2)])
 def test_a_night_of_drawn_faults_keeps_the_promises(seed: int) -> None:
     simulate_night(seed)
 
 
-@pytest.mark.parametrize("factor", [2, 100])
+@pytest.mark.parametrize("factor", [exhaustive(2), 100])
 def test_the_owners_node_goes_on_alone_at_any_speed(factor: int) -> None:
     world, own, friend = evening()
     world.leave(friend)
@@ -55,8 +55,8 @@ def test_the_owners_node_goes_on_alone_at_any_speed(factor: int) -> None:
     end_night(world, world.now + 100)
 
 
-@pytest.mark.parametrize("rules", ["0.5", pytest.param("0.4", marks=EXHAUSTIVE)])
-@pytest.mark.parametrize("factor", [3, 100])
+@pytest.mark.parametrize("rules", ["0.5", exhaustive("0.4")])
+@pytest.mark.parametrize("factor", [exhaustive(3), 100])
 def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor, rules) -> None:
     world, own, friend = evening(rules=rules)
     world.leave(own)
@@ -64,7 +64,9 @@ def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor, rule
     trains_the_run(world, within_s=260)
 
 
-@pytest.mark.parametrize(("outage_s", "merges_alone"), [(6, False), (10, False), (25, True)])
+@pytest.mark.parametrize(
+    ("outage_s", "merges_alone"), [exhaustive(6, False), (10, False), (25, True)]
+)
 def test_only_a_long_outage_leaves_lone_work(outage_s: float, merges_alone: bool) -> None:
     world, own, friend = evening(steps_s=(0.5, 0.5))
     chains = [register.chain for register in own.node.state.registers]
@@ -79,6 +81,7 @@ def test_only_a_long_outage_leaves_lone_work(outage_s: float, merges_alone: bool
     assert any(not record.witnesses for record in made) == merges_alone
 
 
+@pytest.mark.exhaustive
 def test_it_waits_for_little_more_than_ten_minutes() -> None:
     world, own, friend = evening(run_s=2000.0)
     world.leave(own)
@@ -107,15 +110,15 @@ def test_it_remembers_its_witnessed_speed_when_the_records_are_gone() -> None:
     trains_the_run(world, within_s=200)
 
 
-@pytest.mark.parametrize("factor", [1 / 100, 1 / 5, 5, 100])
-@pytest.mark.parametrize("who", [0, pytest.param(1, marks=EXHAUSTIVE)])
+@pytest.mark.parametrize("factor", [1 / 100, exhaustive(100)])
+@pytest.mark.parametrize("who", [0, exhaustive(1)])
 def test_a_member_may_change_its_speed_in_company(who: int, factor: float) -> None:
     world, *members = evening(run_s=100.0 * max(1, factor / 5))
     members[who].learner.step_s /= factor
     trains_the_run(world, within_s=300)
 
 
-@pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.parametrize("hangs", [exhaustive(False), True])
 def test_a_slow_or_hung_synchronizer_counts_all_of_a_fast_members_work(hangs: bool) -> None:
     world, own, friend = evening((1.0, 1.0) if hangs else (15.0, 0.5), run_s=100.0)
     inflict(world, [(world.now, Hang(own.name, 1000.0))] * hangs)
@@ -124,7 +127,7 @@ def test_a_slow_or_hung_synchronizer_counts_all_of_a_fast_members_work(hangs: bo
     assert not any(record.discounted for record in world.records.values())
 
 
-@pytest.mark.parametrize("wakes_after_s", [60.0, pytest.param(200.0, marks=EXHAUSTIVE)])
+@pytest.mark.parametrize("wakes_after_s", [60.0, exhaustive(200.0)])
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_a_merge_that_the_owner_slept_on_displaces_none_of_the_friends_work(
     is_committed: bool, wakes_after_s: float

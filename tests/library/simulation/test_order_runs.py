@@ -3,6 +3,7 @@
 from functools import partial
 
 import pytest
+from cases import exhaustive, exhaustive_but
 from seeds import seeds
 
 from p2pdiloco.protocol.accounting.ledger import OVERLAP, Ledger
@@ -47,12 +48,12 @@ def saved_ledger(machine: Machine) -> Ledger:
 # -------------------------------------------------------------------- drawn faults
 
 
-@pytest.mark.parametrize("seed", seeds(10, quick=0))
+@pytest.mark.parametrize("seed", seeds(4, quick=0))
 def test_a_robust_run_keeps_every_promise_and_names_no_honest_member(seed: int) -> None:
     simulate_robust_run(seed)
 
 
-@pytest.mark.parametrize("seed", [0, 3], ids=["by name", "by invite"])
+@pytest.mark.parametrize("seed", [exhaustive(0), 3], ids=["by name", "by invite"])
 def test_a_revoked_member_is_out_everywhere_and_stays_out(seed: int) -> None:
     assert simulate_revocation(seed, "defaults").took_s < 60
 
@@ -62,7 +63,7 @@ def test_an_amendment_comes_into_force_for_all_on_identical_replicas(seed: int) 
     simulate_amendment(seed, "defaults")
 
 
-@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("strategy", exhaustive_but(STRATEGIES, "defaults", "gossip", "rl"))
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_a_run_ends_with_one_model_during_outages(seed: int, strategy: str) -> None:
     simulate_ending(seed, strategy)

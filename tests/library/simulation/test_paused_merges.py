@@ -74,11 +74,16 @@ def new_run(num_machines: int, step_s: float, **changes: Any) -> Swarm:
 @pytest.mark.parametrize(
     ("swarm", "mbit"),
     [
-        pytest.param(new_run(1, 1.0), 20, id="alone"),
+        pytest.param(new_run(1, 1.0), 20, id="alone", marks=pytest.mark.exhaustive),
         pytest.param(new_run(2, 0.5, quorum=2, num_fragments=1, inner_steps=32), 50, id="needed"),
-        pytest.param(new_run(3, 0.5, num_fragments=1, inner_steps=32), 50, id="not needed"),
-        pytest.param(new_run(3, 0.5), 5, id="full links"),
-        pytest.param(new_run(4, 5.0), 20, id="long steps"),
+        pytest.param(
+            new_run(3, 0.5, num_fragments=1, inner_steps=32),
+            50,
+            id="not needed",
+            marks=pytest.mark.exhaustive,
+        ),
+        pytest.param(new_run(3, 0.5), 5, id="full links", marks=pytest.mark.exhaustive),
+        pytest.param(new_run(4, 5.0), 20, id="long steps", marks=pytest.mark.exhaustive),
     ],
 )
 def test_pauses_cost_no_round_and_no_turn_to_lead(swarm: Swarm, mbit: float) -> None:

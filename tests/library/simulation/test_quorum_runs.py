@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from functools import partial
 
 import pytest
+from cases import exhaustive
 from seeds import seeds
 
 from p2pdiloco.protocol.accounting.ledger import BRANCH
@@ -38,6 +39,7 @@ from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco.strategies.quorum import turns
 from p2pdiloco.strategies.settings import config_from_spec
 
+ONCE_BROKEN = (27, 83, 216, 323)
 PERFECT = Quality()
 CHUNK_S = 0.05
 """About what a chunk of 1 MiB takes in these tests."""
@@ -97,7 +99,7 @@ def test_a_simulated_node_has_the_config_of_a_signed_new_run() -> None:
     assert config.protocol_version == 11  # Protocol 12 adds only a kind of shard.
 
 
-@pytest.mark.parametrize("seed", seeds(450, quick=18))
+@pytest.mark.parametrize("seed", [*seeds(24, quick=6), *map(exhaustive, ONCE_BROKEN)])
 def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
     simulate_defaults(seed)
 
@@ -120,7 +122,7 @@ def test_only_a_faulty_member_may_rest_after_the_faults(is_faulty: bool) -> None
         world.checkers.kept_pace(before)
 
 
-@pytest.mark.parametrize("seed", [1012, 1050, 1060])
+@pytest.mark.parametrize("seed", [exhaustive(1012), 1050, exhaustive(1060)])
 def test_members_agree_although_one_has_missed_the_last_witnessed_merge(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,11 +138,12 @@ def test_a_revert_goes_on_after_a_restart_and_a_failed_trial_ends() -> None:
     assert any(machine.is_faulty for machine in simulate_defaults(20395).learners)
 
 
+@pytest.mark.exhaustive
 def test_the_last_honest_member_rejoins_a_bootstrap_peer_that_has_kept_a_suspect_merge() -> None:
     assert any(machine.is_faulty for machine in simulate_defaults(30153).learners)
 
 
-@pytest.mark.parametrize("seed", [20370, 40376, 50217])
+@pytest.mark.parametrize("seed", [exhaustive(20370), 40376, exhaustive(50217)])
 def test_a_convicted_member_follows_the_last_honest_one_and_its_ledger_too(seed: int) -> None:
     assert any(machine.is_faulty for machine in simulate_defaults(seed).learners)
 
@@ -171,12 +174,12 @@ def test_members_agree_after_convicting_one_that_made_most_merges_alone() -> Non
     assert all(world.node(machine.name).state.proofs for machine in world.up)
 
 
-@pytest.mark.parametrize("seed", seeds(15, quick=1))
+@pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_they_hold_with_the_settings_of_the_first_release(seed: int) -> None:
     run_trial(seed)
 
 
-@pytest.mark.parametrize("seed", seeds(3, quick=0))
+@pytest.mark.parametrize("seed", seeds(1, quick=0))
 def test_they_hold_in_a_large_swarm_which_spares_uplinks(seed: int) -> None:
     run_large_trial(seed)
 
@@ -236,6 +239,7 @@ def test_a_swarm_of_one_trains_and_merges_alone() -> None:
     finish(world)
 
 
+@pytest.mark.exhaustive
 def test_news_spreads_through_a_large_swarm() -> None:
     world = world_of(24)
     world.run(until=12.0)
@@ -255,6 +259,7 @@ def test_a_synchronizer_on_a_home_link_serves_its_merge_to_a_few_who_serve_the_o
     world.checkers.one_lineage()
 
 
+@pytest.mark.exhaustive
 def test_a_hundred_machines_share_one_lineage() -> None:
     world = world_of(100, overlap_steps=3)
     world.run(until=25.0)

@@ -57,6 +57,7 @@ def per_node_second(num_machines: int, patch: pytest.MonkeyPatch) -> tuple[float
     return world.messages.total() / share, looks["alive"] / share, looks["drawn"] / share
 
 
+@pytest.mark.exhaustive
 def test_a_node_of_a_large_swarm_has_no_more_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     few = per_node_second(40, monkeypatch)
     many = per_node_second(120, monkeypatch)

@@ -3,6 +3,7 @@
 from functools import partial
 
 import pytest
+from cases import exhaustive
 
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol import actions
@@ -46,7 +47,7 @@ def test_at_the_end_a_member_sends_what_the_round_asks_for(
 
 
 @pytest.mark.parametrize(
-    ("mbit", "most"), [([5, 5, 2], 64), ([2] * 4, 3)], ids=["one stage", "two stages"]
+    ("mbit", "most"), [([5, 5, 2], 64), exhaustive([2] * 4, 3)], ids=["one stage", "two stages"]
 )
 def test_a_dense_merge_that_takes_many_periods_is_waited_for(mbit: list[float], most: int) -> None:
     world = started(30, mbit, contributors_max=most)

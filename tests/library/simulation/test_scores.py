@@ -4,6 +4,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
+from cases import exhaustive
 
 from p2pdiloco.protocol.events import EvaluatingChanged, ModelEvaluated
 from p2pdiloco.simulation.machine import Machine
@@ -29,7 +30,7 @@ def stop_for(seconds: float, world: World, machine: Machine, scores: bool) -> No
     world.training.go_on(machine)
 
 
-@pytest.mark.parametrize(("seed", "seconds"), [(1, 24), (2, 45), (3, 90)])
+@pytest.mark.parametrize(("seed", "seconds"), [(1, 24), exhaustive(3, 90)])
 @pytest.mark.parametrize("scores", [True, False], ids=["a score", "a hang"])
 def test_nobody_merges_alone_during_a_score(seed: int, seconds: float, scores: bool) -> None:
     world, own, _ = evening(seed)

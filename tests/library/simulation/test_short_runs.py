@@ -60,7 +60,7 @@ def test_members_that_start_together_train_little_more_than_the_run(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(8))
 def test_so_do_random_ones_of_which_each_has_35_steps_or_more(seed: int) -> None:
     rng = random.Random(seed)
     num, step_s = rng.randint(1, 8), rng.choice([0.02, 0.1, 1.0])

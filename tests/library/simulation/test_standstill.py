@@ -1,6 +1,7 @@
 """A learner that stops stepping, while its node runs, holds up nobody under any strategy."""
 
 import pytest
+from cases import exhaustive_but
 from simulated_swarms import SWARMS
 
 from p2pdiloco.protocol.signed.orders import Finish
@@ -31,7 +32,7 @@ def progress_in(seconds: float, world: World, machine: Machine) -> tuple[int, in
     return machine.learner.steps_total - steps, rounds
 
 
-@pytest.mark.parametrize("kind", SWARMS)
+@pytest.mark.parametrize("kind", exhaustive_but(SWARMS, "scaled", "gossip"))
 def test_the_other_goes_on_as_if_alone_until_the_next_step(kind: str) -> None:
     world, idle, busy = with_idle_learner(kind)
     world.run(70)

@@ -4,6 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+from cases import exhaustive
 
 from benchmarks.harness.takeover_runs import (
     ATTACKS,
@@ -26,14 +27,12 @@ from p2pdiloco.simulation.world import EPOCH_S, World
 from p2pdiloco.strategies.quorum import unwitnessed_work, validation
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 
-EXHAUSTIVE = pytest.mark.exhaustive
-MORE_SEEDS = [pytest.param(seed, marks=EXHAUSTIVE) for seed in range(2, 10)]
 WITH_BOOTSTRAP_PEER, WITHOUT = 3, 1
 SECOND_INVITE = "b" * 64
 
 
-@pytest.mark.parametrize("seed", [1, *MORE_SEEDS])
-@pytest.mark.parametrize("attack", ATTACKS)
+@pytest.mark.parametrize("seed", [1, exhaustive(2)])
+@pytest.mark.parametrize("attack", [ATTACKS[1], exhaustive(ATTACKS[0]), exhaustive(ATTACKS[2])])
 def test_no_honest_member_ends_ruined_or_early(attack: str, seed: int) -> None:
     outcome = simulate_takeover(seed, attack)
     assert outcome.num_ruined == 0 and outcome.shortfall <= 0.05
@@ -46,7 +45,8 @@ def test_the_same_attacks_take_a_run_that_counts_by_key(attack: str) -> None:
     assert outcome.num_ruined or outcome.shortfall > 0.05
 
 
-@pytest.mark.parametrize("seed", [1, *MORE_SEEDS])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", [1, 2])
 def test_members_that_come_and_go_agree_and_name_nobody(seed: int) -> None:
     assert simulate_churn(seed).share > 0.5
 
@@ -83,7 +83,7 @@ def test_what_a_member_trains_alone_is_kept(seed: int) -> None:
     assert all(world.records[head.digest].witnesses for head in world.node(alone.name).state.heads)
 
 
-@pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, WITHOUT])
+@pytest.mark.parametrize("seed", [exhaustive(WITH_BOOTSTRAP_PEER), WITHOUT])
 def test_a_far_faster_lone_member_of_an_endless_run_loses_count_but_no_work(seed: int) -> None:
     world, alone, others = left_alone(seed)
     alone.learner.step_s /= 5
@@ -124,6 +124,7 @@ def test_a_check_without_a_learner_ends_once_others_have_witnessed_the_work(
     assert not idle.disk.fallback and world.node(idle.name).state.ready
 
 
+@pytest.mark.exhaustive
 def test_a_refusal_is_shown_until_two_members_merge() -> None:
     world, alone, others = left_alone(WITH_BOOTSTRAP_PEER, end_tokens=10**9)
     (bootstrap_peer,) = (world.node(m.name).state for m in world.up if m.is_observer)
@@ -146,21 +147,26 @@ def test_the_bootstrap_peer_scores_a_lone_member_for_a_tenth_of_the_time(
     assert 2 <= world.model_checks.num_trials <= 3
 
 
+@pytest.mark.exhaustive
 def test_speeds_are_witnessed_where_each_merge_has_another_synchronizer() -> None:
     outcome = simulate_takeover(7, ATTACKS[2], strategy="scaled")
     assert outcome.world.swarm.term_merges == 1 and not outcome.shortfall
 
 
+@pytest.mark.exhaustive
 def test_a_synchronizer_cannot_hold_up_a_fragment_until_its_own_merge_gets_a_trial() -> None:
     assert not simulate_takeover(5, ATTACKS[2]).shortfall
 
 
-@pytest.mark.parametrize("seed", [43, 78], ids=["it has led a whole fragment", "no speed yet"])
+@pytest.mark.parametrize(
+    "seed", [43, exhaustive(78)], ids=["it has led a whole fragment", "no speed yet"]
+)
 def test_the_end_cannot_be_claimed_in_the_first_merges(seed: int) -> None:
     assert simulate_takeover(seed, ATTACKS[2], strategy="scaled").shortfall <= 0.05
 
 
-@pytest.mark.parametrize("seed", [190, pytest.param(154, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", [190, 154])
 def test_a_fork_is_left_by_a_snapshot_of_a_merge_that_both_sides_hold(seed: int) -> None:
     assert not simulate_takeover(seed, ATTACKS[1], strategy="scaled").num_ruined
 
@@ -228,6 +234,7 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     assert bool(world.node(other.name).state.trial.refusal) == is_ruinous
 
 
+@pytest.mark.exhaustive
 def test_a_newcomer_takes_no_lone_work_that_the_bootstrap_peer_has_refused() -> None:
     world, alone, (newcomer, *_) = left_alone(WITH_BOOTSTRAP_PEER)
     world.swarm = replace(world.swarm, end_tokens=10**9)
@@ -286,7 +293,7 @@ def split_pair(
     return world, pair
 
 
-@pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, pytest.param(WITHOUT, marks=EXHAUSTIVE)])
+@pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, exhaustive(WITHOUT)])
 def test_two_members_that_refuse_each_other_go_on_from_the_better_model(seed, monkeypatch) -> None:
     world, (heavy, light) = split_pair(seed, (1.9, 1.0), monkeypatch)
     better, worse = (heads_of(world, machine) for machine in (light, heavy))
@@ -321,7 +328,7 @@ def test_lone_work_that_is_not_served_holds_up_the_others_only_for_a_while(monke
     world.checkers.merged_since(110.0)
 
 
-@pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, WITHOUT])
+@pytest.mark.parametrize("seed", [exhaustive(WITH_BOOTSTRAP_PEER), WITHOUT])
 def test_refused_work_does_not_hold_up_the_trial_of_other_work(seed: int) -> None:
     """The honest work has one fragment. Of the others, only the forger announces better heads."""
     world = new_members(seed, strategy="scaled")
@@ -373,7 +380,7 @@ class ForgerWithWitness(Forger):
     ("attack", "invite"),
     [
         *((attack, invite) for attack in ATTACKS[1:] for invite in ("revoked", "expired")),
-        pytest.param(ATTACKS[1], "valid", marks=EXHAUSTIVE),
+        exhaustive(ATTACKS[1], "valid"),
     ],
 )
 def test_a_revoked_or_expired_invite_witnesses_nothing(attack: str, invite: str) -> None:

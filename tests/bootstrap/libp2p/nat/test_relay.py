@@ -80,6 +80,7 @@ def start_relay(key: Path, may_relay: bool = True) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.loopback
 def test_a_relay_seldom_needs_a_second_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

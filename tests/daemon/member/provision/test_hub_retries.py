@@ -56,6 +56,7 @@ def test_a_busy_hub_is_waited_for_and_a_broken_download_resumed(
     assert swarm.report.files.base_source == "from the hub (some/model)"
 
 
+@pytest.mark.exhaustive
 def test_a_file_that_fails_does_not_send_the_next_to_the_peers(
     swarm: Swarm, hub: LocalHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:

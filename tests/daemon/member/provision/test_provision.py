@@ -12,6 +12,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp import web
+from cases import exhaustive
 from full_disk import FullDisk
 from huggingface_hub import constants as hub_settings
 from yarl import URL
@@ -312,9 +313,9 @@ def use_hub(url: str, swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     ("answer", "told"),
     [
         (lambda request: send_body(request, CONTENT[WEIGHTS], "", Traffic()), "from the hub"),
-        (lambda _: asyncio.sleep(0, web.Response(body=CONTENT[WEIGHTS])), "from the hub"),
+        exhaustive(lambda _: asyncio.sleep(0, web.Response(body=CONTENT[WEIGHTS])), "from the hub"),
         (lambda _: asyncio.sleep(0, web.Response(body=bytes(50_500))), "on the hub differs"),
-        (lambda _: asyncio.sleep(0, web.Response(status=401)), "HTTP 401"),
+        exhaustive(lambda _: asyncio.sleep(0, web.Response(status=401)), "HTTP 401"),
     ],
     ids=["resumes", "ignores the range", "differs", "gated"],
 )

@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 PRODUCTS_OF_MANY_LENGTHS = """
 import contextlib, psutil
 from p2pdiloco_daemon.cli.main import main
@@ -23,6 +25,7 @@ print(multiply(range(200, 700)) - before)
 """
 
 
+@pytest.mark.exhaustive
 def test_sequences_of_ever_new_lengths_do_not_fill_the_memory_with_kernels() -> None:
     environment = {k: v for k, v in os.environ.items() if not k.endswith("CACHE_CAPACITY")}
     command = [sys.executable, "-c", PRODUCTS_OF_MANY_LENGTHS]

@@ -36,6 +36,7 @@ def run(program: str) -> tuple[SupervisedCommand, list[str], list[Event]]:
     return command, lines, events
 
 
+@pytest.mark.exhaustive
 def test_logged_warnings_are_events_with_and_without_hivemind() -> None:
     levels = ("warning", "error", "critical")
     texts = [f"{level} {when}" for when in ("before", "after") for level in levels]

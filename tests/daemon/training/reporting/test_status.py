@@ -134,6 +134,7 @@ def test_a_node_that_trains_says_with_whom(tmp_path: Path) -> None:
     play_swarm(tmp_path, scenario)
 
 
+@pytest.mark.exhaustive
 def test_the_rate_of_merges_is_measured_while_nobody_looks(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -161,6 +162,7 @@ def test_too_few_for_a_merge_say_so(tmp_path: Path) -> None:
     play_swarm(tmp_path, scenario, new_run(sync={"quorum": 3}))
 
 
+@pytest.mark.exhaustive
 def test_a_learner_without_rollouts_says_that_it_waits_for_them(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -190,6 +192,7 @@ def test_a_node_that_gossips_says_so_and_how_far_apart_it_is(tmp_path: Path) -> 
     play_swarm(tmp_path, scenario, new_run(sync={"strategy": "gossip"}))
 
 
+@pytest.mark.exhaustive
 def test_a_dead_bootstrap_peer_worries_nobody_who_trains(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -244,6 +247,7 @@ def test_a_node_that_holds_nothing_is_fetching(tmp_path: Path) -> None:
     play_swarm(tmp_path, scenario)
 
 
+@pytest.mark.exhaustive
 def test_without_a_learner_it_does_not_claim_to_train(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -257,6 +261,7 @@ def test_without_a_learner_it_does_not_claim_to_train(tmp_path: Path) -> None:
     play_swarm(tmp_path, scenario)
 
 
+@pytest.mark.exhaustive
 def test_settling_is_told_until_it_is_done(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -390,6 +395,7 @@ def test_only_a_classifier_has_an_accuracy() -> None:
     assert (report.held_out_accuracy, report.accuracies.points()) == (0.5, ((20, 0.5),))
 
 
+@pytest.mark.exhaustive
 def test_a_script_may_be_away_report_no_loss_and_pause(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -581,6 +587,7 @@ def test_a_failed_save_of_the_learner_is_told_until_one_succeeds() -> None:
     assert report.save_error is None
 
 
+@pytest.mark.exhaustive
 def test_a_node_without_a_core_shows_the_tokens_that_it_has_saved(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)

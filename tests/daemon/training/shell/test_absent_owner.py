@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from cases import exhaustive
 from machines import NEVER_S, finished, start
 from tiny_run import Swarm, new_run, play_swarm
 
@@ -10,10 +11,18 @@ from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 
 
 @pytest.mark.parametrize(
-    "strategy", ["quorum", pytest.param("gossip", marks=pytest.mark.exhaustive)]
+    ("strategy", "friends", "is_served"),
+    [
+        ("quorum", ["anna"], True),
+        exhaustive("quorum", ["anna"], False),
+        exhaustive("quorum", ["anna", "anna-2"], False),
+        exhaustive("quorum", ["anna", "bob"], False),
+        exhaustive("gossip", ["anna"], False),
+        exhaustive("gossip", ["anna", "anna-2"], True),
+        exhaustive("gossip", ["anna", "bob"], True),
+    ],
+    ids=lambda value: "+".join(value) if isinstance(value, list) else None,
 )
-@pytest.mark.parametrize("friends", [["anna"], ["anna", "anna-2"], ["anna", "bob"]], ids="+".join)
-@pytest.mark.parametrize("is_served", [True, False], ids=["serving", "gone"])
 def test_the_owner_and_a_friend_end_with_one_model(
     tmp_path: Path, strategy: str, friends: list[str], is_served: bool
 ) -> None:

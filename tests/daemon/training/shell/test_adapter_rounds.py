@@ -40,6 +40,7 @@ def after(seconds: float, swarm: VirtualSwarm, num: int) -> tuple[float, np.ndar
     return swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 def test_the_trend_takes_a_swarm_further_where_merges_agree(tmp_path: Path) -> None:
     with_trend, _ = after(25, swarm_of(tmp_path / "a"), 4)
     without, _ = after(25, swarm_of(tmp_path / "b", outer=NO_TREND), 4)
@@ -70,6 +71,7 @@ def test_a_restarted_member_and_a_late_one_follow_the_trend_to_the_bit(tmp_path:
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sync", [{}, {"pacing": "calibrated", "slack_steps": 3}])
 def test_unequal_members_end_with_one_model_that_has_the_work_of_each(tmp_path: Path, sync) -> None:
     swarm = swarm_of(tmp_path, sync, end=EndSpec(tokens=240 * TOKENS_PER_STEP))

@@ -77,6 +77,7 @@ def test_all_members_allow_for_one_without_a_spare_core(tmp_path: Path, rules, i
     assert (ours.period_s > PERIOD_S) == is_longer
 
 
+@pytest.mark.exhaustive
 def test_a_lone_member_merges_seldom_and_loses_nothing_until_a_friend_comes(tmp_path: Path) -> None:
     swarm = swarm_of(tmp_path)
 

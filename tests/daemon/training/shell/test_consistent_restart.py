@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import pytest
+from cases import exhaustive
 from seeds import seeds
 from tiny_run import A, B, C, Swarm, new_run, old_run, play_swarm
 
@@ -24,7 +25,6 @@ from p2pdiloco.protocol.signed.lineage import Chain, unpack_record
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 
-SEEDS = 50
 ALL = (A, B, C)
 LONGEST_S = 120.0
 
@@ -158,8 +158,8 @@ def keeps(chain: Chain | None, head: wire.Head) -> bool:
     return bool(found or (chain and chain.weight > head.weight))
 
 
-@pytest.mark.parametrize("seed", seeds(SEEDS, quick=8))
-@pytest.mark.parametrize("run", [new_run, old_run], ids=["new run", "0.1.0"])
+@pytest.mark.parametrize("seed", seeds(8, quick=2))
+@pytest.mark.parametrize("run", [new_run, exhaustive(old_run)], ids=["new run", "0.1.0"])
 def test_what_a_node_told_others_of_is_on_its_disk(
     tmp_path: Path, fuse: Fuse, told: Told, run: Callable[[], RunSpec], seed: int
 ) -> None:

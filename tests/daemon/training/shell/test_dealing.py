@@ -25,6 +25,7 @@ def test_so_it_does_with_unequal_speeds_churn_and_many_shards(tmp_path: Path, na
     assert times_read(tmp_path, CASES[name])[CASES[name].epochs] > 0.92
 
 
+@pytest.mark.exhaustive
 def test_a_member_that_says_all_is_read_costs_no_more_than_own_orders(tmp_path: Path) -> None:
     def lie(shell: NodeShell) -> None:
         assert shell.node.dealer

@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from cases import exhaustive
 from full_disk import FullDisk
 from protocol_builders import A, B
 from tiny_run import Swarm, new_run, old_run, play_swarm
@@ -21,6 +22,7 @@ from p2pdiloco_daemon.training.shell.finish import deliver, final_model_saved, l
 END_TOKENS = 100 * TOKENS_PER_STEP
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("draft", [new_run(end={"tokens": END_TOKENS}), old_run(END_TOKENS)])
 def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
@@ -54,7 +56,9 @@ def test_a_step_that_is_too_late_for_a_fragment_is_lost_and_not_pending(
     play_swarm(tmp_path, scenario, new_run(end={"tokens": 30 * TOKENS_PER_STEP}))
 
 
-@pytest.mark.parametrize("bootstrap_peer", ["online", "offline", "keeps no model"])
+@pytest.mark.parametrize(
+    "bootstrap_peer", ["online", exhaustive("offline"), exhaustive("keeps no model")]
+)
 def test_a_node_owes_the_final_model_until_the_bootstrap_peer_has_it(
     tmp_path: Path, bootstrap_peer: str
 ) -> None:
@@ -108,7 +112,7 @@ def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
     play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
 
 
-@pytest.mark.parametrize("disk_is", ["fine", "full", "mended"])
+@pytest.mark.parametrize("disk_is", [exhaustive("fine"), "full", exhaustive("mended")])
 def test_a_node_that_stops_says_so_if_it_drops_its_model(
     disk_is: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

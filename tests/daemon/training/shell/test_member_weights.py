@@ -4,6 +4,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from cases import exhaustive
 
 from benchmarks.harness.drifting_trainer import TARGET, DriftingTrainer, drifting_swarm
 from benchmarks.harness.virtual_swarm import Member
@@ -56,6 +57,7 @@ def influences(
     return swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 def test_slow_members_keep_their_influence(tmp_path: Path) -> None:
     group = (1, 3, 10), (300, 300, 300)
     assert influences(tmp_path / "old", spec_of("0.6"), *group)[2] < 0.15
@@ -64,7 +66,7 @@ def test_slow_members_keep_their_influence(tmp_path: Path) -> None:
     assert 0.5 < slowest < 1  # All of its work is in flight during a merge, and so counts less.
 
 
-@pytest.mark.parametrize("is_robust", [True, False])
+@pytest.mark.parametrize("is_robust", [True, exhaustive(False)])
 def test_announced_sizes_count_within_their_limits(tmp_path: Path, is_robust: bool) -> None:
     spec = spec_of(security=SecuritySpec(robust=is_robust))
     found = influences(tmp_path, spec, (2, 2, 2), (300, 1, 10**9))

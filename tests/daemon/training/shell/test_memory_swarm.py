@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from cases import exhaustive
 from tiny_run import A, B, C, Swarm, new_run, old_run, play_swarm, rot
 
 from benchmarks.harness.virtual_swarm import VirtualNode
@@ -15,7 +16,7 @@ from p2pdiloco_daemon.storage.lineage_log import PERIODS_PER_STATE, snapshot_per
 MINUTE = 60.0
 
 
-@pytest.fixture(params=[new_run, old_run], ids=["new run", "0.1.0"])
+@pytest.fixture(params=[new_run, exhaustive(old_run)], ids=["new run", "0.1.0"])
 def draft(request: pytest.FixtureRequest) -> RunSpec:
     return request.param()
 
@@ -32,6 +33,7 @@ def assert_ledgers_add_up(swarm: Swarm) -> None:
         assert totals.processed == sum(fates) > 0
 
 
+@pytest.mark.exhaustive
 def test_three_nodes_train_to_the_same_bits(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
@@ -66,6 +68,7 @@ def test_a_killed_node_comes_back_from_its_directory(tmp_path: Path, draft: RunS
     play_swarm(tmp_path, scenario, draft)
 
 
+@pytest.mark.exhaustive
 def test_all_nodes_die_and_any_subset_goes_on_from_the_newest_anchors(
     tmp_path: Path, draft: RunSpec
 ) -> None:
@@ -88,6 +91,7 @@ def test_all_nodes_die_and_any_subset_goes_on_from_the_newest_anchors(
     play_swarm(tmp_path, scenario, draft)
 
 
+@pytest.mark.exhaustive
 def test_a_joiner_ends_at_the_head(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -104,6 +108,7 @@ def test_a_joiner_ends_at_the_head(tmp_path: Path, draft: RunSpec) -> None:
     play_swarm(tmp_path, scenario, draft)
 
 
+@pytest.mark.exhaustive
 def test_a_hung_peer_stalls_nobody(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
@@ -190,6 +195,7 @@ def test_a_joiner_whose_download_outlasts_the_lease_arrives_by_a_later_snapshot(
     play_swarm(tmp_path, scenario)
 
 
+@pytest.mark.exhaustive
 def test_a_node_whose_memory_went_wrong_is_healed_before_anybody_builds_on_it(
     tmp_path: Path,
     draft: RunSpec,

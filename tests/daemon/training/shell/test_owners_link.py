@@ -13,6 +13,7 @@ from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_daemon.network.client import Chunk
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("defaults", [DEFAULTS, None], ids=["tree", "no tree"])
 def test_a_merge_crosses_the_link_once(
     defaults: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -6,6 +6,7 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+from cases import exhaustive
 from tiny_run import TIMES, A, B, Swarm, old_run, play_swarm
 
 from benchmarks.harness.virtual_swarm import VirtualNode
@@ -33,6 +34,7 @@ def periods(living: VirtualNode, after_version: int = 3) -> Sequence[int]:
     return [r.period_steps for chain in chains if chain for r in chain.records[after_version:]]
 
 
+@pytest.mark.exhaustive
 def test_periods_stay_in_their_bounds_and_keep_their_mean(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)
@@ -83,7 +85,7 @@ def test_a_machine_that_is_always_busy_is_merged_all_the_same(tmp_path: Path) ->
     play_swarm(tmp_path, scenario, PACED)
 
 
-@pytest.mark.parametrize("busy_one", [A, B])
+@pytest.mark.parametrize("busy_one", [A, exhaustive(B)])
 def test_a_busy_machine_gets_its_time_whoever_is_the_synchronizer(
     tmp_path: Path, busy_one: str
 ) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from cases import exhaustive
 
 from benchmarks.harness.drifting_trainer import (
     NEW_RUN,
@@ -65,7 +66,9 @@ class Run:
         return min((average.num_samples for average in averages), default=0)
 
 
-@pytest.mark.parametrize("large_bytes", [scratch.LARGE_BYTES, 1], ids=["memory", "scratch"])
+@pytest.mark.parametrize(
+    "large_bytes", [scratch.LARGE_BYTES, exhaustive(1)], ids=["memory", "scratch"]
+)
 def test_the_final_export_is_the_scored_average_and_less_noisy_than_the_newest_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large_bytes: int
 ) -> None:

@@ -89,11 +89,13 @@ def test_a_late_friend_replays_the_merges_on_the_derived_adapter(tmp_path: Path)
     assert chunks_later(swarm_of(tmp_path)) == 0
 
 
+@pytest.mark.exhaustive
 def test_a_late_friend_fetches_snapshots_that_are_smaller_than_the_merges(tmp_path: Path) -> None:
     swarm = swarm_of(tmp_path, sync={"wire": "float32"})
     assert chunks_later(swarm) == swarm.spec.sync.num_fragments
 
 
+@pytest.mark.exhaustive
 def test_no_replay_is_begun_if_the_donor_has_dropped_the_first_merge(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

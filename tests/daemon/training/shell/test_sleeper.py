@@ -4,6 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from cases import exhaustive
 from machines import NEVER_S, finished, start
 from tiny_run import Swarm, new_run, play_swarm
 
@@ -58,7 +59,7 @@ async def watch_the_change(swarm: Swarm, old: list[str], tokens: int) -> None:
         await swarm.train(POLL_S)
 
 
-@pytest.mark.parametrize("killed", ["nobody", "first", "anna"])
+@pytest.mark.parametrize("killed", [exhaustive("nobody"), exhaustive("first"), "anna"])
 def test_a_sleeper_has_its_old_model_or_the_sealed_one(tmp_path: Path, killed: str) -> None:
     async def scenario(swarm: Swarm) -> None:
         await end_apart(swarm)
@@ -86,6 +87,7 @@ def test_a_sleeper_has_its_old_model_or_the_sealed_one(tmp_path: Path, killed: s
     play_swarm(tmp_path, scenario, SHORT_RUN)
 
 
+@pytest.mark.exhaustive
 def test_a_disk_that_fills_during_the_change_keeps_the_old_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cases import exhaustive
 
 from benchmarks.harness.drifting_trainer import (
     TOKENS_PER_STEP,
@@ -65,7 +66,9 @@ async def finish(swarm: VirtualSwarm) -> None:
     assert not any(map(swarm.named_by, swarm.shells))
 
 
-@pytest.mark.parametrize("slow", [(PERIOD_S, 20), (2 * PERIOD_S, 20), (1.5, 2), (3, 0.5)], ids=str)
+@pytest.mark.parametrize(
+    "slow", [(PERIOD_S, 20), exhaustive((1.5, 2)), exhaustive((3, 0.5))], ids=str
+)
 def test_a_slow_member_adds_to_every_fragment_at_the_pace_of_the_fast(tmp_path: Path, slow) -> None:
     swarm = swarm_of(tmp_path)
 
@@ -109,6 +112,7 @@ def test_work_that_has_skipped_an_install_holds_nothing_of_that_merge(
     assert max(change for _, change in offered) < 1e-6
 
 
+@pytest.mark.exhaustive
 def test_a_member_that_cannot_help_costs_nothing_and_gets_the_model(tmp_path: Path) -> None:
     swarm = swarm_of(tmp_path, end=EndSpec(tokens=130 * TOKENS_PER_STEP))
 
@@ -132,6 +136,7 @@ def test_a_member_that_cannot_help_costs_nothing_and_gets_the_model(tmp_path: Pa
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["its uplink recovers", "the others die"])
 def test_a_member_that_could_not_help_resumes_by_itself(tmp_path: Path, change: str) -> None:
     swarm = swarm_of(tmp_path)
@@ -154,6 +159,7 @@ def test_a_member_that_could_not_help_resumes_by_itself(tmp_path: Path, change: 
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 def test_good_uplinks_take_turns_to_lead_and_a_slow_one_makes_no_dense_end(tmp_path: Path) -> None:
     swarm = swarm_of(tmp_path, {"term_merges": 1}, end=EndSpec(tokens=130 * TOKENS_PER_STEP))
 
@@ -168,7 +174,7 @@ def test_good_uplinks_take_turns_to_lead_and_a_slow_one_makes_no_dense_end(tmp_p
     swarm.play(scenario)
 
 
-@pytest.mark.parametrize("fault", ["wrong bytes", "silence"])
+@pytest.mark.parametrize("fault", ["wrong bytes", exhaustive("silence")])
 def test_a_bad_forwarder_is_avoided_and_gets_nobody_banned(tmp_path: Path, fault: str) -> None:
     # In long terms, m0 might be the synchronizer throughout, and have nothing to forward.
     swarm = swarm_of(tmp_path, {"term_merges": 1})

@@ -94,6 +94,7 @@ def test_a_pause_is_no_slow_step_unless_the_next_takes_as_long(script: Attached)
     assert script.step_after(6000) < 1 and script.step_after(6000) >= 6000
 
 
+@pytest.mark.exhaustive
 def test_a_plain_loop_imports_neither_transformers_nor_the_network() -> None:
     code = (
         "import sys, p2pdiloco; p2pdiloco.attach, p2pdiloco.new_run; "

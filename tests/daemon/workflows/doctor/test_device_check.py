@@ -65,6 +65,7 @@ def faulty_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device_check, "try_torch", try_torch)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("faulty_device")
 def test_a_part_that_crashes_or_hangs_does_not_keep_the_others_from_running(
     monkeypatch: pytest.MonkeyPatch,

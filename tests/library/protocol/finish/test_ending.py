@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cases import exhaustive
 from protocol_builders import BOOT, B, C, Script, issue, protocol_4
 
 from p2pdiloco.node import Node
@@ -123,8 +124,8 @@ def restart(script: Script) -> None:
     script.node = Node(state.config, state.signer, rng, script.now, chains, saved, state.orders)
 
 
-@pytest.mark.parametrize("is_at_end", [False, True])
-@pytest.mark.parametrize("absence", ["silence", "clock jump", "restart"])
+@pytest.mark.parametrize("is_at_end", [exhaustive(False), True])
+@pytest.mark.parametrize("absence", ["silence", exhaustive("clock jump"), exhaustive("restart")])
 def test_an_owner_who_was_away_waits_until_a_friend_confirms(absence: str, is_at_end: bool) -> None:
     script = bootstrap_peer()
     if is_at_end:
@@ -139,7 +140,7 @@ def test_an_owner_who_was_away_waits_until_a_friend_confirms(absence: str, is_at
     assert ends_within(script, 8, **DONE) and script.node.state.is_confirmed
 
 
-@pytest.mark.parametrize("is_ordered", [False, True])
+@pytest.mark.parametrize("is_ordered", [exhaustive(False), True])
 def test_an_owner_who_goes_on_without_a_friend_is_told_and_seals_nothing(is_ordered: bool) -> None:
     script = bootstrap_peer()
     script.do(events.InvitesListed({C: "my sister"}))

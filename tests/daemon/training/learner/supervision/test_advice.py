@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from p2pdiloco.protocol.events import BatchesSeen
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.world import World
@@ -26,6 +28,7 @@ def said_in(seconds: float, world: World) -> list[list[str]]:
     return said
 
 
+@pytest.mark.exhaustive
 def test_those_on_the_same_batches_are_told_once_and_the_others_nothing() -> None:
     world = started(3)
     for machine, tag in zip(world.up, (7, 7, 8), strict=True):
@@ -41,6 +44,7 @@ def test_a_script_that_trains_below_the_quorum_is_told_and_an_idle_one_is_not() 
     assert "a merge needs 2 members" in line and idle == []
 
 
+@pytest.mark.exhaustive
 def test_a_script_whose_steps_come_too_late_for_their_merges_is_told() -> None:
     world = started(3, adaptive=None, autoscales=False, keep_in_flight=0.0)
     world.up[0].learner.step_s = 15.0

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from cases import exhaustive, exhaustive_but
 from simulated_swarms import SWARMS
 
 from p2pdiloco.protocol.events import LoopEnded
@@ -60,8 +61,10 @@ def test_the_bootstrap_peer_gets_every_token_of_a_script_too_short_for_a_period(
     assert set(tokens_at_bootstrap_peer(world)) == {script.learner.tokens_trained}
 
 
-@pytest.mark.parametrize("kind", MERGING)
-@pytest.mark.parametrize("steps_s", [(0.1, 0.5), (0.5, 0.1), (0.3, 0.3, 0.3)])
+@pytest.mark.parametrize("kind", exhaustive_but(MERGING, "scaled", "fixed"))
+@pytest.mark.parametrize(
+    "steps_s", [(0.1, 0.5), exhaustive((0.5, 0.1)), exhaustive((0.3, 0.3, 0.3))]
+)
 def test_they_are_merged_while_the_others_go_on(kind: str, steps_s: tuple[float, ...]) -> None:
     world = started(kind, *steps_s)
     assert end(world, world.learners[0]) == [True]
@@ -80,8 +83,8 @@ def test_they_are_merged_when_all_end_together(kind: str) -> None:
     assert end(world, *world.learners) == [True] * 3
 
 
-@pytest.mark.parametrize("kind", MERGING)
-@pytest.mark.parametrize("hangs", ["script", "machine"])
+@pytest.mark.parametrize("kind", exhaustive_but(MERGING, "scaled", "fixed"))
+@pytest.mark.parametrize("hangs", ["script", exhaustive("machine")])
 def test_they_are_merged_without_a_partner_that_hangs(kind: str, hangs: str) -> None:
     world = started(kind, 0.5, 0.2)
     script, partner = world.learners

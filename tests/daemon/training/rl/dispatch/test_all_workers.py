@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 import rollout_swarm
+from cases import exhaustive
 from rollout_swarm import ANNA, BERT, CLEO, GROUP_SIZE, NUM_TRAJECTORIES, World, step_of, swarm
 
 from benchmarks.harness.placement import world as benchmark
@@ -42,7 +43,7 @@ def begun(world: World) -> list[int]:
 
 
 @pytest.mark.parametrize("num_workers", [2, 3])
-@pytest.mark.parametrize("num_groups", [2, 8, 48])
+@pytest.mark.parametrize("num_groups", [2, 8, exhaustive(48)])
 def test_equal_workers_get_equal_shares_of_a_step_of_any_size(
     num_workers: int, num_groups: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +125,7 @@ def test_the_share_of_a_worker_that_never_installs_goes_to_the_others_without_bl
     run_virtual(script())
 
 
+@pytest.mark.exhaustive
 def test_after_a_long_step_an_install_may_take_longer() -> None:
     async def script() -> None:
         world = World(version=STEP - 1, claims=dict.fromkeys(NAMES, ANNA))

@@ -8,6 +8,7 @@ import random
 
 import pytest
 import rollout_swarm
+from cases import exhaustive
 from rollout_swarm import (
     ANNA,
     BERT,
@@ -55,7 +56,7 @@ def test_a_worker_that_dies_in_mid_turn_costs_time_only() -> None:
     run_virtual(script())
 
 
-@pytest.mark.parametrize("after_s", [0.7, 1.5, 2.5, 3.5, 4.5, 5.2, 5.8])
+@pytest.mark.parametrize("after_s", [exhaustive(0.7), 2.5, exhaustive(4.5), exhaustive(5.8)])
 def test_a_dispatcher_that_dies_in_mid_step_is_replaced(after_s: float) -> None:
     async def script() -> None:
         async with swarm(World()) as world:
@@ -229,6 +230,7 @@ def test_a_worker_that_is_silent_is_suspended_and_its_turns_are_run_again() -> N
     run_virtual(script())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("check_s", [100.0, math.inf], ids=["slow", "hung"])
 def test_nobody_is_suspended_because_the_dispatcher_is_slow_to_check(
     check_s: float, monkeypatch: pytest.MonkeyPatch
@@ -248,6 +250,7 @@ def test_nobody_is_suspended_because_the_dispatcher_is_slow_to_check(
     run_virtual(script())
 
 
+@pytest.mark.exhaustive
 def test_who_is_not_asked_for_turns_hears_all_the_same_that_somebody_dispatches() -> None:
     async def script() -> None:
         async with swarm(World()) as world:
@@ -262,6 +265,7 @@ def test_who_is_not_asked_for_turns_hears_all_the_same_that_somebody_dispatches(
     run_virtual(script())
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_cannot_be_reached_any_more_is_lost() -> None:
     async def script() -> None:
         async with swarm(World()) as world:
@@ -343,7 +347,7 @@ def test_when_all_who_took_shares_are_gone_the_rest_learns_them() -> None:
     run_virtual(script())
 
 
-@pytest.mark.parametrize("seed", seeds(6, quick=2))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_no_step_hangs_whatever_dies_and_comes_back(seed: int) -> None:
     rng = random.Random(seed)
 

@@ -9,6 +9,7 @@ from itertools import product
 
 import pytest
 import rollout_swarm
+from cases import exhaustive
 from rollout_swarm import ANNA, BERT, CLEO, NUM_TRAJECTORIES, Worker, World, rollout_config, swarm
 
 from benchmarks.harness.virtual_clock import run_virtual
@@ -168,8 +169,8 @@ def short_prompts(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-@pytest.mark.parametrize("fails", [False, True], ids=["differs", "raises"])
-@pytest.mark.parametrize("part", ["prompt", "reply", "reward"])
+@pytest.mark.parametrize("fails", [False, exhaustive(True)], ids=["differs", "raises"])
+@pytest.mark.parametrize("part", [exhaustive("prompt"), exhaustive("reply"), "reward"])
 def test_code_that_wavers_costs_its_episodes_and_no_member(part: str, fails: bool) -> None:
     outcome = play(12, lambda name: Coding(Code(name, part, 0.1, fails)))
     assert not outcome.shunned and not outcome.aside

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import tiny_run
+from cases import exhaustive
 from rollout_swarm import (
     GROUP_SIZE,
     INNER_STEPS,
@@ -244,7 +245,7 @@ def test_nothing_is_rolled_out_and_nobody_skipped_before_a_common_start(
     play(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("after_s", [1.0, 2.5, 4.0, 5.5])
+@pytest.mark.parametrize("after_s", [2.5, exhaustive(5.5)])
 def test_a_node_that_dispatches_and_is_killed_is_replaced(tmp_path: Path, after_s: float) -> None:
     async def scenario(swarm: RlSwarm) -> None:
         swarm.start(A, B, C)
@@ -326,6 +327,7 @@ def test_a_node_that_lives_and_does_not_dispatch_is_passed_over(tmp_path: Path) 
     play(tmp_path, scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("dispatches", [True, False])
 def test_a_node_that_steps_aside_holds_up_nobody_and_comes_back(
     tmp_path: Path, dispatches: bool, monkeypatch: pytest.MonkeyPatch
@@ -346,6 +348,7 @@ def test_a_node_that_steps_aside_holds_up_nobody_and_comes_back(
     play(tmp_path, scenario)
 
 
+@pytest.mark.exhaustive
 def test_a_member_that_sees_another_attempt_learns_all_the_same(tmp_path: Path) -> None:
     """It lost patience with a slow round that came to its end after all."""
 

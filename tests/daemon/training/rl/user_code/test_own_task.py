@@ -251,6 +251,7 @@ def test_tools_and_environments_follow_trl(opened: Opener) -> None:
     assert dialogue.step(says("2")) == Ended(2 + 10 * 5 + 100 * 2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("code", "outcome"), [("import absent", Replied), ("", Failed)])
 def test_a_tool_that_lacks_a_package_fails_unless_the_policy_has_asked_for_that(
     opened: Opener, code: str, outcome: type

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from cases import exhaustive
 from rollout_builders import POSITIONS, VOCABULARY, small_model
 
 from p2pdiloco.optim.fragments import Fragment, plan_fragments
@@ -220,6 +221,7 @@ def test_a_small_cache_shortens_the_context_for_limits_that_are_fitted_too(stage
     assert len(text_of(stage.play(submit(2, prompt="A" * 120, fits=True)))) == 8
 
 
+@pytest.mark.exhaustive
 def test_an_answer_whose_schema_fails_on_the_way_is_refused(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -258,7 +260,9 @@ def test_a_request_without_a_limit_does_not_keep_short_ones_waiting(
 
 
 @pytest.mark.parametrize(
-    "changes", [{}, {"echoes": True}, {"spells_tokens": True}], ids=["text", "echo", "tokens"]
+    "changes",
+    [{}, exhaustive({"echoes": True}), exhaustive({"spells_tokens": True})],
+    ids=["text", "echo", "tokens"],
 )
 def test_an_answer_that_is_too_large_to_send_ends_only_its_request(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, changes: dict[str, bool]
@@ -412,7 +416,7 @@ def speeds_when_idle(stage: Stage) -> list[Speeds]:
     return [message for message in stage.told() if isinstance(message, Speeds)]
 
 
-@pytest.mark.parametrize("core_share", [1.0, 0.25])
+@pytest.mark.parametrize("core_share", [exhaustive(1.0), 0.25])
 def test_a_worker_without_turns_corrects_its_speeds(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, core_share: float
 ) -> None:
@@ -431,6 +435,7 @@ def test_a_worker_without_turns_corrects_its_speeds(
     assert speeds.prefill_tokens_per_s == pytest.approx(256_000 * core_share, rel=0.05)
 
 
+@pytest.mark.exhaustive
 def test_a_worker_calibrates_again_only_after_a_step_without_turns_and_a_pause(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:

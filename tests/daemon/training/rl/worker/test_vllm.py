@@ -239,6 +239,7 @@ def test_a_server_that_cannot_start_is_quoted(base: Path, tmp_path: Path) -> Non
         start(policy(base, 0), program, tmp_path / "server")
 
 
+@pytest.mark.exhaustive
 def test_a_server_that_dies_as_it_starts_leaves_no_process(base: Path, tmp_path: Path) -> None:
     program, noted = tmp_path / "vllm", tmp_path / "pid"
     program.write_text(f"#!/bin/sh\nsleep 600 & echo $! >{noted}; sleep 3; exit 1\n")

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cases import exhaustive
 
 from benchmarks.harness.drifting_trainer import (
     TOKENS_PER_STEP,
@@ -67,6 +68,7 @@ async def until_the_last_mix(swarm: VirtualSwarm) -> None:
         await swarm.train(0.1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("strategy", ["gossip", "factored"])
 def test_rounds_use_most_of_a_slow_link_and_learners_hardly_wait(
     tmp_path: Path, strategy: str
@@ -87,7 +89,9 @@ def test_rounds_use_most_of_a_slow_link_and_learners_hardly_wait(
     swarm.play(scenario)
 
 
-@pytest.mark.parametrize(("defaults", "mix2"), [(DEFAULTS, "then 1 of 1"), ("0.5", "then 3 of 3")])
+@pytest.mark.parametrize(
+    ("defaults", "mix2"), [(DEFAULTS, "then 1 of 1"), exhaustive("0.5", "then 3 of 3")]
+)
 def test_factored_blocks_in_each_round_where_that_is_cheap(
     tmp_path: Path, defaults: str, mix2: str
 ) -> None:
@@ -124,6 +128,7 @@ def steps_and_disagreement(directory: Path, wait_share: float, **keys: Any) -> t
     return swarm.play(scenario), starts.mean_distance
 
 
+@pytest.mark.exhaustive
 def test_a_larger_wait_share_gives_more_waiting_and_less_disagreement(tmp_path: Path) -> None:
     runs = [steps_and_disagreement(tmp_path / str(share), share) for share in (0.0, 0.3, 1.0)]
     steps, distances = zip(*runs, strict=True)
@@ -133,6 +138,7 @@ def test_a_larger_wait_share_gives_more_waiting_and_less_disagreement(tmp_path: 
     assert distances[2] < 0.9 * distances[1]
 
 
+@pytest.mark.exhaustive
 def test_a_dense_mix2_in_pairs_lowers_the_disagreement_by_a_tenth(tmp_path: Path) -> None:
     keys = {"strategy": "gossip", "mix": "GlobalM1LocalM2", "wire": "int8"}
     free_steps, free_distance = steps_and_disagreement(tmp_path / "free", 0.0, **keys)
@@ -141,6 +147,7 @@ def test_a_dense_mix2_in_pairs_lowers_the_disagreement_by_a_tenth(tmp_path: Path
     assert distance < 0.9 * free_distance
 
 
+@pytest.mark.exhaustive
 def test_a_slower_learner_finds_partners(tmp_path: Path) -> None:
     swarm = new_swarm(tmp_path)
 
@@ -153,6 +160,7 @@ def test_a_slower_learner_finds_partners(tmp_path: Path) -> None:
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 def test_the_estimate_of_progress_follows_the_tokens_that_all_have_trained(tmp_path: Path) -> None:
     swarm = new_swarm(tmp_path, steps=10_000)
 
@@ -209,6 +217,7 @@ def test_a_member_that_dies_in_the_last_mix_does_not_hold_up_the_end(
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("after_s", [0.5, 5.5])
 def test_a_run_whose_end_is_moved_mixes_on_and_ends_again(tmp_path: Path, after_s: float) -> None:
     swarm = new_swarm(tmp_path, steps=80)
@@ -227,6 +236,7 @@ def test_a_run_whose_end_is_moved_mixes_on_and_ends_again(tmp_path: Path, after_
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 def test_a_learner_that_stands_still_has_no_part_in_the_final_model(tmp_path: Path) -> None:
     swarm = new_swarm(tmp_path, steps=1200)
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cases import exhaustive
 from tiny_run import FRAGMENTS, OUTER_TENSORS, TARGET, A, B, C, Swarm, old_run, play_swarm, rot
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
@@ -34,7 +35,7 @@ def assert_ledgers_add_up(swarm: Swarm) -> None:
         assert totals.adds_up and totals.processed > 0
 
 
-@pytest.mark.parametrize("mix1", ["hypercube", "GlobalM1", "pairwise"])
+@pytest.mark.parametrize("mix1", ["hypercube", exhaustive("GlobalM1"), exhaustive("pairwise")])
 def test_three_nodes_train_towards_the_same(tmp_path: Path, mix1: str) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B, C)
@@ -82,6 +83,7 @@ def test_a_blocking_mix_brings_nodes_nearer_at_the_price_of_standing_still(
     play_swarm(tmp_path, scenario, blocking("gossip", mix="GlobalM1LocalM2"))
 
 
+@pytest.mark.exhaustive
 def test_a_quorum_that_all_reach_gives_all_the_same_outer_steps(tmp_path: Path) -> None:
     """Momenta agree; starts do but for their codec; nobody waits for long."""
 
@@ -114,6 +116,7 @@ def test_a_quorum_that_all_reach_gives_all_the_same_outer_steps(tmp_path: Path) 
     play_swarm(tmp_path, scenario, blocking("factored", quorum=3))
 
 
+@pytest.mark.exhaustive
 def test_a_node_that_hangs_costs_the_others_a_grace_window_until_it_is_gone(
     tmp_path: Path,
 ) -> None:
@@ -183,6 +186,7 @@ def test_damaged_memory_is_replaced_from_the_own_disk(tmp_path: Path) -> None:
 # -------------------------------------------------------------------- below the quorum
 
 
+@pytest.mark.exhaustive
 def test_too_few_for_a_merge_mix_their_values_and_lose_no_token(tmp_path: Path) -> None:
     """Two of three train on; when the third comes, what they have learnt is merged."""
 

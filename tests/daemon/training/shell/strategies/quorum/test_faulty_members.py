@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cases import exhaustive, exhaustive_but
 
 from benchmarks.harness.drifting_trainer import (
     NEW_RUN,
@@ -68,7 +69,7 @@ def assert_identical(swarm: VirtualSwarm) -> None:
     ("fault", "found"),
     [
         ("noise", "harmful"),
-        ("sign flipped", "harmful"),
+        exhaustive("sign flipped", "harmful"),
         ("scaled by 10", "oversized"),
         ("counts inflated", "inflated"),
     ],
@@ -104,7 +105,7 @@ def test_directions_are_not_compared_on_own_data(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("audits_of_all")
-@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize("run", exhaustive_but(RUNS, "scaled"))
 def test_honest_members_of_unlike_speed_pass_every_audit(tmp_path: Path, run: str) -> None:
     swarm = drifting_swarm(tmp_path, **RUNS[run])
     step_times_s = dict(zip((*HONEST, "dora"), (0.25, 0.5, 0.5, 1.0), strict=True))
@@ -123,6 +124,7 @@ def test_honest_members_of_unlike_speed_pass_every_audit(tmp_path: Path, run: st
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("audits_of_all")
 @pytest.mark.parametrize("disk", ["full", "overloaded"])
 def test_an_honest_member_whose_disk_fails_passes_every_audit(tmp_path: Path, disk: str) -> None:
@@ -148,7 +150,7 @@ def test_an_honest_member_whose_disk_fails_passes_every_audit(tmp_path: Path, di
 
 
 @pytest.mark.usefixtures("audits_of_all")
-@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize("run", exhaustive_but(RUNS, "scaled"))
 def test_a_false_merge_is_proven_and_undone_for_good(tmp_path: Path, run: str) -> None:
     swarm = drifting_swarm(tmp_path, **RUNS[run])
     dora = swarm.identity("dora").peer_id

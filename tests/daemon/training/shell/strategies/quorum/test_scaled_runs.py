@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cases import exhaustive
 
 from benchmarks.harness.drifting_trainer import (
     SCALED_RUN,
@@ -58,7 +59,7 @@ def records(swarm: VirtualSwarm) -> list[Record]:
     return [each for r in swarm.shells["anna"].node.state.registers for each in r.chain.records]
 
 
-@pytest.mark.parametrize("amended_steps", [None, 120, 400])
+@pytest.mark.parametrize("amended_steps", [exhaustive(None), 120, exhaustive(400)])
 def test_the_rates_reach_zero_at_the_end_also_an_amended_one(
     tmp_path: Path, amended_steps: int | None
 ) -> None:
@@ -82,8 +83,8 @@ def test_the_rates_reach_zero_at_the_end_also_an_amended_one(
     "tables",
     [
         {},
-        {"security": SecuritySpec()},
-        {"outer": OuterSpec(learning_rate=0.7, momentum=0.3)},
+        exhaustive({"security": SecuritySpec()}),
+        exhaustive({"outer": OuterSpec(learning_rate=0.7, momentum=0.3)}),
     ],
     ids=["defaults", "not robust", "momentum"],
 )
@@ -120,6 +121,7 @@ def test_after_a_few_sparse_rounds_the_final_model_is_the_mean_of_the_learners(
     assert norm(final - mean) < 0.1 * norm(before - mean)
 
 
+@pytest.mark.exhaustive
 def test_a_long_run_ends_without_a_dense_merge(tmp_path: Path) -> None:
     swarm = scaled(tmp_path, 200)
 
@@ -131,6 +133,7 @@ def test_a_long_run_ends_without_a_dense_merge(tmp_path: Path) -> None:
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 def test_a_member_50_times_as_fast_takes_larger_batches_and_is_counted_in_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +173,7 @@ def test_a_card_beside_a_member_500_times_as_slow_is_counted_in_full(
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("bootstrap_peer_mbit_s", [0.12, 1000])
 def test_rounds_use_much_of_a_slow_link_and_leave_nobody_out(
     tmp_path: Path, bootstrap_peer_mbit_s: float
@@ -187,6 +191,7 @@ def test_rounds_use_much_of_a_slow_link_and_leave_nobody_out(
     swarm.play(scenario)
 
 
+@pytest.mark.exhaustive
 def test_members_that_start_at_once_settle_their_forks_without_downloading_a_state(
     tmp_path: Path,
 ) -> None:

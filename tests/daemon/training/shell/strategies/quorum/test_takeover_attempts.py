@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
+import pytest
 from tiny_run import PERIOD_S, TARGET, Swarm, TinyTrainer, new_run
 
 from benchmarks.harness.usurper import NUM_KEYS, Usurper
@@ -109,6 +110,7 @@ class Run(Swarm):
             usurper._keys = [self.identity(f"key {number}") for number in range(1, NUM_KEYS)]
 
 
+@pytest.mark.exhaustive
 def test_a_heavier_ruined_lineage_from_behind_a_partition_is_not_taken(tmp_path: Path) -> None:
     run = Run(tmp_path)
 
@@ -124,6 +126,7 @@ def test_a_heavier_ruined_lineage_from_behind_a_partition_is_not_taken(tmp_path:
     run.play(scenario)
 
 
+@pytest.mark.exhaustive
 def test_claimed_tokens_do_not_end_the_run(tmp_path: Path) -> None:
     run = Run(tmp_path)
 

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from cases import exhaustive
 from tiny_run import A, B, C, Swarm, old_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import SCALED_RUN, drifting_swarm, member
@@ -13,6 +14,7 @@ from p2pdiloco.planning import scaling
 from p2pdiloco.spec import LimitsSpec
 
 
+@pytest.mark.exhaustive
 def test_two_stages_train_one_model_and_account_for_every_token(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(*"abcdef")
@@ -30,7 +32,7 @@ def test_two_stages_train_one_model_and_account_for_every_token(tmp_path: Path) 
     play_swarm(tmp_path, scenario, old_run(adaptive=True).model_copy(update={"limits": limits}))
 
 
-@pytest.mark.parametrize(("rules", "expected"), [("0.6", 3), ("0.7", 6)])
+@pytest.mark.parametrize(("rules", "expected"), [exhaustive("0.6", 3), ("0.7", 6)])
 def test_new_runs_scale_two_stages_by_members_and_older_ones_by_groups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rules: Rules, expected: int
 ) -> None:

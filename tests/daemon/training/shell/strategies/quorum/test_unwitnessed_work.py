@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from cases import exhaustive
 
 from benchmarks.harness.drifting_trainer import SCALED_RUN, drifting_swarm, member
 from benchmarks.harness.virtual_swarm import Member
@@ -34,6 +35,7 @@ def scoring(each: Member, refuses: bool) -> Member:
     return replace(each, tamper=tamper)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("bytes_per_day", [write_budget.BYTES_PER_DAY, 1], ids=["disk", "memory"])
 def test_a_witnessed_merge_outlasts_the_lone_work_after_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bytes_per_day: int
@@ -61,7 +63,7 @@ def test_a_witnessed_merge_outlasts_the_lone_work_after_it(
     swarm.play(scenario)
 
 
-@pytest.mark.parametrize("rules", ["0.4", "0.5"])
+@pytest.mark.parametrize("rules", [exhaustive("0.4"), "0.5"])
 def test_the_others_hear_that_a_learner_scores_in_a_new_run(tmp_path: Path, rules: str) -> None:
     run = SCALED_RUN | {"sync": SCALED_RUN["sync"] | {"rules": rules}}
     swarm = drifting_swarm(tmp_path, **run, security=BY_INVITE)
