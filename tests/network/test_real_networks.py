@@ -11,8 +11,9 @@ import pytest
 from required_lab import required_lab
 
 from benchmarks.harness.daemons import NodeProcess, wait_until
+from benchmarks.harness.network.homes_swarm import PACED
 from benchmarks.harness.network.lab import Host, Lab, Rate
-from benchmarks.harness.swarm import Swarm, has_two_relays, settle_on_one_lineage
+from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from p2pdiloco_daemon.status.view import JsonObject
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -44,19 +45,19 @@ sequence_length = 32
 [inner]
 batch_size = 2
 [sync]
-inner_steps = 24
+inner_steps = 9
 num_fragments = 3
-overlap_steps = 4
+overlap_steps = 2
 quorum = 2
 term_merges = 2
 """
 
 
 class LabSwarm(Swarm):
-    """Each daemon runs on the host of its name."""
+    """Each daemon runs on the host of its name. The learners are paced, so waiting costs little."""
 
     def __init__(self, lab: Lab, root: Path) -> None:
-        super().__init__(root, SPEC, machine=lab.public("first"), port=FIRST_PORT)
+        super().__init__(root, SPEC, machine=lab.public("first"), port=FIRST_PORT, launcher=PACED)
         self.lab = lab
 
     def join_on(self, host: Host) -> NodeProcess:
@@ -193,32 +194,6 @@ def test_a_joiner_on_a_slow_link_reaches_the_head_and_fetches_little_more_than_t
     joiner.leave()
     assert joiner.left_nothing()
     del swarm.nodes["slow"]
-
-
-@pytest.mark.exhaustive
-def test_a_member_relays_on_when_the_bootstrap_peer_dies(swarm: LabSwarm) -> None:
-    a, b, town = (swarm.nodes[name] for name in ("home-a", "home-b", "town"))
-    relay = peer_of(town)[-8:]
-    for node in (a, b):
-        wait_for_page(node, "two relays", lambda status: relay in reach(status))
-    swarm.first.kill()
-    for node in (a, b):
-        wait_for_page(node, "one relay", lambda status: reach(status).endswith(f" {relay}"))
-    wait_for_merge_of(a, b)
-    wait_for_merge_of(*swarm.nodes.values())
-
-
-@pytest.mark.exhaustive
-def test_nodes_whose_addresses_change_are_found_again(swarm: LabSwarm) -> None:
-    """The one in town, which relayed, and one behind a NAT."""
-    swarm.start_first()
-    relay = peer_of(swarm.nodes["town"])[-8:]
-    for name in ("home-a", "home-b"):
-        wait_for_page(swarm.nodes[name], "two relays", has_two_relays)
-    swarm.lab.move(swarm.host("town"))
-    swarm.lab.move(swarm.host("home-b"))
-    wait_for_merge_of(*swarm.nodes.values())
-    wait_for_page(swarm.nodes["home-a"], "it relays again", lambda s: relay in reach(s))
 
 
 @pytest.mark.exhaustive
