@@ -1,4 +1,4 @@
-"""Four real members with an invite each: one cannot take the run, and may train alone.
+"""Three real members with an invite each: one cannot take the run.
 
 The attempts that need no real process are in
 `tests/daemon/training/shell/strategies/quorum/test_takeover_attempts.py`.
@@ -16,8 +16,7 @@ from required_lab import required_lab
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.network.lab import Lab
-from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
-from p2pdiloco.strategies.quorum.offers import BRIEF_S
+from benchmarks.harness.swarm import Swarm
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -28,7 +27,7 @@ pytestmark = [
     pytest.mark.timeout(1800),
 ]
 
-HONEST = ("anna", "bert", "cleo")
+HONEST = ("anna", "bert")
 TOGETHER, ALONE = 8, 12
 """The merges of each fragment before a member begins to work alone, and while it does."""
 LENGTH = 3
@@ -44,12 +43,14 @@ class Run(Swarm):
 
     def gather(self) -> None:
         usurper = Executed((sys.executable, "-m", "benchmarks.harness.usurper", str(self._switch)))
-        for name in (*HONEST, "dora"):
+        for name in ("dora", *HONEST):
             invite, host = self.first.invite_for(name), self.lab.public(name)
             launcher = usurper if name == "dora" else None
-            self.join(name, "--stay", invite=invite, machine=host, launcher=launcher)
+            node = self.join(name, "--stay", invite=invite, machine=host, launcher=launcher)
+            assert node.page  # A head start of the others would only make the run longer.
         self.wait_until_together()
         self.wait_for_merges(TOGETHER)
+        self.nodes["anna"].until("a trained model", lambda s: (s["learner"]["loss"] or 9) < 4)
 
     @property
     def _switch(self) -> Path:
@@ -79,11 +80,10 @@ class Run(Swarm):
         self._true_tokens = self.nodes["dora"].get()["tokens"]["merged"]
         self._switch.write_text(attack)
 
-    def let_dora_merge(self) -> JsonObject:
+    def let_dora_merge(self) -> None:
         dora = self.nodes["dora"]
         wanted = min(wait_until("dora's versions", dora.versions)) + ALONE
-        time.sleep(BRIEF_S)  # shorter lone work is dropped without a check
-        return dora.until("merges", lambda s: min(versions_of(s)) >= wanted or has_ended(s))
+        dora.until("merges", lambda s: min(versions_of(s)) >= wanted or has_ended(s))
 
     def judge_end(self) -> None:
         """Counts none of the tokens that Dora has had merged since it began to attack."""
@@ -145,20 +145,5 @@ def test_ruined_merges_on_the_head_are_undone_even_after_a_kill(run: Run) -> Non
     kill_during_check(run.nodes["anna"])
     run.restart("anna")
     wait_until("a refusal", lambda: "is refused for" in run.nodes["anna"].words())
-    run.restart("bert", "cleo")
+    run.restart("bert")
     run.judge_end()
-
-
-def test_what_an_honest_member_trains_alone_is_kept(run: Run) -> None:
-    run.stop(*HONEST)
-    before, alone = run.nodes["dora"].get(), run.let_dora_merge()
-    run.restart(*HONEST)
-    run.wait_until_together()
-    run.wait_for_merges(4)
-    settle_on_one_lineage(run.living())
-    dora = run.nodes["dora"].get()["tokens"]
-    made = alone["tokens"]["merged"] - before["tokens"]["merged"]
-    lost = dora["lost_total"] - before["tokens"]["lost_total"]
-    assert lost < 0.25 * made and dora["merged"] > alone["tokens"]["merged"]
-    assert any("is kept: the held-out loss" in node.words() for node in run.honest)
-    assert not any(node.get()["defences"]["named"] for node in (*run.living(), run.first))
