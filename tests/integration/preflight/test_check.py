@@ -10,6 +10,7 @@ import numpy as np
 import psutil
 import pytest
 import torch
+from costly_cases import exhaustive, exhaustive_but
 from peft import AutoPeftModelForCausalLM
 from safetensors.torch import load_file, save_file
 from tiny_checkpoint import END_OF_TURN, SIZES, tiny_model, write_chats, write_checkpoint
@@ -99,7 +100,9 @@ MODELS: dict[str, Callable[[], PreTrainedModel]] = {
 }
 
 
-@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize(
+    "kind", exhaustive_but(MODELS, "tied in its config only", "persistent buffers")
+)
 def test_an_untrained_export_computes_what_the_checkpoint_does(kind: str) -> None:
     original = MODELS[kind]()
     write_checkpoint(BASE, original)
@@ -111,7 +114,7 @@ def test_an_untrained_export_computes_what_the_checkpoint_does(kind: str) -> Non
 
 
 @pytest.mark.parametrize(
-    ("model_type", "freeze_a"), [("llama", False), ("llama", True), ("gpt2", False)]
+    ("model_type", "freeze_a"), [("llama", False), ("llama", True), exhaustive("gpt2", False)]
 )
 def test_both_exports_of_an_adapter_compute_what_was_trained(
     model_type: str, freeze_a: bool
@@ -135,7 +138,7 @@ def test_both_exports_of_an_adapter_compute_what_was_trained(
         torch.testing.assert_close(probe_logits(model), expected)
 
 
-@pytest.mark.parametrize("precision", ["bf16", "4bit"])
+@pytest.mark.parametrize("precision", [exhaustive("bf16"), "4bit"])
 def test_an_adapter_learns_in_float32_on_a_smaller_base(precision: Precision) -> None:
     task = start(LORA)
     learner = learner_of(task, precision)
@@ -209,7 +212,7 @@ def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch)
     assert "step     not tried" in text and "not rebuilt" in text and "4 gaming GPUs" in text
 
 
-@pytest.mark.parametrize("has_room", [True, False])
+@pytest.mark.parametrize("has_room", [True, exhaustive(False)])
 def test_a_base_in_16_bits_is_timed_as_a_member_holds_it_if_there_is_room(
     has_room: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,8 +295,11 @@ def test_an_end_token_that_a_frozen_head_cannot_tell_from_another_is_pointed_out
     assert "end token '<end>'" in warning
 
 
-@pytest.mark.parametrize("key", ["attn_implementation", "_attn_implementation"])
-@pytest.mark.parametrize("draft", [FULL, LORA], ids=["full", "lora"])
+@pytest.mark.parametrize(
+    ("draft", "key"),
+    [(FULL, "attn_implementation"), (LORA, "_attn_implementation")],
+    ids=["full", "lora"],
+)
 def test_a_checkpoint_does_not_choose_a_member_s_kernels(draft: RunSpec, key: str) -> None:
     config = BASE / "config.json"
     config.write_text(json.dumps(json.loads(config.read_text()) | {key: "flash_attention_2"}))
@@ -335,14 +341,14 @@ def test_the_defaults_of_an_old_draft_are_pointed_out() -> None:
     assert "own tokenizer" in tokenizer and "learning_rate" in rate
 
 
-@pytest.mark.parametrize("paths", [(), CHATS.paths])
+@pytest.mark.parametrize("paths", [exhaustive(()), CHATS.paths])
 def test_a_sample_of_own_data_is_neither_listed_nor_kept(paths: tuple[str, ...]) -> None:
     task = start(LORA.model_copy(update={"data": DataSpec(source="own", paths=paths)}))
     assert task.spec.task_name == "chat"
     assert not listed(task.spec, "data/") and not task.files.data.exists()
 
 
-@pytest.mark.parametrize("task", ["chat", "text"])
+@pytest.mark.parametrize("task", ["chat", exhaustive("text")])
 def test_an_epoch_has_the_tokens_that_a_learner_counts_in_one_pass(task: str) -> None:
     Path("text.txt").write_text("".join(f"{n} and one make {n + 1}.\n" for n in range(100)))
     data = CHATS if task == "chat" else DataSpec(source="files", paths=("text.txt",))
@@ -364,7 +370,6 @@ def test_only_a_run_that_takes_orders_states_the_epoch_of_the_built_in_text() ->
     assert 4_000_000 < ending.genesis.epoch_tokens == ending.report.end.tokens < 4_400_000
 
 
-@pytest.mark.exhaustive
 def test_the_commands_work_from_any_directory(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import datasets
 import pytest
 from command_lines import train_options
+from costly_cases import exhaustive
 from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
 from transformers import AutoTokenizer
 
@@ -19,7 +20,9 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 
 SHORT = {"question": "Tea?", "answer": "Gladly."}
@@ -55,9 +58,9 @@ def new() -> RunSpec:
     [
         (SHORT | {"answer": LONG}, 10, True),
         (SHORT | {"answer": LONG}, 1, False),
-        (SHORT | {"question": LONG}, 1, False),
-        (SHORT | {"answer": None}, 10, False),
-        (SHORT | {"weight": 0}, 10, False),
+        exhaustive(SHORT | {"question": LONG}, 1, False),
+        exhaustive(SHORT | {"answer": None}, 10, False),
+        exhaustive(SHORT | {"weight": 0}, 10, False),
     ],
 )
 def test_much_lost_data_and_lost_ends_are_pointed_out(
@@ -74,7 +77,7 @@ def test_a_small_loss_is_not() -> None:
     assert warnings_of() == ""
 
 
-@pytest.mark.parametrize(("size", "length"), [(100, 1024), (1500, 2048), (9000, 4096)])
+@pytest.mark.parametrize(("size", "length"), [exhaustive(100, 1024), (1500, 2048), (9000, 4096)])
 def test_new_chooses_a_length_that_fits_within_a_limit(
     size: int, length: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -84,7 +87,7 @@ def test_new_chooses_a_length_that_fits_within_a_limit(
     assert ("cuts some chats" in capsys.readouterr().out) == (size > length)
 
 
-@pytest.mark.parametrize("num_short", [0, 5])
+@pytest.mark.parametrize("num_short", [0, exhaustive(5)])
 def test_the_check_names_the_length_of_prompts_that_leave_no_room_for_an_answer(
     num_short: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -117,8 +120,8 @@ def test_a_new_classifier_learns_the_names_of_its_classes_and_counts_them() -> N
     ("kind", "model_type", "options"),
     [
         ("mean", "llama", {}),
-        ("zero", "gpt2", {}),
-        ("twin", "qwen3_moe", {"num_experts": 2, "num_experts_per_tok": 1}),
+        exhaustive("zero", "gpt2", {}),
+        exhaustive("twin", "qwen3_moe", {"num_experts": 2, "num_experts_per_tok": 1}),
     ],
 )
 def test_an_untrained_token_is_pointed_out_unless_new_has_added_the_head(
@@ -160,7 +163,7 @@ def draft_of(path: str = "chats.jsonl", length: int = 128, **keys: Any) -> RunSp
     return fine_tuning("a", "base", data, AdapterSpec(), length)
 
 
-@pytest.mark.parametrize("column", ["question", "answer"])
+@pytest.mark.parametrize("column", ["question", exhaustive("answer")])
 def test_the_length_that_is_named_mends_the_loss(column: str) -> None:
     write([SHORT] * 3 + [SHORT | {column: LONG * 2}] * 9)
     assert "--max-length 4096 " in warnings_of()
@@ -177,11 +180,15 @@ def test_the_length_is_named_if_nothing_fits_and_new_keeps_one_that_is_given() -
 @pytest.mark.parametrize(
     ("row", "keys", "words"),
     [
-        (SHORT | {"answer": LONG * 6}, {}, "the model takes --max-length 8192 at most"),
+        exhaustive(SHORT | {"answer": LONG * 6}, {}, "the model takes --max-length 8192 at most"),
         (SHORT | {"ticket": "so it was " * 9}, {}, "add ticket to --prompt-column"),
-        (SHORT | {"label": 0}, {}, "column label marks its answer as undesirable (if not, rename"),
-        ({"text": "My card?", "category": "lost"}, {}, 'data.completion_column = "category"'),
-        (SHORT, {"max_tokens": 100}, "leave out --max-tokens"),
+        exhaustive(
+            SHORT | {"label": 0}, {}, "column label marks its answer as undesirable (if not, rename"
+        ),
+        exhaustive(
+            {"text": "My card?", "category": "lost"}, {}, 'data.completion_column = "category"'
+        ),
+        exhaustive(SHORT, {"max_tokens": 100}, "leave out --max-tokens"),
     ],
 )
 def test_a_loss_of_most_of_the_data_comes_with_its_remedy(
@@ -196,7 +203,7 @@ def test_a_column_that_repeats_the_chat_is_no_loss() -> None:
     assert warnings_of() == ""
 
 
-@pytest.mark.parametrize("path", ["all", "all.zip"])
+@pytest.mark.parametrize("path", ["all", exhaustive("all.zip")])
 def test_files_that_are_mostly_unread_are_pointed_out(path: str) -> None:
     Path("all").mkdir()
     Path("chats.jsonl").rename("all/chats.jsonl")
@@ -222,11 +229,12 @@ def test_labels_are_learnt_as_text_by_a_model_without_a_template() -> None:
     assert spec_file_for(train_options(["train", *NEW[1:]])) == Path("run.toml")
 
 
-def test_the_report_shows_both_answers_of_a_pair(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_report_shows_both_answers_of_a_pair() -> None:
     write([{"question": "Tea?", "chosen": "Gladly.", "rejected": "No."}])
     assert main([*NEW, "--task", "dpo"]) == 0
-    assert main(["check", "run.toml"]) == 0
-    assert re.search(r'chosen: "Gladly\..*\n +rejected: "No\.', capsys.readouterr().out)
+    draft = with_defaults(read_spec_file(Path("run.toml")))
+    report = try_draft(CheckRequest(draft=draft, directory=Path("first"))).report
+    assert re.search(r'chosen: "Gladly\..*\n +rejected: "No\.', "\n".join(report.lines()))
 
 
 def test_new_tokens_in_questions_get_a_trained_embedding_or_a_warning() -> None:
@@ -250,7 +258,7 @@ def test_new_fits_the_length_to_the_end_of_the_data_too(monkeypatch: pytest.Monk
     assert new().data.sequence_length == 2048
 
 
-@pytest.mark.parametrize("num_chats", [1, 100])
+@pytest.mark.parametrize("num_chats", [1, exhaustive(100)])
 def test_each_file_may_have_its_own_columns(num_chats: int) -> None:
     write([SHORT] * num_chats)
     lines = "".join(f"Parcel number {number},{'xy'[number % 2]}\n" for number in range(20))

@@ -12,6 +12,8 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member.provision.tokenize_process import update_shards
+from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.summary import summary_rows
 
@@ -31,8 +33,9 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_report_and_the_summary_say_what_was_split(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*NEW, "--data", "chats.jsonl", "--eval-data", "other.jsonl"]) == 0
     assert "which splits some chats" in capsys.readouterr().out
-    assert main(["check", "run.toml", "--json"]) == 0
-    report = Report.model_validate_json(capsys.readouterr().out)
+    draft = with_defaults(read_spec_file(Path("run.toml")))
+    checked = try_draft(CheckRequest(draft=draft, directory=Path("first")))
+    report = Report.model_validate_json(checked.report.model_dump_json())
     data = report.data
     assert data and data.validation_files
     assert data.validation_files.long_chats.num_pieces == data.num_held_out

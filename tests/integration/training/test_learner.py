@@ -19,6 +19,7 @@ import pytest
 from learner_stage import START_S, Stage, open_stage
 
 from benchmarks.harness.daemons import is_running, wait_until
+from benchmarks.harness.launchers import Forked
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.paging import pieces
@@ -39,7 +40,12 @@ from p2pdiloco_daemon.training.learner.messages import (
     StepsDone,
 )
 from p2pdiloco_daemon.training.learner.supervision.delivery import Weights
-from p2pdiloco_daemon.training.learner.supervision.learner import Died, LearnerEvent, Snapshot
+from p2pdiloco_daemon.training.learner.supervision.learner import (
+    Died,
+    Learner,
+    LearnerEvent,
+    Snapshot,
+)
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(1200)]
 
@@ -296,23 +302,20 @@ def test_kill_9_costs_the_open_counters_and_nothing_else(play: Play) -> None:
     play(scene)
 
 
-def test_a_stop_remembers_and_leaves_nothing(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    elsewhere = tmp_path_factory.mktemp("elsewhere")
-    monkeypatch.setenv("TMPDIR", str(elsewhere))
+async def train_and_stop(directory: Path, *, is_forked: bool = True) -> StepsDone:
+    """Returns the last report of a learner that has trained and was stopped."""
+    async with open_stage(directory, SPEC, is_forked=is_forked) as stage:
+        stage.install_all(version=0)
+        await stage.steps(2)
+        pid = stage.learner.pid
+        await stage.learner.stop()
+        assert stage.learner.pid is None
+        assert pid is not None and not process_exists(pid)
+        assert not [event for event in stage.events if isinstance(event, Died)]
+        return [event for event in stage.events if isinstance(event, StepsDone)][-1]
 
-    async def first_life() -> StepsDone:
-        async with open_stage(tmp_path, SPEC, is_forked=False) as stage:
-            stage.install_all(version=0)
-            await stage.steps(2)
-            pid = stage.learner.pid
-            await stage.learner.stop()
-            assert stage.learner.pid is None
-            assert pid is not None and not process_exists(pid)
-            assert not [event for event in stage.events if isinstance(event, Died)]
-            return [event for event in stage.events if isinstance(event, StepsDone)][-1]
 
+def test_a_stop_remembers_the_step(tmp_path: Path) -> None:
     async def second_life() -> Ready:
         async with open_stage(tmp_path, SPEC) as stage:
             stage.install_all(version=0)
@@ -320,10 +323,19 @@ def test_a_stop_remembers_and_leaves_nothing(
             assert not [event for event in stage.events if isinstance(event, Evaluated)]
             return await stage.next(Ready)
 
-    last = asyncio.run(first_life())
+    last = asyncio.run(train_and_stop(tmp_path))
+    assert asyncio.run(second_life()).step == last.step
+
+
+@pytest.mark.exhaustive
+def test_a_stop_leaves_only_the_checkpoint(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    elsewhere = tmp_path_factory.mktemp("elsewhere")
+    monkeypatch.setenv("TMPDIR", str(elsewhere))
+    asyncio.run(train_and_stop(tmp_path, is_forked=False))
     assert [path.name for path in tmp_path.iterdir()] == [CHECKPOINT_NAME]
     assert not list(elsewhere.iterdir())
-    assert asyncio.run(second_life()).step == last.step
 
 
 def test_a_learner_of_protocol_6_reads_what_it_is_dealt_and_says_so(tmp_path: Path) -> None:
@@ -387,30 +399,21 @@ def test_no_orphan_is_left_when_the_daemon_is_killed(
 
 
 @pytest.mark.parametrize("bytes_sent", [b"", b"\xff" * 64], ids=["closed", "garbage"])
-@pytest.mark.exhaustive
-def test_a_control_socket_that_closes_or_talks_garbage_ends_it(bytes_sent: bytes) -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="the learner is forked")
+def test_a_control_socket_that_closes_or_talks_garbage_ends_it(
+    bytes_sent: bytes, tmp_path: Path
+) -> None:
     daemon, child = socket.socketpair()
     memory_fd = open_memory_file(8)
-    process = subprocess.Popen(
-        [
-            sys.executable,
-            "-m",
-            "p2pdiloco_daemon.training.learner.child.process",
-            str(child.fileno()),
-            str(memory_fd),
-        ],
-        pass_fds=(child.fileno(), memory_fd),
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    child.close()
+    log = tmp_path / "stderr"
+    with child, log.open("wb") as stderr:
+        process = Forked().fork(Learner.module, [stderr.fileno(), child.fileno(), memory_fd])
     os.close(memory_fd)
-    with process, daemon:
+    with daemon:
         daemon.sendall(bytes_sent)
         daemon.shutdown(socket.SHUT_WR)
-        _, stderr = process.communicate(timeout=START_S)
-    assert process.returncode == (1 if bytes_sent else 0)
-    assert len(stderr.splitlines()) == (1 if bytes_sent else 0)
+        assert process.wait(START_S) == (1 if bytes_sent else 0)
+    assert len(log.read_text().splitlines()) == (1 if bytes_sent else 0)
 
 
 def assert_receipts_match_steps(events: list[LearnerEvent]) -> None:
