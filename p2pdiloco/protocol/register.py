@@ -51,6 +51,8 @@ class PendingCatchUp:
     catch_up: CatchUp
     lineage: tuple[Record, ...]
     source: PeerId
+    common_version: int | None = None
+    """The newest version of `lineage` that we already had when the catch-up began."""
 
     @property
     def target(self) -> int:
@@ -64,6 +66,11 @@ class PendingCatchUp:
     def is_news(self) -> bool:
         """Whether the catch-up only applies the next merge, as it does in normal operation."""
         return self.catch_up.snapshot is None and len(self.catch_up.records) == 1
+
+    def is_progress(self, version: int) -> bool:
+        """Returns whether reaching this version does more than go back to where a fork began."""
+        common = self.common_version
+        return common is None or version > common or version == self.target
 
 
 class RevertCause(Enum):

@@ -350,7 +350,8 @@ class Follower(StateFetcher):
             is_revert=register.revert is not None,
             stream_s=stream_s,
         )
-        register.pursuit = PendingCatchUp(catch_up, lineage, source)
+        common = register.chain.common_version(lineage) if register.chain else None
+        register.pursuit = PendingCatchUp(catch_up, lineage, source, common)
         self.changes.before_catch_up(register, register.pursuit)
         self.synchronizer.give_up(register, "a newer version is being fetched")
         self.node.do(catch_up)
@@ -400,7 +401,9 @@ class Follower(StateFetcher):
                 self.synchronizer.announcer.announce(event.record, pursuit.source)
             if pursuit.catch_up.snapshot is None and pursuit.target - event.version < AUDITED_LAG:
                 self.auditor.merge_applied(register, event.record, pursuit.is_news, event.cosine)
-        register.failures = 0
+        # If our own snapshot counted, we would ask forever for merges that nobody keeps.
+        if pursuit.is_progress(event.version):
+            register.failures = 0
         if event.version == pursuit.target:
             self._finish_catch_up(register, pursuit)
 

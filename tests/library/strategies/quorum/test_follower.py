@@ -23,6 +23,7 @@ from protocol_builders import (
     training,
 )
 
+from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import (
     Action,
@@ -37,7 +38,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Record
 from p2pdiloco.protocol.state import RETRY_MAX_S, UNBELIEVED_AFTER
-from p2pdiloco.protocol.state_fetcher import ANSWER_S
+from p2pdiloco.protocol.state_fetcher import ANSWER_S, REPLAY_TRIES
 from p2pdiloco.protocol.wire import Committed, RoundDeclined
 from p2pdiloco.strategies.quorum.election import term_of
 
@@ -276,6 +277,28 @@ def test_a_merge_that_cannot_be_had_is_replaced_by_a_snapshot() -> None:
     announce(script, C, lineage)
     plan = catch_up(answer(script, C, lineage, snapshot_of(lineage[4])))
     assert (plan.snapshot, plan.records) == (snapshot_of(lineage[4]), (lineage[5],))
+
+
+def test_a_node_that_forks_again_and_again_gives_up_merges_that_cannot_be_had() -> None:
+    trunk = make_record()
+    theirs = (trunk, *make_records(5, trunk, branch="theirs"))
+    script = training(B, version=1, adaptive=Payloads(num_values=1000, density=0.1))
+    newest = snapshot_of(theirs[-1])
+
+    def fork_and_plan() -> CatchUp:
+        chain = register(script).chain
+        assert chain
+        chain.append(make_record(trunk, {A: 70}, branch="ours"))  # as if it had merged alone
+        script.now += RETRY_MAX_S
+        announce(script, C, theirs)
+        return catch_up(script.do(events.RecordsFetched(C, 0, theirs, (newest,), held=(ZERO,))))
+
+    for _ in range(REPLAY_TRIES):
+        assert fork_and_plan().snapshot == ZERO
+        script.do(loaded(ZERO), reached(trunk), events.CatchUpFailed(0, "nobody has v2"))
+    assert fork_and_plan().snapshot == newest
+    script.do(loaded(newest))
+    assert register(script).failures == 0
 
 
 # -------------------------------------------------------------------- donors that are of no use
