@@ -1,4 +1,4 @@
-"""The owner of a real run takes it back after its loss has exploded."""
+"""The owner of a real run takes it back to an earlier model."""
 
 import re
 from contextlib import ExitStack
@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess, wait_until
+from benchmarks.harness.swarm import Swarm
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.storage.kept_states import KeptStates, best_of
 from p2pdiloco_daemon.storage.scratch import Scratch
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 SCORED_S = 2 * PATIENCE_S
 """The bootstrap peer scores once a minute."""
@@ -23,6 +24,38 @@ def has_jumped(status: dict[str, list[dict[str, str]]]) -> bool:
     return any(finding["cause"] == "loss_jumped" for finding in status["findings"])
 
 
+def test_members_go_back_to_the_model_before_an_amendment(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with Swarm(tmp_path) as swarm:
+        first, nodes = swarm.first, [swarm.join(name) for name in ("ann", "bob")]
+        kept = KeptStates(kept_folder(first.directory), Scratch(None))
+
+        def owner(*words: str) -> None:
+            assert main([*words, "--dir", str(first.directory)]) == 0
+
+        swarm.wait_until_together()
+        first.until("merges", lambda s: min(f["version"] for f in s["fragments"]) > 0)
+        owner("amend", "--outer-lr", "0.25")
+        (earlier,) = wait_until("a state", lambda: [s for s in kept.listed() if s.before_order])
+        swarm.wait_for_merges(2)
+        owner("rollback", "--to", str(earlier.version))
+        for node in nodes:
+            wait_until("the rollback", lambda node=node: "has gone back" in node.words())
+        swarm.wait_for_merges(1)
+        assert all(node.get()["tokens"]["adds_up"] for node in nodes)
+
+        owner("finish")
+        for node in nodes:
+            assert node.process.wait(PATIENCE_S) == 0 and "Traceback" not in node.words()
+        owner("rollback", "--to", str(earlier.version))
+        assert swarm.rejoin("ann").process.wait(PATIENCE_S) == 0
+    assert main(["export", str(tmp_path / "model"), "--from", str(nodes[0].directory)]) == 0
+    versions = ", ".join(str(target.version) for target in earlier.targets)
+    assert f"fragment versions: {versions}\n" in capsys.readouterr().out
+
+
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_all_go_back_to_the_best_state_whoever_is_killed_or_away(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
