@@ -3,10 +3,10 @@
     python -m benchmarks.placement.simulated [--loads 4,16,32,64] [--seeds 3]
 
 Nothing here runs a model. The dispatcher is the real one (`tasks.rl.dispatch.placement`); replicas
-are `engine.py`, whose steps take what a cost table says; each policy rolls out the same
-trajectories (`world.py`) on the same replicas with empty caches. A finished run is stored
-in results/placement.json and not repeated; the tables are placement.md. With real engines:
-`real.py`.
+are `harness/placement/engine.py`, whose steps take what a cost table says; each policy rolls out
+the same trajectories (`harness/placement/world.py`) on the same replicas with empty caches. A
+finished run is stored in results/placement.json and not repeated; the tables are placement.md. With
+real engines: `real.py`.
 """
 
 import argparse

@@ -27,7 +27,7 @@ def patched_names(path: Path) -> Iterator[str]:
 PATCHING = sorted(
     str(path.relative_to(REPOSITORY))
     for path in REPOSITORY.glob("benchmarks/**/*.py")
-    if "patch.object(" in path.read_text()
+    if not path.match("tests/*") and "patch.object(" in path.read_text()
 )
 
 

@@ -8,6 +8,7 @@ INDEX = (REPOSITORY / "benchmarks" / "README.md").read_text()
 SOURCES = {
     ".".join(path.relative_to(REPOSITORY).with_suffix("").parts): path.read_text()
     for path in REPOSITORY.glob("benchmarks/**/*.py")
+    if not path.match("tests/*")
 }
 
 
