@@ -18,6 +18,7 @@ from benchmarks.harness.placement.world import BASELINE, POLICIES
 from benchmarks.rl import agent_environment, journal
 from benchmarks.rl.arms import repeat_tasks_within_blocks
 from benchmarks.rl.two_nodes import NODES
+from p2pdiloco.tasks.rl.dispatch.placement import INSTALL_WAIT_S_MAX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.training.rl.dispatch.step_rollout import POLL_S, StepRollout
 from p2pdiloco_daemon.training.rl.worker.worker import Rollouts
@@ -30,6 +31,8 @@ async def timed_run(self: StepRollout) -> None:
     step = self.step.number
     if step == 0:
         await _until_all_workers_serve(self)
+    # Short steps would give a slow install so little time that one worker got the whole step.
+    self._rules = replace(self._rules, install_wait_s=INSTALL_WAIT_S_MAX)
     if not journal.schedule().arm_of(step).places:
         sticky = POLICIES[BASELINE]
         # Its turns queue at the workers, and must not be withdrawn as overdue for that.

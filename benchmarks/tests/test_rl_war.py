@@ -12,7 +12,7 @@ from tiny_checkpoint import write_checkpoint
 
 from benchmarks.rl import war
 from benchmarks.rl.arms import ARMS, BASELINE, Arm, Schedule, repeat_tasks_within_blocks
-from benchmarks.rl.war_workloads import WORKLOADS, Prose, ToolResults, Workload
+from benchmarks.rl.war_workloads import WORKLOADS, ToolResults, Workload
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
 
 
@@ -107,21 +107,14 @@ def test_a_stored_block_outlasts_an_interruption_and_is_not_repeated(tmp_path: P
     assert asked == [range(2), range(1, 2)]
 
 
-SMALL = {
-    "low": Prose(num_groups=1, file_chars=20, function_chars_max=10),
-    "high": Prose(num_groups=3, file_chars=20, function_chars_max=10),
-    "tools": ToolResults(prompt_tokens=(20, 30), result_tokens=(10, 20)),
-}
-
-
 @pytest.mark.loopback
 @pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("load", SMALL)
-def test_two_real_daemons_generate_the_same_tokens_in_all_arms(load: str, tmp_path: Path) -> None:
-    workload = replace(
-        SMALL[load],
+def test_two_real_daemons_generate_the_same_tokens_in_all_arms(tmp_path: Path) -> None:
+    workload = ToolResults(
+        prompt_tokens=(20, 30),
+        result_tokens=(10, 20),
         model=str(write_checkpoint(tmp_path / "model")),
         num_turns=2,
         answer_tokens_max=16,
