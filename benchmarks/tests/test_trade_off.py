@@ -39,7 +39,14 @@ def test_every_setting_that_the_tuning_may_choose_is_a_valid_run() -> None:
             assert spec_of(DILOCO_START | keys, CONDITIONS, 0).sync.strategy == "diloco"
 
 
-@pytest.mark.parametrize("keys", [DILOCO_START | {"sync.inner_steps": 4}, FACTORED["0%"]])
+@pytest.mark.parametrize(
+    "keys",
+    [
+        DILOCO_START | {"sync.inner_steps": 4},
+        pytest.param(FACTORED["0%"], marks=pytest.mark.exhaustive),
+    ],
+    ids=["diloco", "factored"],
+)
 def test_lost_payloads_cost_rounds_or_agreement(keys: dict[str, Any]) -> None:
     short = replace(CONDITIONS, seconds=4, uplink_mbit_s=10.0)
     spec = spec_of(keys, short, 0)
