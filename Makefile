@@ -12,26 +12,17 @@ export GOMP_SPINCOUNT ?= 0
 # Nothing that is started from here contacts a public relay.
 export P2PDILOCO_RELAYS := none
 
-# The quick set: the library without its long folders, the numerics, the docs, and one real swarm.
-LONG := $(addprefix tests/library/,data rollout simulation)
-QUICK := $(filter-out $(LONG),$(wildcard tests/library/[a-z]*)) tests/golden tests/test_docs.py \
-	tests/integration/swarm/test_invite_alone.py
+# The tests start thousands of processes, each of which would compile our modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
-# Each target records how long its tests took.
-PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.xml
-
-# As many workers as there are cores (WORKERS=0: one after the other), see tests/conftest.py.
-WORKERS ?= logical
-AT_ONCE := --numprocesses $(WORKERS) --no-loadscope-reorder
-
-.PHONY: help install example demo test test-quick test-all test-gpu test-clients durations coverage check style types imports site format docs clean
+.PHONY: help install example demo test test-slow test-all test-gpu test-clients clients durations coverage check style types imports site format docs clean
 
 help:
 	@echo "make example  an owner and a friend on this machine teach a real model five chats"
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
-	@echo "make test     what CI runs: the quick tests and a sample of the others (TESTS=tests/daemon for one folder)"
-	@echo "make test-quick most of the library's tests, and one real swarm"
-	@echo "make test-all the tests with every seed and case (PART=2/8 for one part)"
+	@echo "make test     the quick and the essential tests (TESTS=tests/daemon for one folder, with its slow tests)"
+	@echo "make test-slow the other tests that CI runs on every commit"
+	@echo "make test-all the tests with every seed and case, and the real clients (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
 	@echo "make test-clients exports in real llama.cpp and Ollama, which it installs from conda-forge"
 	@echo "make durations store how long the tests of the last runs took, in tests/durations.json"
@@ -66,34 +57,58 @@ example: $(VENV)/installed
 demo: $(VENV)/installed
 	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
 
-# The commit draws the sample of the costly tests, see tests/support/selection.py.
-COMMIT ?= $(shell git rev-parse HEAD 2>/dev/null || date +%F)
-test: $(VENV)/installed-dev
-	$(PYTEST) $(if $(TESTS),-m "not exhaustive" $(TESTS),$(AT_ONCE) --draw=$(COMMIT))
-
-test-quick: $(VENV)/installed-dev
-	$(PYTEST) -m "not exhaustive" $(AT_ONCE) $(QUICK)
-
-test-all: $(VENV)/installed-dev
-	$(PYTEST) $(if $(PART),--part=$(PART)) $(or $(TESTS),$(AT_ONCE))
-
-test-gpu: $(VENV)/installed-dev
-	$(PYTEST) tests/devices --device=$(or $(DEVICE),auto)
-
-# Each program gets an environment of its own. In a shared one, Ollama loads llama.cpp's build of
-# the library ggml, and crashes. Either variable may name an existing folder with a bin/ instead.
+# The tests of exports ask real clients. Each gets an environment of its own: in a shared one, Ollama
+# loads llama.cpp's build of the library ggml, and crashes. Either variable may name an existing
+# folder with a bin/ instead.
 LLAMA_CPP_PREFIX ?= _build/clients/llama.cpp-9222
 OLLAMA_PREFIX ?= _build/clients/ollama-0.24.0
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 
 _build/clients/%/conda-meta/installed:
-	@test -n "$(CONDA)" || { echo "make test-clients needs micromamba, mamba or conda to install $*, found none; or name your own installations with LLAMA_CPP_PREFIX= and OLLAMA_PREFIX=" >&2; exit 1; }
+	@test -n "$(CONDA)" || { echo "the tests of real clients need micromamba, mamba or conda to install $*, found none; or name your own installations with LLAMA_CPP_PREFIX= and OLLAMA_PREFIX=" >&2; exit 1; }
 	$(CONDA) create --yes --quiet --prefix "$(CURDIR)/_build/clients/$*" --override-channels --channel conda-forge '$(subst -,=,$*)=cpu*'
 	@touch $@
 
-CLIENT_PREFIXES = $(OLLAMA_PREFIX) $(LLAMA_CPP_PREFIX)
-test-clients: $(VENV)/installed-dev $(addsuffix /conda-meta/installed,$(filter _build/clients/%,$(CLIENT_PREFIXES)))
-	PATH="$(abspath $(OLLAMA_PREFIX))/bin:$(abspath $(LLAMA_CPP_PREFIX))/bin:$$PATH" $(PYTEST) $(or $(TESTS),tests/clients)
+installed = $(addsuffix /conda-meta/installed,$(filter _build/clients/%,$(1)))
+
+clients: $(call installed,$(OLLAMA_PREFIX) $(LLAMA_CPP_PREFIX))
+
+test-slow test-all test-clients: export PATH := $(abspath $(OLLAMA_PREFIX))/bin:$(abspath $(LLAMA_CPP_PREFIX))/bin:$(PATH)
+
+# Each target records how long its tests took.
+PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.xml
+
+# WORKERS=0 runs one test after the other. The slow tests often wait for timeouts and slow links, so
+# two more workers keep the cores busy.
+CORES := $(shell env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
+test: WORKERS ?= $(CORES)
+test-slow test-all: WORKERS ?= $(shell expr $(CORES) + 2)
+AT_ONCE = --numprocesses $(WORKERS) --no-loadscope-reorder
+
+# Runs the tests that the given options choose. The stand-in for a GPU cannot be removed from a
+# process, so tests/devices gets a second command, which runs even if the first has failed.
+define run_set
+status=0; \
+$(PYTEST) $(AT_ONCE) $(1) || status=$$?; \
+$(PYTEST:.xml=-devices.xml) $(AT_ONCE) $(1) --cov-append tests/devices || status=$$?; \
+exit $$status
+endef
+
+# Markers alone choose the three sets, so the same tests judge every commit.
+test: $(VENV)/installed-dev
+	$(if $(TESTS),$(PYTEST) -m "not exhaustive" $(TESTS),$(call run_set,-m "not exhaustive and (essential or not slow)"))
+
+test-slow: $(VENV)/installed-dev $(call installed,$(OLLAMA_PREFIX))
+	$(call run_set,-m "not exhaustive and slow and not essential")
+
+test-all: $(VENV)/installed-dev $(if $(TESTS),,clients)
+	$(if $(TESTS),$(PYTEST) $(PART:%=--part=%) $(TESTS),$(call run_set,$(PART:%=--part=%)))
+
+test-gpu: $(VENV)/installed-dev
+	$(PYTEST) tests/devices --device=$(or $(DEVICE),auto)
+
+test-clients: $(VENV)/installed-dev clients
+	$(PYTEST) $(or $(TESTS),tests/clients)
 
 durations: $(VENV)/installed-dev
 	$(BIN)/python tests/support/durations.py _build/durations/test*.xml

@@ -25,14 +25,15 @@ jobs:
       options: --init --privileged --shm-size 2g  # the network tests make namespaces
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
-      COMMIT: ${{ github.sha }}
+      REQUIRE_LAST_RELEASE: "1"  # that test fails where it would be skipped
     steps:
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 11  # the tests of what the last ten commits changed are drawn first
+          fetch-depth: 0  # the last release's code comes from the history
           persist-credentials: false
       # The checkout belongs to another user than the container's.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2  # installs the real clients
       - run: .ci/run
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v6

@@ -42,5 +42,8 @@ jobs:
           python -m pip install --editable . --group dev
           python -m pip freeze
           git restore pyproject.toml  # some tests read the caps
-      - name: Test, except in network namespaces
+      - name: Test, except in network namespaces and with real clients
         run: env -u CI python -m pytest -m "not exhaustive" --numprocesses logical --no-loadscope-reorder
+      - name: Test on the stand-in for a GPU
+        if: ${{ !cancelled() }}
+        run: python -m pytest -m "not exhaustive" --numprocesses logical --no-loadscope-reorder tests/devices

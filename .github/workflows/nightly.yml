@@ -1,5 +1,4 @@
-# What must pass before a release: every seed and case, in eight parts, and a swarm with nodes
-# of the last release.
+# What must pass before a release: every seed and case, in eight parts.
 name: Nightly
 
 on:
@@ -20,19 +19,22 @@ jobs:
       matrix:
         part: [1, 2, 3, 4, 5, 6, 7, 8]
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 90
     container:
       image: python:3.11-bookworm
       options: --init --privileged --shm-size 2g  # the network tests make namespaces
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      REQUIRE_LAST_RELEASE: "1"  # that test fails where it would be skipped
       PART: ${{ matrix.part }}/${{ strategy.job-total }}
     steps:
       - uses: actions/checkout@v6
         with:
+          fetch-depth: 0  # the last release's code comes from the history
           persist-credentials: false
-      - if: ${{ matrix.part == 1 }}
-        uses: mamba-org/setup-micromamba@v2  # for `make test-clients`
+      # The checkout belongs to another user than the container's.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2  # installs the real clients
       - run: .ci/nightly
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v6
@@ -41,24 +43,6 @@ jobs:
           path: |
             _build/durations
             _build/coverage/data
-
-  last-release:
-    runs-on: ubuntu-latest
-    timeout-minutes: 45
-    container:
-      image: python:3.11-bookworm
-      options: --init --shm-size 2g
-    env:
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
-      REQUIRE_LAST_RELEASE: "1"  # the test fails where it would be skipped
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0  # the release's code comes from the history
-          persist-credentials: false
-      # The checkout belongs to another user than the container's.
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make test-all TESTS=tests/integration/swarm/test_last_release.py
 
   coverage:
     needs: test-all

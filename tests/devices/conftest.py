@@ -1,7 +1,7 @@
 """The tests of this folder run on one device: the stand-in, or that of `--device`.
 
 The stand-in cannot be removed from a process, so they run only if the folder or a file of it is
-named, as `tests/test_devices.py` does in a child.
+named. The Makefile does that in a second pytest command.
 """
 
 import gc

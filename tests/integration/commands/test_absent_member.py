@@ -17,7 +17,6 @@ from p2pdiloco_daemon.status.view import JsonObject
 pytestmark = [
     pytest.mark.loopback,
     pytest.mark.slow,
-    pytest.mark.train_command,
 ]
 
 

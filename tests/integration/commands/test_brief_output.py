@@ -19,7 +19,6 @@ TYPED = Executed(is_supervised=False)
 LINES_BEFORE_THE_INVITE_MAX = 12
 
 
-@pytest.mark.train_command
 def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
     tmp_path: Path,
 ) -> None:

@@ -34,7 +34,6 @@ def write_resized_model(folder: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.train_command
 def test_the_export_answers_each_new_token_with_its_own(tmp_path: Path) -> None:
     write_resized_model(tmp_path / "base")
     rows = [{"question": question, "answer": answer} for question, answer in ANSWERS.items()]

@@ -14,7 +14,6 @@ from p2pdiloco_daemon.cli.main import main
 pytestmark = [
     pytest.mark.loopback,
     pytest.mark.slow,
-    pytest.mark.train_command,
 ]
 
 

@@ -111,7 +111,6 @@ def serving_with_a_friend(stack: ExitStack, folder: Path, *more: str) -> PagedDa
 
 
 @pytest.mark.exhaustive
-@pytest.mark.train_command
 def test_train_serves_a_paced_adapter_and_judges_its_answers_by_the_target(tmp_path: Path) -> None:
     paced = ("--pacing", "calibrated")
     with ExitStack() as stack:
@@ -129,7 +128,6 @@ def test_train_serves_a_paced_adapter_and_judges_its_answers_by_the_target(tmp_p
 
 
 @pytest.mark.exhaustive
-@pytest.mark.train_command
 def test_train_serves_an_adapter_that_is_mixed_by_gossip(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = serving_with_a_friend(stack, tmp_path, "--strategy", "gossip")
@@ -157,7 +155,6 @@ def others(status: JsonObject) -> list[JsonObject]:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.train_command
 def test_with_stay_the_final_model_answers_until_ctrl_c_and_only_then(tmp_path: Path) -> None:
     words = command(tmp_path, "--end-tokens", "500", "--no-evaluate")
     with ExitStack() as stack:
@@ -177,7 +174,6 @@ def test_with_stay_the_final_model_answers_until_ctrl_c_and_only_then(tmp_path: 
 
 
 @pytest.mark.exhaustive
-@pytest.mark.train_command
 def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None:
     words = command(tmp_path, "--epochs", "1", "--out", str(tmp_path / "result"))
     with ExitStack() as stack:
@@ -192,7 +188,6 @@ def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None
     assert [path.name for path in tmp_path.glob("result*")] == ["result"]
 
 
-@pytest.mark.train_command
 def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "1000"))
@@ -206,7 +201,6 @@ def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> Non
 
 
 @pytest.mark.exhaustive
-@pytest.mark.train_command
 def test_the_owners_node_is_forked_and_stays_supervised_after_a_pause(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "1000"))
@@ -222,7 +216,6 @@ def test_the_owners_node_is_forked_and_stays_supervised_after_a_pause(tmp_path: 
         wait_until("its children to end", owner.left_nothing)
 
 
-@pytest.mark.train_command
 def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path: Path) -> None:
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--device", "cuda:99"))
@@ -260,7 +253,6 @@ def test_enter_starts_without_the_missing_friend(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.train_command
 def test_gguf_and_push_follow_the_export_and_a_failed_upload_is_tried_again(tmp_path: Path) -> None:
     words = command(tmp_path, "--epochs", "1", "--rank", "4", "--system", "Add.", "--lr", "1e-3")
     with ExitStack() as stack:

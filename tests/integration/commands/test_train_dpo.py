@@ -13,7 +13,6 @@ from p2pdiloco_daemon.cli.main import main
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 
-@pytest.mark.train_command
 def test_a_preference_is_learnt_and_reversed_in_a_second_round(tmp_path: Path) -> None:
     model = write_checkpoint(tmp_path / "base")
     for chosen, rejected in (("yes", "no"), ("no", "yes")):

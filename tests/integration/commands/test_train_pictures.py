@@ -12,7 +12,6 @@ from p2pdiloco_daemon.cli.main import main
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 
-@pytest.mark.train_command
 def test_a_model_learns_the_colours_of_pictures(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

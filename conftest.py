@@ -1,4 +1,4 @@
-"""Applies `tests/support/selection.py` to the collected tests, and keeps them off the system's bus
+"""Applies `tests/support/scheduling.py` to the collected tests, and keeps them off the system's bus
 and out of each other's logs."""
 
 import gc
@@ -8,9 +8,8 @@ import re
 from collections.abc import Generator, Iterator
 
 import pytest
-import selection
+import scheduling
 from durations import read_durations
-from selection import DRAWN, Case
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
@@ -23,13 +22,13 @@ os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = f"unix:path={os.devnull}"
 # No test contacts a public relay. Those of the tunnel name a relay of their own, inside a lab.
 os.environ["P2PDILOCO_RELAYS"] = "none"
 
-collect_ignore = ["clients", "devices"]
-"""`make test-clients` runs the first folder, and `test_devices.py` runs the second in a child."""
+collect_ignore = ["tests/devices"]
+"""The stand-in for a GPU cannot be removed from a process, so that folder gets its own pytest."""
 
 
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]
     def _split_scope(self, nodeid: str) -> str:
-        return selection.group_of(nodeid)
+        return scheduling.group_of(nodeid)
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +49,6 @@ def _full_output(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", metavar="K/N", help="run the K-th of N parts of the tests")
-    parser.addoption("--draw", metavar="COMMIT", help="of the costly tests, run those it draws")
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
@@ -60,16 +58,15 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     durations = read_durations()
-    cases = {_case_of(item, durations): item for item in items}
-    if commit := config.getoption("draw"):
-        cases = _drawn(cases, commit)
     if part := config.getoption("part"):
-        cases = _part(cases, part)
-    config.hook.pytest_deselected(items=list(set(items) - set(cases.values())))
+        number, num_parts = _read_part(part)
+        chosen = scheduling.split((item.nodeid for item in items), durations, num_parts)[number - 1]
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in chosen])
+        items[:] = [item for item in items if item.nodeid in chosen]
     if hasattr(config, "workerinput"):
-        items[:] = [cases[case] for group in selection.longest_first(cases) for case in group]
-    else:
-        items[:] = cases.values()
+        by_id = {item.nodeid: item for item in items}
+        groups = scheduling.longest_first(by_id, durations)
+        items[:] = [by_id[test_id] for group in groups for test_id in group.test_ids]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -87,37 +84,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Lists the drawn tests. Their reports bring that from the workers, which have drawn them."""
-    lines = {
-        f"{DRAWN} {text}"
-        for outcome in ("passed", "failed", "error", "skipped")
-        for report in terminalreporter.stats.get(outcome, ())
-        for name, text in getattr(report, "user_properties", ())
-        if name == DRAWN
-    }
-    if lines:
-        commit = terminalreporter.config.getoption("draw")
-        terminalreporter.section(f"COMMIT={commit} draws these {len(lines)} tests")
-        terminalreporter.line("\n".join(sorted(lines)))
+def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
+    """Lets an empty part pass, since there may be more parts than files."""
+    if session.config.getoption("part") and exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        session.exitstatus = pytest.ExitCode.OK
 
 
-def _case_of(item: pytest.Item, durations: dict[str, float]) -> Case:
-    markers = frozenset(marker.name for marker in item.iter_markers())
-    return Case(item.nodeid, markers, durations.get(item.nodeid))
-
-
-def _drawn(cases: dict[Case, pytest.Item], commit: str) -> dict[Case, pytest.Item]:
-    always = selection.always_run(list(cases))
-    drawn = selection.draw(list(cases), commit, selection.recently_changed_files(commit))
-    for case, pool in drawn.items():
-        cases[case].user_properties.append((DRAWN, f"from {pool.value}: {case.id}"))
-    return {case: item for case, item in cases.items() if case in always or case in drawn}
-
-
-def _part(cases: dict[Case, pytest.Item], part: str) -> dict[Case, pytest.Item]:
+def _read_part(part: str) -> tuple[int, int]:
     match = re.fullmatch(r"(\d+)/(\d+)", part)
     if not (match and 1 <= int(match[1]) <= int(match[2])):
         raise pytest.UsageError(f"expected a part such as 2/8, from 1/8 to 8/8, got {part}")
-    chosen = set(selection.split(cases, int(match[2]))[int(match[1]) - 1])
-    return {case: item for case, item in cases.items() if case in chosen}
+    return int(match[1]), int(match[2])
