@@ -29,7 +29,7 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Executed:
     if not is_in_history(LAST_RELEASE):
-        refuse = pytest.fail if "CI" in os.environ else pytest.skip
+        refuse = pytest.fail if os.environ.get("REQUIRE_LAST_RELEASE") else pytest.skip
         refuse(f"the git history of this checkout lacks {LAST_RELEASE}")
     return unpack_release(LAST_RELEASE, tmp_path_factory.mktemp("release"))
 
