@@ -111,7 +111,7 @@ def test_each_failure_plans_less_memory(runs: Runs) -> None:
     assert sizes == sorted(set(sizes), reverse=True) and fits[0].budget and not fits[-1].budget
 
 
-@EXHAUSTIVE
+@pytest.mark.slow
 def test_tables_per_layer_never_reach_a_card(tmp_path: Path, ledger: Ledger) -> None:
     model = FAMILIES["gemma4_text"].model(vocab_size_per_layer_input=1 << 15)
     model.save_pretrained(tmp_path)
