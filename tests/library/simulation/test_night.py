@@ -7,6 +7,8 @@ from cases import exhaustive
 from seeds import seeds
 
 from benchmarks.harness.takeover_runs import ATTACKS, Forger
+from p2pdiloco.protocol.events import PullFailed
+from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.simulation.faults import Crash, Hang, Sleep
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.night import OVERSHOOT_MAX, end_night, new_night, simulate_night
@@ -79,6 +81,27 @@ def test_only_a_long_outage_leaves_lone_work(outage_s: float, merges_alone: bool
     made = {record for each in registers for record in each.chain.records} - before
     assert any(record.witnesses for record in made)
     assert any(not record.witnesses for record in made) == merges_alone
+
+
+@pytest.mark.parametrize("who", [0, 1], ids=["owner", "friend"])
+def test_one_failed_download_leaves_no_lone_work(who: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    world, *members = evening()
+    before, pull = set(world.records), world.errands.pull
+    failed: list[RoundId] = []
+
+    def fail_once(machine: Machine, round_id: RoundId, peer: PeerId) -> None:
+        if failed or machine.name == peer or peer != members[who].name:
+            pull(machine, round_id, peer)
+        else:
+            failed.append(round_id)
+            world.handle(machine, PullFailed(round_id, peer, "the connection was reset"))
+
+    monkeypatch.setattr(world.errands, "pull", fail_once)
+    world.run(world.now + 100)
+    made = [record for digest, record in world.records.items() if digest not in before]
+    (round_id,) = failed
+    assert (round_id.fragment, round_id.version) in {(r.fragment, r.version) for r in made}
+    assert all(record.witnesses for record in made)
 
 
 @pytest.mark.exhaustive
