@@ -42,7 +42,11 @@ PROMISES = {
     # `.ci/example` runs the example itself.
     "let `make` play both people": "tests/test_docs.py::test_the_example_s_commands_are_valid",
     # How it works
-    "`train` checks your model and data": (
+    "checks your model and data": (
+        "tests/integration/preflight/test_judgement.py"
+        "::test_a_loss_of_most_of_the_data_comes_with_its_remedy"
+    ),
+    "`train` checks your model": (
         "tests/integration/preflight/test_check.py::test_damaged_weights_are_refused_by_name"
     ),
     "prints an invite for each friend": (
@@ -151,8 +155,7 @@ PROMISES = {
         "::test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix"
     ),
     "computes logits only for the answers": (
-        "tests/library/learn/test_cross_entropy.py"
-        "::test_loss_and_gradient_are_those_of_the_whole_logits"
+        "tests/library/learn/test_cross_entropy.py::test_only_targets_get_logits"
     ),
     "`p2pdiloco check` forecasts the gain of your run": (
         "tests/integration/preflight/test_forecast.py"
@@ -174,10 +177,8 @@ PROMISES = {
         "::test_a_model_larger_than_the_card_is_admitted_if_the_ram_holds_the_rest"
     ),
     # Limits
-    # This reads only which GPUs have room, not the figures for memory, disk and writes.
-    "`check` says how much memory": (
-        "tests/integration/preflight/test_check.py"
-        "::test_a_run_that_is_too_short_for_a_swarm_is_pointed_out"
+    "`check` says how much memory and disk a run takes, and how much a node writes": (
+        "tests/integration/preflight/test_check.py::test_the_report_says_what_a_node_needs"
     ),
     "updates are limited in size": (
         "tests/library/optim/test_robust_merge.py::test_a_scaled_contribution_is_bounded"

@@ -12,6 +12,7 @@ import pytest
 import torch
 from costly_cases import exhaustive, exhaustive_but
 from peft import AutoPeftModelForCausalLM
+from rich.filesize import decimal
 from safetensors.torch import load_file, save_file
 from tiny_checkpoint import END_OF_TURN, SIZES, tiny_model, write_chats, write_checkpoint
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, PreTrainedModel
@@ -325,6 +326,17 @@ def test_a_run_that_is_too_short_for_a_swarm_is_pointed_out() -> None:
     assert verdict == "verdict  the run can be trained"
     assert swarm.endswith("are unlikely to beat one alone on any uplink")
     assert "\nmembers  GPU of 8, 12, 16, 24 GB: float32; " in "\n".join(report.lines())
+
+
+def test_the_report_says_what_a_node_needs() -> None:
+    report = check(LORA).report
+    needs, text = report.node, "\n".join(report.lines())
+    checkpoint_bytes = (BASE / "model.safetensors").stat().st_size
+    assert checkpoint_bytes < needs.memory_bytes_min <= needs.memory_bytes
+    assert checkpoint_bytes < needs.disk_bytes
+    assert f"memory: about {decimal(needs.memory_bytes)}," in text
+    assert f"disk: about {decimal(needs.disk_bytes)}\n" in text
+    assert f"writes: at most {decimal(needs.writes.budget_bytes_per_day)} a day" in text
 
 
 def test_the_rate_is_compared_with_the_width_of_the_model() -> None:

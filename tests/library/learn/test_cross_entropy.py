@@ -71,6 +71,15 @@ def test_loss_and_gradient_are_those_of_the_whole_logits(model_type: str) -> Non
     assert_same_in_chunks(tiny_model(model_type, **HEADS[model_type]))
 
 
+def test_only_targets_get_logits() -> None:
+    model = tiny_model()
+    seen = tokens_at_the_head(model)
+    target_loss(model, EXAMPLES)
+    by_the_model, *chunks = seen
+    assert by_the_model == 1  # transformers cannot skip the head altogether.
+    assert sum(chunks) == sum(example.is_target.sum() for example in EXAMPLES)
+
+
 @pytest.mark.parametrize("targets", [(), ("lm_head",), ("lm_head", "q_proj")])
 def test_an_adapter_learns_the_same_also_on_the_head(targets: tuple[str, ...]) -> None:
     model = tiny_model()
