@@ -253,8 +253,9 @@ def is_running(process: psutil.Process) -> bool:
     return False
 
 
-_RUNS: dict[str, dict[Path, bytes]] = {}
-"""The owner's files, by the text of their spec. Making first weights takes seconds."""
+_RUNS: dict[tuple[object, ...], dict[Path, bytes]] = {}
+"""The owner's files, by all that has gone into the signed run. Making first weights takes seconds.
+"""
 
 
 def _contents(root: Path, *patterns: str) -> dict[Path, bytes]:
@@ -285,11 +286,12 @@ class BootstrapProcess(PagedDaemon):
         options: Sequence[str] = (),
     ) -> None:
         described, directory = root / "run.toml", root / "boot"
+        is_new, origin = not directory.exists(), (spec, launcher, *options)
         if spec:
             described.write_text(spec)
             # A run from the cache counts as one of an earlier release, which has no tunnel.
-            if not directory.exists() and not default_relays():
-                _restore(_RUNS.get(spec, {}), root)
+            if is_new and not default_relays():
+                _restore(_RUNS.get(origin, {}), root)
         Identity.load_or_create(root / "run.key")
         directory.with_suffix(".log").unlink(missing_ok=True)
         where = ["--dir", str(directory), "--listen", _listen_host(machine), "--port", str(port)]
@@ -299,8 +301,8 @@ class BootstrapProcess(PagedDaemon):
         self.invite = self.line_starting(PREFIX)
         if spec in ALGORITHMS:
             require_algorithm(self.spec, ALGORITHMS[spec])
-        if spec and spec not in _RUNS and "paths" not in spec:  # shards are not cached
-            _RUNS[spec] = _contents(root, "run.key", "boot/run.spec", "boot/genesis/*")
+        if spec and is_new and "paths" not in spec:  # shards are not cached
+            _RUNS[origin] = _contents(root, "run.key", "boot/run.spec", "boot/genesis/*")
 
     @property
     def spec(self) -> RunSpec:
