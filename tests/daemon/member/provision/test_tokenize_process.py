@@ -8,6 +8,7 @@ from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco.data.tokenizing import preparation
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.member.provision.tokenize_process import RECEIPT_FILE, update_shards
@@ -41,7 +42,8 @@ def test_max_tokens_limits_own_data_and_no_segment_stays(
     files = RunFiles.in_directory(tmp_path)
     lines = update_shards(data, "text", files, lambda *_: None)
     assert lines[-1] == "950 examples with 122,550 tokens, 50 held out"
-    assert {path.name for path in files.root.iterdir()} == {"data", RECEIPT_FILE}
+    left = {path.name for path in files.root.iterdir()}
+    assert left == {"data", RECEIPT_FILE, OWN_CONVENTIONS_FILE}
 
 
 def test_a_member_whose_rows_are_all_too_long_learns_the_length_that_fits(tmp_path: Path) -> None:
