@@ -118,7 +118,7 @@ async def _visit_with_tunnel(
         path = tunnel.path_to(good.peer)
         # Free relays are run by a third party, so no test uploads are sent through them.
         may_probe = not (path and path.relay and is_free_relay(path.relay))
-        visiting = _Visit(visitor, control, good, may_probe)
+        visiting = _Visit(visitor, control, good, tunnel, may_probe)
         return await visiting.run(replace(report, peer=good.peer))
 
 
@@ -137,15 +137,15 @@ async def _shake_hands(attempt: Attempt, path: str, slots: asyncio.Semaphore) ->
         return attempt
     async with slots, _running(path, ["-noListenAddrs=1"]) as control:
         try:
-            await _connect(control, attempt)
+            await _connect(control, attempt.peer, attempt.transport)
         except (OSError, UserError) as error:
             return Attempt(attempt.address, Stage.HANDSHAKE, _why_no_handshake(error))
     return Attempt(attempt.address, Stage.HANDSHAKE)
 
 
-async def _connect(control: P2pdClient, attempt: Attempt) -> None:
+async def _connect(control: P2pdClient, peer: str, address: str) -> None:
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
-        await control.connect(attempt.peer, [multiaddrs.encode(attempt.transport)])
+        await control.connect(peer, [multiaddrs.encode(address)])
 
 
 def _why_no_handshake(error: Exception) -> str:
@@ -158,14 +158,20 @@ def _why_no_handshake(error: Exception) -> str:
 
 
 class _Visit:
-    """The conversation with one peer, over the connection that `where` has found."""
+    """The conversation with one peer, on the path that `where` has found."""
 
     def __init__(
-        self, visitor: Visitor, control: P2pdClient, where: Attempt, may_probe: bool = True
+        self,
+        visitor: Visitor,
+        control: P2pdClient,
+        where: Attempt,
+        tunnel: Tunnel | None = None,
+        may_probe: bool = True,
     ) -> None:
         self._visitor = visitor
         self._control = control
         self._where = where
+        self._tunnel = tunnel
         self._peer = where.peer
         self._may_probe = may_probe
 
@@ -175,8 +181,8 @@ class _Visit:
         async with new_session(open_stream) as session:
             session.headers[VISIT_HEADER] = self._visitor.certificate.hex()
             try:
-                if not self._where.is_tunnelled:  # A tunnel is connected already.
-                    await _connect(self._control, self._where)
+                # An earlier connection may be gone: a peer drops strangers that ask for nothing.
+                await _connect(self._control, self._peer, await self._address())
                 report = await self._ask_for_spec(session, report)
             except (OSError, EOFError) as error:
                 reason = one_line(error).replace(self._peer, "it")
@@ -191,6 +197,12 @@ class _Visit:
         is_dialable = await self._ask_for_dial_back()
         has_relay = not is_dialable and await self._is_granted_reservation()
         return replace(report, upload=upload, is_dialable=is_dialable, has_relay=has_relay)
+
+    async def _address(self) -> str:
+        """Returns the multiaddr at which p2pd can dial the peer."""
+        if self._tunnel and self._where.is_tunnelled:
+            return await self._tunnel.dial(self._peer)
+        return self._where.transport
 
     async def _ask_for_spec(
         self, session: aiohttp.ClientSession, report: VisitReport
