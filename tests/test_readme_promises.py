@@ -126,8 +126,8 @@ PROMISES = {
         "::test_a_preference_is_learnt_and_reversed_in_a_second_round"
     ),
     "and GRPO": (
-        "tests/integration/rl/test_like_grpo_trainer.py"
-        "::test_arguments_rewards_advantages_and_the_first_update_agree"
+        "tests/integration/rl/test_own_task_swarm.py"
+        "::test_members_that_agree_learn_and_others_run_nothing"
     ),
     "fine-tune vision-language models": (
         "tests/integration/commands/test_train_pictures.py"

@@ -17,7 +17,6 @@ from tests.support.accusations import is_accusation
 pytestmark = [
     pytest.mark.loopback,
     pytest.mark.slow,
-    pytest.mark.exhaustive,
     pytest.mark.timeout(1200),
 ]
 
