@@ -20,6 +20,7 @@ from p2pdiloco_daemon.workflows.export import generate
 OTHERS = [pytest.param(each, marks=pytest.mark.exhaustive) for each in ("qwen3_moe", "gemma4_text")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["llama", *OTHERS])
 def test_a_small_card_answers_in_4_bits(
     kind: str,

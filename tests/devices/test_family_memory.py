@@ -75,6 +75,7 @@ def test_the_plan_is_near_the_peak(
     assert 0.9 <= ratio <= 1.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["llama", pytest.param("granitemoehybrid", marks=EXHAUSTIVE)])
 def test_only_the_long_example_is_checkpointed_and_all_passes_fit(
     kind: str, runs: Runs, ledger: Ledger

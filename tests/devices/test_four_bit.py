@@ -26,6 +26,7 @@ def run_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[bool], SampleR
     return build
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "is_tied", "num_tables"),
     [

@@ -30,6 +30,7 @@ def bytes_taken(ledger: Ledger, work: Callable[[], object]) -> int:
     return ledger.peak_bytes - before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["chat", pytest.param("vit", marks=pytest.mark.exhaustive)])
 def test_a_step_shrinks_with_the_same_loss_and_grows_again(
     part: str, sample: Sample, ledger: Ledger, monkeypatch: pytest.MonkeyPatch
@@ -100,6 +101,7 @@ def test_a_merge_needs_no_room(sample: Sample, ledger: Ledger) -> None:
     np.testing.assert_array_equal(np.concatenate(weights_of(trainer)), 2 * first)
 
 
+@pytest.mark.slow
 def test_an_rl_step_shrinks_with_the_same_loss(sample: Sample, ledger: Ledger) -> None:
     roomy, cramped = sample("rl").trainer(DEVICE), sample("rl").trainer(DEVICE)
     episodes, results = rewarded_episodes(sample("rl")), []
@@ -120,6 +122,7 @@ def engine_on_device() -> Engine:
     return Engine(model, Limits(), lambda: 0.0, drafter=SuffixDrafter(), is_exact=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("at_step", "room_bytes"), [(0, 300_000), (5, 10_000)])
 def test_an_engine_shrinks_with_the_same_tokens_and_grows_again(
     at_step: int, room_bytes: int, ledger: Ledger
@@ -158,6 +161,7 @@ def test_an_engine_without_any_room_says_what_to_do(ledger: Ledger) -> None:
             engine.shrink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["text", "chat"])
 def test_a_first_step_whose_moments_find_no_room_is_repeated(
     part: str, sample: Sample, ledger: Ledger, monkeypatch: pytest.MonkeyPatch

@@ -72,6 +72,7 @@ def test_eight_layers_learn_the_same_bits_wherever_they_are(
     assert streaming_bytes < resident_bytes - frozen_bytes(spec, "4bit", AMPERE) / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [

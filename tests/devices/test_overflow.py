@@ -78,6 +78,7 @@ def test_the_model_is_finite_in_bf16(tmp_path: Path) -> None:
     assert report.step.precision == "bf16" and "fp16" not in "".join(report.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_adapter", "wanted", "expected"),
     [
@@ -107,6 +108,7 @@ def test_damaged_weights_are_not_taken_for_an_overflow(tmp_path: Path) -> None:
         check(gemma(tmp_path, math.nan), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", [pytest.param(None, marks=pytest.mark.exhaustive), "4bit"])
 def test_a_learner_finds_the_overflow_by_its_probe_and_by_its_steps(
     wanted: Precision | None, run: SampleRun

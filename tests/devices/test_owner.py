@@ -32,6 +32,7 @@ from p2pdiloco_daemon.workflows.export.checkpoint import describe_held_out
 from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "adapter",
     [AdapterSpec(), pytest.param(None, marks=pytest.mark.exhaustive)],
@@ -189,6 +190,7 @@ def card_is_best(ledger: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mixed_precision, "BF16_MIN_PARAMETERS", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["text", "chat", "vit"])
 @pytest.mark.usefixtures("card_is_best")
 def test_a_check_on_the_cpu_leaves_the_card_alone(
@@ -203,6 +205,7 @@ def test_a_check_on_the_cpu_leaves_the_card_alone(
     assert summary_rows(checked.report, draft)["device"] == "the CPU, in float32"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "precision"),
     [

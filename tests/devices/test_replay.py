@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 import torch
 from rl_builders import RULES
 from rollout_builders import small_model
@@ -13,6 +14,7 @@ from p2pdiloco.tasks.rl.replay import weigh
 TOLERANT = replace(RULES, is_tolerant=True)
 
 
+@pytest.mark.slow
 def test_bf16_on_the_device_generates_and_verifies(device: str) -> None:
     models = torch.nn.Module.to(small_model(), device, torch.bfloat16), small_model()
     there, here = (Engine(model, Limits(), lambda: 0.0, is_exact=False) for model in models)

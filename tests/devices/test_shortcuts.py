@@ -57,6 +57,7 @@ def cases(pairs: list[tuple[str, Precision]], quick: tuple[str, Precision]) -> l
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ledger")
 @pytest.mark.parametrize(("kind", "fit"), cases(EXACT, ("gemma3_text", "4bit")))
 def test_each_family_is_exact_in_float32(kind: str, fit: Fit, tmp_path: Path) -> None:
@@ -130,6 +131,7 @@ def test_layers_that_are_compiled_after_the_warm_up_keep_their_mask() -> None:
         assert not loop._takes_branches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("checkpoints", [pytest.param(False, marks=pytest.mark.exhaustive), True])
 def test_branches_keep_no_copies_of_their_prefix(checkpoints: bool, ledger: Ledger) -> None:
     """A tree takes no more memory than the plain path does for one row of its width."""
@@ -174,6 +176,7 @@ def test_a_4_bit_layer_on_a_card_passes_over_its_activations_seldom(
             assert names[-3:] == ["mm", "addmm", "addmm"]
 
 
+@pytest.mark.slow
 def test_a_layer_takes_at_most_115_operations(ledger: Ledger) -> None:
     """At 30 layers that makes 3,450, where transformers and peft take over 6,000."""
     counts = []

@@ -75,6 +75,7 @@ def lengths_in(text: object) -> list[int]:
     return [int(each) for each in re.findall(r"--max-length (\d+)", str(text))]
 
 
+@pytest.mark.slow
 def test_the_length_that_is_named_is_the_one_that_is_chosen_and_the_card_takes_the_step(
     tmp_path: Path,
 ) -> None:
@@ -128,6 +129,7 @@ def test_a_card_takes_the_step_with_the_attention_that_its_probe_finds_and_nothi
     assert check(tmp_path, OwnNode()).report.step.device == DEVICE
 
 
+@pytest.mark.slow
 def test_a_step_that_exhausts_the_card_is_repeated_on_the_cpu(
     ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,12 +22,14 @@ from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun
 Sample = Callable[[str], SampleRun]
 
 
+@pytest.mark.slow
 def test_each_task_with_a_learner_has_a_part(sample: Sample) -> None:
     assert set(PARTS) == {*device_process.RUNS, *device_process.VARIANT_PARTS}
     tested = {sample(part).spec.task_name for part in device_process.RUNS if part != "speed"}
     assert tested == set(TASK_DEFINITIONS) - {"script"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", [each for each in device_process.RUNS if each != "speed"])
 def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> None:
     finding = try_part(part, device, tmp_path)
@@ -36,6 +38,7 @@ def test_a_part_agrees_with_the_cpu(part: str, device: str, tmp_path: Path) -> N
     assert finding.level is Level.OK, "\n".join(finding.lines())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "row", "precision"),
     [
@@ -76,6 +79,7 @@ def test_in_float32_the_stand_in_differs_by_rounding_only(sample: Sample) -> Non
     assert max(compare_training(sample("chat"), DEVICE, "float32").values()) < 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*overrid")
 @pytest.mark.usefixtures("ledger")
 def test_a_wrong_kernel_is_a_problem(tmp_path: Path) -> None:
@@ -107,6 +111,7 @@ def test_adamw_and_muon_go_on_from_a_checkpoint(
     np.testing.assert_allclose(take_steps(second), take_steps(first), atol=1e-3)
 
 
+@pytest.mark.slow
 def test_speed_and_memory_are_measured(
     ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,6 +29,7 @@ def require_at_most(events: Events, reads: int, uploads: int) -> None:
     assert 0 < events.total("to_device") <= uploads, events.sites("to_device")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "reads", "uploads"),
     [("text", 3, 1), ("chat", 3, 1), ("experts", 15, 1), ("vit", 2, 4), ("rl", 15, 12)],

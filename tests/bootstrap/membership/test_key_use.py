@@ -39,6 +39,7 @@ def test_a_missing_or_malformed_session_is_none(field: object) -> None:
     assert session_in(field) is None
 
 
+@pytest.mark.slow
 @pytest.mark.loopback
 @pytest.mark.parametrize("lifetime_s", [100, 3600], ids=["clock behind", "clock ahead"])
 def test_twins_find_each_other_in_the_dht(lifetime_s: float, tmp_path: Path) -> None:

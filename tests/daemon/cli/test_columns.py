@@ -401,6 +401,7 @@ HIDING_PLACES: dict[str, Callable[[Path], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HIDING_PLACES)
 def test_named_columns_are_found_wherever_the_reader_finds_them(name: str) -> None:
     HIDING_PLACES[name](Path(name))

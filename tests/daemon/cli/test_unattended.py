@@ -80,6 +80,7 @@ def test_a_doubt_gives_a_warning_and_the_fallback(name: str, is_train: bool) -> 
     assert note.startswith("warning: ") and "--text-column" in note
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not is_in_history("0.5.0"), reason="needs the git history")
 def test_the_fallbacks_are_what_the_release_chose(tmp_path: Path) -> None:
     release = unpack_release("0.5.0", tmp_path)

@@ -75,6 +75,7 @@ def test_the_supervisor_imports_nothing_heavy() -> None:
     assert not {"torch", "numpy", "pydantic", "aiohttp"} & set(loaded)
 
 
+@pytest.mark.slow
 def test_the_command_in_a_unit_of_0_2_0_starts_a_node(tmp_path: Path) -> None:
     """It gets as far as the node's own verdict on a directory whose member has left."""
     notes, directory = tmp_path / "notes", tmp_path / "node"

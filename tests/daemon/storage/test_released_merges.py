@@ -9,6 +9,7 @@ import pytest
 from benchmarks.harness.released_code import LAST_RELEASE, ROOT, is_in_history, unpack_release
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not is_in_history(LAST_RELEASE), reason="needs the repository's history")
 def test_payloads_states_and_error_buffers_are_those_of_the_last_release(tmp_path: Path) -> None:
     script = [sys.executable, str(ROOT / "tests" / "fixtures" / "merge_fingerprints.py")]

@@ -266,6 +266,7 @@ def test_an_earlier_recipe_gives_a_run_that_its_release_can_join(
     assert kinds == {1}, "the shards have tokens and a mask, as they do in every release"
 
 
+@pytest.mark.slow
 def test_a_prefix_tree_is_learnt_and_evaluated_as_its_sequences_are() -> None:
     task = reasoning_run().task
     assert task.spec.protocol_version == 12

@@ -55,6 +55,7 @@ def export(member: Member, out: Path, *flags: str) -> int:
     return main(["export", str(out), "--from", str(member.directory), *flags])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_blocks_add_up_to_what_peft_merges(tmp_path: Path, kind: str) -> None:
     model = tiny_model(kind, vocab_size=ROWS, **KINDS[kind]).bfloat16()

@@ -94,6 +94,7 @@ CHECKPOINTS: list[Callable[[], None]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", [None, AdapterSpec()], ids=["whole", "lora"])
 @pytest.mark.parametrize("write", exhaustive_but(CHECKPOINTS, sharded_in_bf16, with_experts))
 def test_tensors_keep_their_files_names_and_bytes_until_they_are_trained(
@@ -328,6 +329,7 @@ def test_an_adapter_of_a_model_without_a_head_is_refused_as_gguf() -> None:
         export_checkpoint(member.directory, Path("out"), gguf="f16")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "form", ["merged", exhaustive("adapter"), exhaustive("adapter merged by new")]
 )

@@ -114,6 +114,7 @@ def test_an_untrained_export_computes_what_the_checkpoint_does(kind: str) -> Non
     torch.testing.assert_close(probe_logits(exported), probe_logits(original))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model_type", "freeze_a"), [("llama", False), ("llama", True), exhaustive("gpt2", False)]
 )
@@ -139,6 +140,7 @@ def test_both_exports_of_an_adapter_compute_what_was_trained(
         torch.testing.assert_close(probe_logits(model), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", [exhaustive("bf16"), "4bit"])
 def test_an_adapter_learns_in_float32_on_a_smaller_base(precision: Precision) -> None:
     task = start(LORA)
@@ -197,6 +199,7 @@ def test_damaged_weights_are_refused_by_name(cause: str, draft: RunSpec) -> None
         check(draft)
 
 
+@pytest.mark.slow
 def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     roomy = check(LORA)
     in_bf16 = learner_bytes(LORA.with_genesis(roomy.genesis), Fit("bf16", 1, True))
@@ -382,6 +385,7 @@ def test_only_a_run_that_takes_orders_states_the_epoch_of_the_built_in_text() ->
     assert 4_000_000 < ending.genesis.epoch_tokens == ending.report.end.tokens < 4_400_000
 
 
+@pytest.mark.slow
 def test_the_commands_work_from_any_directory(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

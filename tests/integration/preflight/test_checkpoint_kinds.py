@@ -102,6 +102,7 @@ def adapted(task: Task) -> set[str]:
     return {name.partition(".lora_")[0].rpartition(".")[2] for name in names(task)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "adapter"),
     [
@@ -121,6 +122,7 @@ def test_a_model_with_a_tower_trains_its_text_model(kind: str, adapter: AdapterS
         Sampler(Path(export), 2, seed=0).continue_text("How")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", exhaustive_but(TEXT_MODELS, "gpt_oss"))
 def test_the_default_targets_fit_any_architecture(kind: str) -> None:
     write_checkpoint(BASE, tiny_model(kind, **TEXT_MODELS[kind]))

@@ -53,6 +53,7 @@ def new() -> RunSpec:
     return read_spec_file(Path("run.toml"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "count", "may_not_stop"),
     [

@@ -152,6 +152,7 @@ def flat(model: Any) -> torch.Tensor:
     return torch.cat([each.detach().flatten() for each in trained_parameters(model).values()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tools", ["None", pytest.param("[add]", marks=pytest.mark.exhaustive)])
 def test_arguments_rewards_advantages_and_the_first_update_agree(
     tmp_path: Path, tools: str

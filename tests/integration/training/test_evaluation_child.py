@@ -77,6 +77,7 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return Run(tmp_path_factory.mktemp("chat"), "chat")
 
 
+@pytest.mark.slow
 @pytest.mark.loopback
 @pytest.mark.essential
 def test_one_child_scores_both_models_and_has_each_answer(chat: Run) -> None:

@@ -25,6 +25,7 @@ SPEC = made_up_spec(RunSpec(name="hanging", data=DataSpec(sequence_length=32)))
 LEARNER = "p2pdiloco_daemon.training.learner.child"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("order", "words"),
     [

@@ -279,6 +279,7 @@ def test_it_trains_in_the_background(play: Play) -> None:
     play(scene)
 
 
+@pytest.mark.slow
 def test_kill_9_costs_the_open_counters_and_nothing_else(play: Play) -> None:
     async def scene(stage: Stage) -> None:
         await stage.steps(2)

@@ -94,6 +94,7 @@ def disturb(model: torch.nn.Module) -> None:
         each.data += 0.03 * torch.randn(each.shape, generator=generator)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "is_second"),
     [

@@ -158,6 +158,7 @@ def first_step(task: PictureTask, model: Any) -> tuple[float, dict[str, torch.Te
     return InnerLoop(model, stream, spec.inner, fragments_of(spec), **how).step().loss, gradients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_loss_gradient_and_answers_are_those_of_transformers(family: str) -> None:
     write_vlm(BASE, family)
@@ -238,6 +239,7 @@ def test_the_memory_plan_counts_the_tower_its_pass_and_its_cache() -> None:
     assert needed_bytes(large) > 10**10
 
 
+@pytest.mark.slow
 def test_a_chat_is_cut_between_its_pictures_but_never_inside_one() -> None:
     write_vlm(BASE)
     write_chats()

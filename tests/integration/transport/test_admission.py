@@ -105,6 +105,7 @@ def certificate_for(refusal: Refusal, hosts: Hosts, member: Host) -> Certificate
     return owner.certificate(peer, invite, -1 if refusal is Refusal.EXPIRED else 3600)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "refusal",
     [

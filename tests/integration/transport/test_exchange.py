@@ -669,6 +669,7 @@ def test_sockets_of_a_killed_host_are_taken_away_by_the_next(tmp_path: Path, nam
     assert not leftover.parent.exists()
 
 
+@pytest.mark.slow
 def test_a_port_in_use_is_named(swarm: Swarm, tmp_path: Path) -> None:
     port = int(swarm.addresses[0].split("/")[4])
 

@@ -71,6 +71,7 @@ async def until_slot(host: Host, ticket: RelayTicket) -> None:
             await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.essential
 def test_a_claimed_relay_serves_that_run_alone_and_never_loads_torch(
     relay: RelayProcess, tmp_path: Path

@@ -131,6 +131,7 @@ def test_a_donor_killed_on_the_way_costs_at_most_the_chunks_it_was_asked_for(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_when_all_donors_have_died_each_ones_reason_is_told_and_the_rest_is_fetched_later(
     donors: dict[str, Donor], state_file: Path
 ) -> None:

@@ -61,6 +61,7 @@ def test_a_contribution_takes_at_most_four_hundredths_of_a_byte_per_value(size: 
     assert num_bytes == pytest.approx(codec.expected_bytes(size, "sparse"), rel=0.1)
 
 
+@pytest.mark.slow
 @quick
 @given(
     arrays(

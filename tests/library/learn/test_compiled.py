@@ -20,6 +20,7 @@ class Layers(torch.nn.Module):
         return values
 
 
+@pytest.mark.slow
 def test_a_failing_compiler_is_tried_once_and_named(monkeypatch: pytest.MonkeyPatch) -> None:
     tries, real = [], torch.compile
 

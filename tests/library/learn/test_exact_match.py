@@ -13,6 +13,7 @@ from p2pdiloco.learn.exact_match import loss_and_matches
 VOCABULARY = 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pass_tokens", [1, 40, 1000])
 @pytest.mark.parametrize("head", ["whole", "chunked", "streamed", "unknown"])
 def test_only_what_greedy_decoding_writes_is_a_match(

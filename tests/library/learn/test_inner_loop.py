@@ -240,6 +240,7 @@ def test_small_models_stay_in_float32() -> None:
     assert not bf16_is_faster(1_000_000, "cpu", clock=lambda: 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "expected"), [((1.0, 2.0), True), ((1.0, 1.1), False)])
 def test_bf16_is_chosen_where_it_clearly_wins(seconds: tuple[float, float], expected: bool) -> None:
     ticks = iter([0.0, seconds[0], 0.0, seconds[1]])

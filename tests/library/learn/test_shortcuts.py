@@ -48,6 +48,7 @@ def step(model: Any, fit: Fit, examples: list[Example] = EXAMPLES) -> tuple[list
     return require_exact_step(loop, expected), loop.remarks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FAMILIES)
 def test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix(kind: str) -> None:
     shapes, remarks = step(adapted(FAMILIES[kind].model()), Fit("float32", 4, True))

@@ -54,6 +54,7 @@ def test_the_defaults_of_the_spec_itself_are_those_of_every_release(release: str
     assert bare and {key: today[key] for key in bare} == bare
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "defaults"), [("0.2.0", "0.2"), *SINCE_0_3])
 @pytest.mark.essential
 def test_a_new_run_gets_the_settings_of_its_release(release: str, defaults: str | None) -> None:

@@ -234,6 +234,7 @@ def test_rows_that_run_leave_less_room_for_prefixes() -> None:
     assert rooms[-1] == pytest.approx(engine.cache_tokens - num_row_slots, rel=0.01)
 
 
+@pytest.mark.slow
 def test_rows_that_fill_the_cache_leave_room_for_one_token_of_prefixes() -> None:
     model = small_model()
     engine = small_engine(model, cache_bytes=64 * Cache(model, 0).rows.slot_bytes)

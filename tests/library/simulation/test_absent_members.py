@@ -215,6 +215,7 @@ def test_heartbeats_tell_older_nodes_that_an_end_in_tokens_leaves_no_time_to_wai
     assert first.node.state.wait.left_s == ((wire.tag_of_peer(absent.invite), 0),)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_the_run_rests_while_a_synchronizer_is_away_even_without_the_owner(seed: int) -> None:
     friends = Friends(seed)

@@ -45,6 +45,7 @@ def test_every_promise_holds_under_faults(seed: int) -> None:
     assert simulate_adaptive_rounds(seed).records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps_s", "mbit"),
     [
@@ -119,6 +120,7 @@ def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypa
     assert median(world.errands.copies.values()) <= 3  # of five
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "least"), [({}, 0.9), exhaustive(UNSCALED, 0.85)])
 def test_two_stages_merge_more_members_than_one_admits(settings, least) -> None:
     world = trained(10, [1] * 12, [5] * 12, seconds=80, most=4, **settings)

@@ -115,6 +115,7 @@ def makers_are_asked_first(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Follower, "_donors", maker_first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "promise"),
     [

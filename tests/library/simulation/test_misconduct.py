@@ -29,6 +29,7 @@ def inventing_members(message: Message) -> Message:
     return replace(message, sightings=(*message.sightings, *invented))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "seed"),
     [

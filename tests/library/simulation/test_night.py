@@ -66,6 +66,7 @@ def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor, rule
     trains_the_run(world, within_s=260)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outage_s", "merges_alone"), [exhaustive(6, False), (10, False), (25, True)]
 )

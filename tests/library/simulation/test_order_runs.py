@@ -63,6 +63,7 @@ def test_an_amendment_comes_into_force_for_all_on_identical_replicas(seed: int) 
     simulate_amendment(seed, "defaults")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", exhaustive_but(STRATEGIES, "defaults", "gossip", "rl"))
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_a_run_ends_with_one_model_during_outages(seed: int, strategy: str) -> None:
@@ -72,6 +73,7 @@ def test_a_run_ends_with_one_model_during_outages(seed: int, strategy: str) -> N
 # -------------------------------------------------------------------- the end
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [each for each in STRATEGIES if each != "gossip"])
 def test_the_last_work_is_merged(strategy: str) -> None:
     world = started(strategy, num=4)

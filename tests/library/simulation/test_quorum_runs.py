@@ -99,6 +99,8 @@ def test_a_simulated_node_has_the_config_of_a_signed_new_run() -> None:
     assert config.protocol_version == 11  # Protocol 12 adds only a kind of shard.
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*seeds(24, quick=6), *map(exhaustive, ONCE_BROKEN)])
 def test_the_promises_of_a_new_run_hold_under_drawn_faults(seed: int) -> None:
     simulate_defaults(seed)
@@ -160,15 +162,18 @@ def test_a_learner_s_reports_keep_their_order_through_overlapping_stalls() -> No
     assert simulate_defaults(60363).num_events
 
 
+@pytest.mark.slow
 def test_a_lone_node_goes_on_from_an_earlier_state_if_it_cannot_restore_its_own() -> None:
     simulate_defaults(206)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2001, pytest.param(10114, marks=pytest.mark.exhaustive)])
 def test_merges_that_a_disk_has_refused_reach_the_others(seed: int) -> None:
     simulate_defaults(seed)
 
 
+@pytest.mark.slow
 def test_members_agree_after_convicting_one_that_made_most_merges_alone() -> None:
     world = simulate_defaults(10111)
     assert all(world.node(machine.name).state.proofs for machine in world.up)
@@ -184,6 +189,7 @@ def test_they_hold_in_a_large_swarm_which_spares_uplinks(seed: int) -> None:
     run_large_trial(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [5, *(pytest.param(s, marks=pytest.mark.exhaustive) for s in (23, 56))]
 )
@@ -222,6 +228,7 @@ def test_without_faults_all_tokens_of_the_records_are_in_the_ledgers() -> None:
     assert merged == sum(c.head.tokens_total for c in chains if c and c.head) > 0
 
 
+@pytest.mark.slow
 def test_equal_members_take_turns_at_synchronizing() -> None:
     world = world_of(4, num_fragments=2, inner_steps=3, term_merges=1, step_s=0.3, step_spread=0.0)
     world.run(until=240.0)
@@ -324,6 +331,7 @@ def test_newcomers_who_never_heard_of_the_dead_wait_for_nobody(seed: int) -> Non
         world.checkers.merged_since(now - 15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("back", [(0,), (2,), (1, 3), (3, 2, 0)])
 def test_everybody_leaves_and_any_subset_returns(back: tuple[int, ...]) -> None:
     world = world_of(4)

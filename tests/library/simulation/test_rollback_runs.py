@@ -20,6 +20,7 @@ def started() -> World:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_all_go_back_and_their_ledgers_meet_the_records(seed: int) -> None:
     simulate_rollback(seed)

@@ -30,6 +30,7 @@ def stop_for(seconds: float, world: World, machine: Machine, scores: bool) -> No
     world.training.go_on(machine)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "seconds"), [(1, 24), exhaustive(3, 90)])
 @pytest.mark.parametrize("scores", [True, False], ids=["a score", "a hang"])
 def test_nobody_merges_alone_during_a_score(seed: int, seconds: float, scores: bool) -> None:

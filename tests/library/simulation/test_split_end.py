@@ -9,6 +9,7 @@ from p2pdiloco.simulation.split_end import simulate_split_end
 from p2pdiloco.strategies.quorum.lineage_change import LineageChanges
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12, quick=2))
 def test_a_split_end_keeps_the_promises(seed: int) -> None:
     simulate_split_end(seed)

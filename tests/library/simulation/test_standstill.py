@@ -32,6 +32,7 @@ def progress_in(seconds: float, world: World, machine: Machine) -> tuple[int, in
     return machine.learner.steps_total - steps, rounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", exhaustive_but(SWARMS, "scaled", "gossip"))
 def test_the_other_goes_on_as_if_alone_until_the_next_step(kind: str) -> None:
     world, idle, busy = with_idle_learner(kind)
@@ -51,6 +52,7 @@ def test_the_other_goes_on_as_if_alone_until_the_next_step(kind: str) -> None:
     assert idle.node.state.step_s and world.checkers.totals(idle).merged > merged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ENDING)
 def test_the_run_ends_without_it(kind: str) -> None:
     world, _, busy = with_idle_learner(kind)

@@ -31,6 +31,7 @@ WITH_BOOTSTRAP_PEER, WITHOUT = 3, 1
 SECOND_INVITE = "b" * 64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, exhaustive(2)])
 @pytest.mark.parametrize("attack", [ATTACKS[1], exhaustive(ATTACKS[0]), exhaustive(ATTACKS[2])])
 def test_no_honest_member_ends_ruined_or_early(attack: str, seed: int) -> None:
@@ -70,6 +71,7 @@ def digests(world: World, machine: Machine) -> set[str]:
     return {r.digest for chain in chains if chain for r in world.checkers.chain_of(chain.head)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [WITH_BOOTSTRAP_PEER, WITHOUT])
 def test_what_a_member_trains_alone_is_kept(seed: int) -> None:
     world, alone, others = left_alone(seed)
@@ -158,6 +160,7 @@ def test_a_synchronizer_cannot_hold_up_a_fragment_until_its_own_merge_gets_a_tri
     assert not simulate_takeover(5, ATTACKS[2]).shortfall
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [43, exhaustive(78)], ids=["it has led a whole fragment", "no speed yet"]
 )
@@ -197,6 +200,7 @@ def test_a_kill_during_the_check_leaves_no_unchecked_model() -> None:
     assert not is_ruined(world, other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_ruinous", [True, False])
 def test_scores_that_fail_during_the_fetch_only_delay_the_verdict(is_ruinous: bool) -> None:
     world, alone, (other, *_) = left_alone(WITHOUT)
@@ -211,6 +215,7 @@ def test_scores_that_fail_during_the_fetch_only_delay_the_verdict(is_ruinous: bo
     assert (lone <= digests(world, other)) != is_ruinous
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_ruinous", [True, False])
 def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     is_ruinous: bool, monkeypatch: pytest.MonkeyPatch
@@ -376,6 +381,7 @@ class ForgerWithWitness(Forger):
         return replace(record, credentials=shown, voucher=None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("attack", "invite"),
     [

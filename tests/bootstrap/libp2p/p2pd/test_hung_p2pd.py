@@ -80,6 +80,7 @@ def test_only_a_silence_that_the_machine_does_not_explain_counts(
     assert process.kill.called is is_killed
 
 
+@pytest.mark.slow
 @pytest.mark.loopback
 @pytest.mark.parametrize("is_relay", [False, True])
 def test_a_stopped_p2pd_ends_its_host(

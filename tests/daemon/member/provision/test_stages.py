@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.timeout(180)]
 FULL = Path("/dev/full")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not FULL.exists(), reason="needs /dev/full")
 def test_a_full_disk_under_a_download_is_not_blamed_on_the_hub(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch

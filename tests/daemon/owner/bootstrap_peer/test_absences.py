@@ -3,6 +3,8 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from benchmarks.harness.convergence.owner import Owner
 from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER
 from benchmarks.harness.drifting_trainer import DriftingTrainer, drifting_swarm
@@ -16,6 +18,7 @@ from p2pdiloco.spec import DEFAULTS, DataSpec, RunSpec
 NAMES = ("anna", "ben", "carl")
 
 
+@pytest.mark.slow
 def test_merges_before_an_absence_is_noticed_are_not_kept(tmp_path: Path) -> None:
     spec = with_defaults(RunSpec(name="a", defaults=DEFAULTS, data=DataSpec(source="own")))
     tables = {name: getattr(spec, name) for name in ("inner", "outer", "security", "data")}

@@ -92,6 +92,7 @@ def test_a_mac_goes_by_its_memory_pressure_and_warns_where_it_can_make_room(
         join(tmp_path, "mps")
 
 
+@pytest.mark.slow
 @pytest.mark.loopback
 @pytest.mark.parametrize(
     ("answer", "words"),

@@ -49,6 +49,7 @@ def test_three_nodes_train_to_the_same_bits(tmp_path: Path, draft: RunSpec) -> N
     play_swarm(tmp_path, scenario, draft)
 
 
+@pytest.mark.slow
 def test_a_killed_node_comes_back_from_its_directory(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)

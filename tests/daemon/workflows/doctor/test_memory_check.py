@@ -63,6 +63,7 @@ def test_the_doctor_needs_what_join_needs(
     assert text.endswith(f"this run needs about {decimal(needs.host_bytes)}{on_gpu}")
 
 
+@pytest.mark.slow
 @pytest.mark.loopback
 def test_devices_are_resolved_as_join_does() -> None:
     report = try_torch(TorchRequest(devices="CPU, cpu"))

@@ -45,6 +45,7 @@ def test_the_common_families_are_asked_as_they_are_trained(name: str, tmp_path: 
         assert trained.warnings == [], kind
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -114,6 +114,7 @@ def with_planted_text(row: Any) -> Iterator[Any]:
         yield changed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ending",
     exhaustive_but(["json", "jsonl.gz", "zip", "csv", "xlsx", "parquet", "arrow"], "json", "csv"),

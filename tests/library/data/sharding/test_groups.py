@@ -49,6 +49,7 @@ def split(folder: Path, rules: Literal["0.6", "0.7"], *, warns: bool = False) ->
     return [re.findall(r"group \d+", text) for text in texts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SHARED)
 def test_a_group_is_held_out_whole_also_after_resuming(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch

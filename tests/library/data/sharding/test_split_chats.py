@@ -162,6 +162,7 @@ def test_a_chat_of_4000_messages_loses_no_answer_for_twice_the_tokens() -> None:
     assert all(each.is_target.argmax() > 512 - exchange_tokens for each in examples[1:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("result_size", [0, 500])
 def test_the_work_is_linear_in_the_length_of_a_trace(result_size: int) -> None:
     def num_rendered(num_calls: int) -> int:

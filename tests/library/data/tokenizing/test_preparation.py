@@ -115,6 +115,7 @@ def on_hub(**keys: Any) -> DataSpec:
     return DataSpec(source="datasets", dataset=NAME, **keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["texts", "chats", "one document"])
 def test_an_interrupted_preparation_gives_the_same_shards_and_report(kind: str) -> None:
     whole = prepare(data := files(kind))

@@ -12,6 +12,7 @@ from p2pdiloco.models.frozen_base import four_bit
 from p2pdiloco.models.probes import probe_logits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model_type", ["llama", "gpt2"])
 def test_a_few_large_columns_leave_the_others_their_precision(
     model_type: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -48,6 +48,7 @@ def first_layer_results(model: PreTrainedModel) -> dict[str, torch.Tensor]:
     return {"output": output} | {name: each.grad for name, each in sources.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MIXTURES)
 @pytest.mark.parametrize(("precision", "per_block"), [("float32", 1), ("4bit", 1), ("4bit", 3)])
 def test_outputs_and_gradients_are_those_of_peft(

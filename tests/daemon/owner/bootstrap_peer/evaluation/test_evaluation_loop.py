@@ -137,6 +137,7 @@ def overfitting(num_steps: int) -> list[float]:
     return list(np.interp(np.linspace(0, 3, num_steps), [0, 1, 3], [8, 2, 6]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("standard_sample_s", "misjudged_by"),
     [*product([0.5, 5, STANDARD_SAMPLE_S], [0.8, 1, 3]), (22, 1)],

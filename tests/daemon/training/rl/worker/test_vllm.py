@@ -204,6 +204,7 @@ def test_drafts_and_the_prefix_cache_change_no_token(
     assert engine.num_held > num_held
 
 
+@pytest.mark.slow
 def test_the_death_of_the_server_is_noticed_busy_or_idle(engine: VllmEngine, base: Path) -> None:
     """The last test of each server."""
     commands = {each: each.as_dict(["cmdline"])["cmdline"] for each in psutil.Process().children()}

@@ -65,6 +65,7 @@ def assert_identical(swarm: VirtualSwarm) -> None:
     assert len({swarm.digests(name) for name in HONEST}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "found"),
     [
