@@ -9,6 +9,8 @@ import pytest
 from benchmarks.harness.daemons import NodeProcess, wait_until
 from benchmarks.harness.small_run import SPEC, SPEC_0_1
 from benchmarks.harness.swarm import Swarm, all_reached, settle_on_one_lineage
+from p2pdiloco.protocol.trust.merge_limits import STEPS_RATIO_MAX
+from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -21,6 +23,9 @@ pytestmark = [
 BELOW_QUORUM = SPEC_0_1 + "quorum = 3\ngossip_below_quorum = true\n"
 SEVERAL_BYTES = 40_000
 """Of values: a fragment has 10,000 parameters, in int8."""
+COUNTED_TOKENS_MAX = 3 * STEPS_RATIO_MAX * 8 * 64
+"""The most that counts of a member's work in one merge of each of the 3 fragments, with an H of 8
+and 64 tokens in a step. An idle machine trains more than that while the third member is away."""
 FACTORED = SPEC_0_1 + 'strategy = "factored"\nquorum = 2\n'
 ADAPTIVE = SPEC + 'strategy = "gossip"\nnum_fragments = 3\n'
 
@@ -59,7 +64,9 @@ def test_too_few_for_a_merge_mix_until_the_third_is_back_and_lose_nothing(swarm:
     wait_until("merges again", lambda: all(all_reached(n.versions(), wanted) for n in both))
     for node, then in zip(both, alone, strict=True):
         before, now = then["tokens"], node.get()["tokens"]
-        assert now["merged"] - before["merged"] > before["pending"] / 2 > 0, (before, now)
+        counted, half = now["merged"] - before["merged"], before["pending"] / 2
+        assert counted + now["rejected"].get(DISCOUNTED, 0) > half > 0, (before, now)
+        assert counted > min(half, COUNTED_TOKENS_MAX), (before, now)
     settle_on_one_lineage([anna, bert, cleo])
     for node in (anna, bert, cleo):
         status = node.get()
