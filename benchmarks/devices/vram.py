@@ -137,9 +137,7 @@ def measure_long(work: Path) -> dict[str, Any]:
             "budget": long.budget.num_tokens if long.budget else 0,
             "without": operations_per_token(tiny, short, SHORT),
             "with": operations_per_token(tiny, long, LONG),
-            "by_rows": operations_per_token(
-                tiny, replace(long, budget=None, checkpointed_budget=None), LONG
-            ),
+            "by_rows": operations_per_token(tiny, long.without_budgets(), LONG),
         }
     return found
 

@@ -32,7 +32,7 @@ from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.layout import Layout, tree_rules
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import Objective, batch_loss
-from p2pdiloco.learn.offloading import enable_offloading
+from p2pdiloco.learn.offloading import Offloading
 from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Batch, Row, objection_to_packing, pack
 from p2pdiloco.learn.shortcuts import (
     Kernels,
@@ -115,6 +115,7 @@ class FittedLoop(LocalModel):
             repeat_grouped_heads()
         if not self._traits.multiplies_into_views:
             avoid_products_into_views()
+        self._offloading = Offloading(traits.pins_memory, self.remarks.add)
         self._adopt(fit)
         self._larger_fits: list[Fit] = []
         """The fits that have run out of memory, the latest last. `_regrow` returns to them in turn.
@@ -203,7 +204,7 @@ class FittedLoop(LocalModel):
         """Switches to this fit, but leaves out gradient checkpointing if the model lacks it."""
         if fit.gradient_checkpointing and self.model.supports_gradient_checkpointing:
             if fit.offloads_activations:
-                enable_offloading(self.model)
+                self._offloading.enable(self.model)
             else:
                 self.model.activation_checkpointing_enable()
             self.fit = fit
@@ -423,12 +424,15 @@ class InnerLoop(MicroBatchLoop[Row]):
         """Yields this rank's passes, as the layout plans them.
 
         If the fit has a token budget, only the passes that exceed it use gradient checkpointing.
+        Likewise, only those that exceed its resident budget are offloaded.
         """
         has_budget = any(self._budgets)
         # With a budget, the rank gets all its rows at once, and the layout cuts them into passes.
         size = len(examples) if has_budget else self.fit.micro_batch_size
+        resident_budget = self.fit.resident_budget
         for rows, factor in self.parallelism.micro_batches(examples, size, self._layout.width):
-            for planned in self._layout.passes(rows, *self._budgets):
+            for planned in self._layout.passes(rows, *self._budgets, resident_budget):
+                self._offloading.begin_pass(planned.is_offloaded or resident_budget is None)
                 if has_budget and self.fit.gradient_checkpointing:
                     for layer in self._layers:
                         vars(layer)["gradient_checkpointing"] = planned.is_beyond_budget

@@ -9,7 +9,8 @@ A tree saves the products of shared tokens and of padding. However, where attent
 pair of tokens in a row, a wide tree costs more than it saves. The examples then form several
 narrower trees.
 
-A checkpointed pass has a budget of its own, which is many times larger.
+A checkpointed pass has a budget of its own, which is many times larger. If the learner offloads
+activations, a third budget says up to which size such a pass can do without that.
 """
 
 import math
@@ -48,6 +49,10 @@ CHECKPOINTED_COST = 1.5
 """The cost of a checkpointed pass over that of a plain one. Under an adapter, the backward pass
 costs as much as the forward pass, which checkpointing repeats."""
 
+OFFLOADED_COST = 1.05
+"""The cost of an offloaded pass over that of a checkpointed one. At 8 B, a token's 0.6 MB cross a
+bus of 12 GB/s in 0.05 ms, and data sheets give a card 1 to 2 ms for its products."""
+
 GAIN_MIN = 0.03
 """The least share of a step's cost that trees must save to be worth their masks."""
 
@@ -65,6 +70,12 @@ class Pass:
     """Whether the pass exceeds the token budget, and so is checkpointed if the fit allows that."""
     mean_depth: float | None = None
     """If the rows are trees, about how many ancestors a node has."""
+    is_offloaded: bool = False
+    """Whether the pass is checkpointed, and exceeds a resident budget."""
+
+    def fits(self, budget: TokenBudget) -> bool:
+        num_fitting = budget.num_rows if self.mean_depth is None else budget.num_trees
+        return len(self.rows) <= num_fitting(self.width)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +97,8 @@ class TreeRules:
         for each in passes:
             num_tokens = len(each.rows) * each.width
             once = self.pass_tokens + num_tokens + self.pair_cost * self._num_pairs(each)
+            if each.is_offloaded:
+                once *= OFFLOADED_COST
             total += CHECKPOINTED_COST * once if each.is_beyond_budget else once
         return total
 
@@ -138,6 +151,7 @@ class Layout:
         rows: Sequence[Row],
         budget: TokenBudget | None,
         checkpointed_budget: TokenBudget | None = None,
+        resident_budget: TokenBudget | None = None,
     ) -> list[Pass]:
         """Plans the passes for rows that are sorted widest first.
 
@@ -147,19 +161,39 @@ class Layout:
         if budget is None and checkpointed_budget is None:
             return self._within_own_size(Pass(rows, max(map(self.width, rows))))
         long_rows, short_passes = self._fill_budget(rows, budget)
-        apart = self._checkpointed(long_rows, checkpointed_budget) + short_passes
+        apart = self._checkpointed(long_rows, checkpointed_budget, resident_budget) + short_passes
         if not (self.trees and checkpointed_budget and short_passes):
             return apart
-        together = self._checkpointed(rows, checkpointed_budget)
+        together = self._checkpointed(rows, checkpointed_budget, resident_budget)
         return min(apart, together, key=self.trees.cost)
 
-    def _checkpointed(self, rows: Sequence[Row], budget: TokenBudget | None) -> list[Pass]:
-        """Plans checkpointed passes. A row that exceeds even their budget gets one of its own."""
+    def _checkpointed(
+        self, rows: Sequence[Row], budget: TokenBudget | None, resident: TokenBudget | None
+    ) -> list[Pass]:
+        """Plans checkpointed passes, of which those that exceed `resident` are offloaded.
+
+        The rows that fit `resident` get passes of that size, unless larger ones are cheaper.
+        """
+        together = self._fill_checkpointed(rows, budget, resident)
+        if not (self.trees and resident):
+            return together
+        num_long = sum(not resident.num_rows(self.width(row)) for row in rows)
+        apart = self._fill_checkpointed(rows[:num_long], budget, resident)
+        apart += self._fill_checkpointed(rows[num_long:], resident, resident)
+        return min(apart, together, key=self.trees.cost)
+
+    def _fill_checkpointed(
+        self, rows: Sequence[Row], budget: TokenBudget | None, resident: TokenBudget | None
+    ) -> list[Pass]:
+        """Fills checkpointed passes. A row that exceeds even their budget gets one of its own."""
         long_rows, shared = self._fill_budget(rows, budget)
         alone: list[Pass] = []
         for row in long_rows:
             alone += self._within_own_size(Pass([row], self.width(row)))
-        return [replace(each, is_beyond_budget=True) for each in alone + shared]
+        passes = [replace(each, is_beyond_budget=True) for each in alone + shared]
+        if resident is None:
+            return passes
+        return [replace(each, is_offloaded=not each.fits(resident)) for each in passes]
 
     def _fill_budget(
         self, rows: Sequence[Row], budget: TokenBudget | None

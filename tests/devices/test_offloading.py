@@ -22,7 +22,13 @@ from benchmarks.harness.swarm import Swarm
 from p2pdiloco.models.frozen_base import frozen_experts
 from p2pdiloco.models.frozen_base.four_bit import nf4
 from p2pdiloco.models.hardware.devices import AMPERE, PASCAL
-from p2pdiloco.models.memory.fit import Fit, frozen_bytes, learner_bytes, offloaded_bytes
+from p2pdiloco.models.memory.fit import (
+    Fit,
+    TokenBudget,
+    frozen_bytes,
+    learner_bytes,
+    offloaded_bytes,
+)
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
@@ -126,6 +132,27 @@ def test_the_plan_covers_the_card_and_the_ram(ledger: Ledger, tmp_path: Path) ->
         with ledger.recording() as events:
             loop_of(spec, fit, [256]).step()
     assert 1 <= offloaded_bytes(spec, fit, AMPERE) / events.num_bytes["to_host"] <= 1.5
+
+
+def test_only_a_pass_beyond_the_resident_budget_is_offloaded(
+    ledger: Ledger, tmp_path: Path
+) -> None:
+    FAMILIES["llama"].model(num_hidden_layers=2).save_pretrained(tmp_path)
+    budgets = {"checkpointed_budget": TokenBudget(64, 64), "resident_budget": TokenBudget(32, 64)}
+    fit = Fit("float32", 1, gradient_checkpointing=True, offloads_activations=True, **budgets)
+    lengths = [8]
+    loop = loop_of(run_of(tmp_path, 64), fit, lengths)
+
+    def offloaded_tokens(*batch: int) -> int:
+        lengths[:] = batch
+        with ledger.recording() as events:
+            loop.step()
+        return events.num_bytes["to_host"] // (2 * 4 * loop.model.config.hidden_size)
+
+    loop.step()  # probes the model
+    assert [offloaded_tokens(32), offloaded_tokens(33), offloaded_tokens(64, 20)] == [0, 33, 64]
+    loop.fit = fit.smaller()
+    assert offloaded_tokens(32) == 32
 
 
 @pytest.mark.parametrize(("rules", "is_nested"), [("0.6", False), ("0.7", True)])

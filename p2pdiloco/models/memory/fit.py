@@ -157,23 +157,29 @@ class Fit:
     """Whether a checkpointed pass keeps the layers' inputs in RAM."""
     num_streamed_layers: int = 0
     """The layers of a 4-bit base that stay in RAM, and are copied to the GPU for each use."""
+    resident_budget: TokenBudget | None = None
+    """If set, a checkpointed pass is offloaded only if it exceeds this budget."""
 
     def smaller(self) -> "Fit | None":
         """Returns the fit to try after running out of memory, or None if this is the smallest.
 
         The micro-batch is halved down to one row. Checkpointing is then turned on, and the budget
-        is halved. Last, the budgets are dropped, so that each row takes a checkpointed pass.
+        is halved. Last, the budgets are dropped, so that each row takes a checkpointed pass,
+        which is offloaded if the fit allows that.
         """
         if self.micro_batch_size > 1:
             return self.at_most(self.micro_batch_size // 2)
         if self.checkpointed_budget:
-            return replace(self, checkpointed_budget=None)
+            return replace(self, checkpointed_budget=None, resident_budget=None)
         if self.gradient_checkpointing:
             return replace(self, budget=None) if self.budget else None
         budget = self.budget
         if budget:
             budget = replace(budget, num_tokens=budget.num_tokens // 2)
         return replace(self, gradient_checkpointing=True, budget=budget)
+
+    def without_budgets(self) -> "Fit":
+        return replace(self, budget=None, checkpointed_budget=None, resident_budget=None)
 
     def at_most(self, size: int) -> "Fit":
         """Returns this fit, reduced to at most `size` of the longest rows."""
@@ -386,10 +392,12 @@ def _streamed_bytes(spec: RunSpec, fit: Fit) -> int:
 def _largest_pass_bytes(spec: RunSpec, fit: Fit, memory: PassMemory, traits: DeviceTraits) -> int:
     """Returns the peak of the fit's passes: that of its longest rows, and those of its budgets."""
     assert spec.footprint
+    peaks = []
+    if fit.resident_budget:
+        peaks.append(_measured_bytes(spec, memory, fit.resident_budget.num_tokens, True, traits))
     if fit.offloads_activations:
         memory = _reduced(memory, per_token=_layer_input_bytes(spec, memory))
     num_tokens = fit.micro_batch_size * spec.footprint.example_tokens_max
-    peaks = []
     if _has_unmasked_rows(spec, fit, memory, traits):
         unmasked = _reduced(memory, per_pair=MASK_BYTES_PER_PAIR)
         peaks.append(_measured_bytes(spec, unmasked, num_tokens, True, traits))

@@ -130,7 +130,8 @@ def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences)
     """Returns the fit for a new learner, after one has run out of memory with this fit."""
     if fit.offloads_activations:
         return _with_more_in_ram(fit, spec, device, wanted) or fit
-    fit = replace(fit, checkpointed_budget=None)  # That alone is not worth a restart.
+    # Dropping these alone is not worth a restart.
+    fit = replace(fit, checkpointed_budget=None, resident_budget=None)
     fallbacks = _fallbacks(spec, wanted, device.traits)
     if fit.precision != fallbacks[-1]:
         next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
@@ -144,7 +145,7 @@ def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences)
 def _with_more_in_ram(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit | None:
     """Returns a fit that needs less VRAM than this failed one, if the RAM allows any."""
     # A learner drops its budgets before it gives up, so even one row at a time was too much.
-    failed = replace(fit, budget=None, checkpointed_budget=None)
+    failed = fit.without_budgets()
     device = replace(device, free_bytes=learner_bytes(spec, failed, device.traits))
     lower = [
         each

@@ -55,7 +55,8 @@ def useful_size(spec: RunSpec, device: Device) -> int:
 def with_budgets(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     """Adds the largest token budgets that the device has room for, if examples differ in length.
 
-    Budgets vary the micro-batch size and the checkpointing, unless the owner has fixed those.
+    Budgets vary the micro-batch size and the checkpointing, unless the owner has fixed those. They
+    also limit offloading to the passes that need it.
     """
     memory = pass_memory(spec, fit.precision, device.traits)
     if not (memory and spec.traits.marks_answers) or wanted.micro_batch_size:
@@ -66,7 +67,7 @@ def with_budgets(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -
     if wanted.gradient_checkpointing is None and _is_mostly_prefix(fit.budget, device):
         fit = replace(fit, gradient_checkpointing=True)
     if fit.gradient_checkpointing:
-        fit = _with_checkpointed_budget(fit, spec, device, memory)
+        fit = _with_checkpointed_budgets(fit, spec, device, memory)
     return fit
 
 
@@ -91,20 +92,23 @@ def _with_plain_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemo
     return fit_for(budget) if budget else fit
 
 
-def _with_checkpointed_budget(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:
+def _with_checkpointed_budgets(fit: Fit, spec: RunSpec, device: Device, memory: PassMemory) -> Fit:
     # A pass may always take the memory that the longest example needs anyway.
     device_bytes = max(USABLE_SHARE * device.free_bytes, learner_bytes(spec, fit, device.traits))
     host_bytes = max(USABLE_SHARE * device.host_bytes, offloaded_bytes(spec, fit, device.traits))
 
-    def has_room(budget: TokenBudget) -> bool:
-        larger = replace(fit, checkpointed_budget=budget)
+    def has_room(larger: Fit) -> bool:
         fits_device = learner_bytes(spec, larger, device.traits) <= device_bytes
         return fits_device and offloaded_bytes(spec, larger, device.traits) <= host_bytes
 
     costs = memory.checkpointed_kept, memory.checkpointed_peak
     useful = _useful_budget(spec, device, memory.padding_tokens, costs)
     useful = replace(useful, num_tokens=max(useful.num_tokens, useful.row_tokens_max))
-    return replace(fit, checkpointed_budget=_largest_budget(useful, has_room))
+    budget = _largest_budget(useful, lambda each: has_room(replace(fit, checkpointed_budget=each)))
+    if not (budget and fit.offloads_activations):
+        return replace(fit, checkpointed_budget=budget)
+    resident = _largest_budget(budget, lambda each: has_room(replace(fit, resident_budget=each)))
+    return replace(fit, checkpointed_budget=budget, resident_budget=resident)
 
 
 def _useful_budget(

@@ -97,6 +97,23 @@ def test_checkpointed_rows_share_a_pass_without_trees_too() -> None:
     assert [len(each.rows) for each in passes] == [4, 2]
 
 
+@pytest.mark.parametrize(
+    ("examples", "expected"),
+    [
+        pytest.param(chats(20, [7001, 901, 801]), [True, False], id="a long chat"),
+        pytest.param(chats(20, [1901] * 6), [False, False], id="many chats"),
+        pytest.param(chats(4000, [401] * 8), [True], id="a long prefix"),
+    ],
+)
+def test_a_pass_is_offloaded_only_if_it_must_be_or_gains_by_its_size(
+    examples: list[Example], expected: list[bool]
+) -> None:
+    budgets = None, TokenBudget(7500, 7500), TokenBudget(6000, 7500)
+    passes = laid_out(examples, BY_BRANCH, *budgets)
+    assert [each.is_offloaded for each in passes] == expected
+    assert [len(each.rows) * each.width > 6000 for each in passes] == expected
+
+
 def test_where_masked_pairs_cost_many_examples_make_several_trees() -> None:
     examples = chats(30, [21] * 256)
     (on_card,), (on_cpu,) = (laid_out(examples, rules, ROOMY) for rules in (CARD, CPU))

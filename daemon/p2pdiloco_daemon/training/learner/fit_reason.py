@@ -28,7 +28,12 @@ def consequences(spec: RunSpec, fit: Fit, wanted: Preferences, traits: DeviceTra
         else:
             needed = round(learner_bytes(spec, resident, traits) / USABLE_SHARE)
             faster = "keeping the activations on the GPU"
-        return f", so up to {in_ram} are held in RAM; {faster} would need {decimal(needed)}"
+        held = f"up to {in_ram} are held in RAM"
+        if fit.resident_budget:
+            held += (
+                f", with the activations of passes over {fit.resident_budget.num_tokens:,} tokens"
+            )
+        return f", so {held}; {faster} would need {decimal(needed)}"
     if fit.precision != "4bit" or wanted.precision or stored_precision(spec) == "4bit":
         return ""
     if skips_16_bits(spec, traits):

@@ -151,7 +151,7 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
             device = replace(device, prefix_tokens=0, tree_tokens=0)
     fit = _plan(spec.model_copy(update={"inner": inner}), device, wanted, start)
     # Sharded ranks must all make the same number of passes, so they get no token budget.
-    return replace(fit, budget=None, checkpointed_budget=None) if start.is_sharded else fit
+    return fit.without_budgets() if start.is_sharded else fit
 
 
 def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:

@@ -48,6 +48,7 @@ MODELS = {
     | {"hidden_size": 2560, "intermediate_size": 9728, "tie_word_embeddings": True},
 }
 """Where each config differs from that of Llama 3.1 8B."""
+RTX_4060 = replace(card(8), free_bytes=7_440_000_000)
 RADEON = replace(card(12), traits=RDNA3)
 MAC = Device((16 << 30) * 2 // 3, traits=MPS)
 T4 = Device(15_600_000_000, "fp16", traits=VOLTA)
@@ -156,6 +157,17 @@ def test_offloading_alone_admits_long_contexts(machine: Machine, length: int, ru
     assert machine.capacity.shortage(spec) is None
 
 
+@pytest.mark.parametrize("length", [4096, 8000])
+def test_a_small_card_offloads_only_its_long_chats(length: int, runs: Runs) -> None:
+    spec = with_length(runs("Qwen3-8B"), length)
+    fit = plan_fit(spec, RTX_4060, Preferences())
+    assert fit.resident_budget.num_rows(1500) and not fit.resident_budget.num_rows(length)
+    resident = replace(fit, offloads_activations=False, resident_budget=None)
+    shorter = with_length(spec, fit.resident_budget.num_tokens)
+    needed = learner_bytes(shorter, resident.without_budgets(), RTX_4060.traits)
+    assert needed <= learner_bytes(spec, fit, RTX_4060.traits) <= RTX_4060.free_bytes
+
+
 def test_every_card_has_room_for_a_tree_of_chats_with_a_long_prefix(runs: Runs) -> None:
     """That includes the cards on which one chat just fits a pass without checkpointing."""
     spec = with_length(runs("Qwen3-4B"), 1100)
@@ -176,9 +188,7 @@ def test_a_smaller_card_never_takes_a_higher_fit(runs: Runs) -> None:
         savings = fit.gradient_checkpointing + (fit.precision == "4bit") + fit.offloads_activations
         steps.append(savings + fit.num_streamed_layers)
         if fit.num_streamed_layers:
-            fewer = replace(
-                fit, num_streamed_layers=fit.num_streamed_layers - 1, checkpointed_budget=None
-            )
+            fewer = replace(fit.without_budgets(), num_streamed_layers=fit.num_streamed_layers - 1)
             assert not leaves_spare(learner_bytes(spec, fewer, device.traits), device.free_bytes)
     assert steps == sorted(steps) and {0, 1, 2, 3} < set(steps)
 
