@@ -121,7 +121,10 @@ class Capacity:
     """The best traits that a device of this kind can have."""
 
     def needs(self, spec: RunSpec) -> MemoryEstimate:
-        """Returns the node's needs, with only those savings that it would fall back to here."""
+        """Returns the node's needs, with only those savings that it must fall back to here.
+
+        With RAM to spare, its learner may rather offload activations than quantize the base.
+        """
         estimate = self.estimate(spec, self.traits)
         if self.free.gpu_bytes and estimate.gpu_bytes:
             return estimate.given(gpu_bytes=min(self.free.gpu_bytes.values()))

@@ -110,6 +110,9 @@ class Preferences(BaseModel):
     may_stream: bool = True
     """False on a node that also generates text."""
 
+    def in_precision(self, precision: Precision) -> "Preferences":
+        return self.model_copy(update={"precision": precision})
+
 
 @dataclass(frozen=True, slots=True)
 class TokenBudget:

@@ -1,14 +1,14 @@
 """Chooses a learner's fit, by descending a ladder from the fastest to the smallest.
 
 1. The fastest precision, with ever smaller micro-batches, and then with gradient checkpointing.
-2. The same with the base in 16 bits, and then in 4 bits.
-3. Checkpointed activations offloaded to RAM.
+2. The same with the base in 16 bits, and then with checkpointed activations offloaded to RAM.
+3. The same with the base in 4 bits, and again with offloading.
 4. More and more frozen layers streamed from RAM.
 
 `fit.py` estimates the memory of each, and `capacity.py` decides whether a machine has room for any.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from p2pdiloco.models.hardware.devices import CPU, DeviceTraits
@@ -97,18 +97,29 @@ def skips_16_bits(spec: RunSpec, traits: DeviceTraits) -> bool:
 
 
 def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
-    """Returns the first fit that has room, trying all sizes of a precision before a lower one."""
+    """Returns the first fit that has room, with its budgets."""
+    for fit in _preferred_fits(spec, device, wanted):
+        has_spare = leaves_spare(learner_bytes(spec, fit, device.traits), device.free_bytes)
+        if has_spare and _fits_host(fit, spec, device):
+            return with_budgets(fit, spec, device, wanted)
+    return with_budgets(_fit_with_ram(spec, device, wanted), spec, device, wanted)
+
+
+def _preferred_fits(spec: RunSpec, device: Device, wanted: Preferences) -> Iterator[Fit]:
+    """Yields the fits down to `smallest_fit`, with all sizes of a precision before a lower one.
+
+    Offloading comes before 4 bits, because it costs only time, and only in long passes.
+    """
     preferred_size = wanted.micro_batch_size or useful_size(spec, device)
     size = min(preferred_size, size_max(spec, device))
-    preferred_precision = wanted.precision or device.fastest
-    for precision in (preferred_precision, *_fallbacks(spec, wanted, device.traits)):
+    fallbacks = _fallbacks(spec, wanted, device.traits)
+    for precision in (wanted.precision or device.fastest, *fallbacks):
         fit: Fit | None = Fit(precision, size, bool(wanted.gradient_checkpointing))
         while fit:
-            allowed = _as_wanted(fit, spec, wanted)
-            if leaves_spare(learner_bytes(spec, allowed, device.traits), device.free_bytes):
-                return with_budgets(allowed, spec, device, wanted)
+            yield _as_wanted(fit, spec, wanted)
             fit = fit.smaller()
-    return with_budgets(_fit_with_ram(spec, device, wanted), spec, device, wanted)
+        if precision in fallbacks[:-1]:
+            yield from offloaded_fits(spec, wanted.in_precision(precision), device.traits)
 
 
 def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
@@ -193,7 +204,7 @@ def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
     """Overrides the preferences in RL: exact rollouts need float32, and long ones need
     checkpointing."""
     if spec.rolls_out_exactly:
-        wanted = wanted.model_copy(update={"precision": "float32"})
+        wanted = wanted.in_precision("float32")
     if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
         wanted = wanted.model_copy(update={"gradient_checkpointing": True})
     return wanted

@@ -13,7 +13,7 @@ from p2pdiloco.models.memory.fit import (
     offloaded_bytes,
     stored_precision,
 )
-from p2pdiloco.models.memory.ladder import skips_16_bits
+from p2pdiloco.models.memory.ladder import offloaded_fits, skips_16_bits
 from p2pdiloco.spec import RunSpec
 
 
@@ -40,4 +40,9 @@ def consequences(spec: RunSpec, fit: Fit, wanted: Preferences, traits: DeviceTra
         return f", so the base is quantized; this GPU has no fast attention in {traits.half}"
     half_fit = Fit(traits.half, micro_batch_size=1, gradient_checkpointing=True)
     half_bytes = learner_bytes(spec, half_fit, traits) / USABLE_SHARE
-    return f", so the base is quantized; 16 bits would need {half_bytes / 1e9:.1f} GB"
+    needs = f"{half_bytes / 1e9:.1f} GB"
+    for offloaded in offloaded_fits(spec, wanted.in_precision(traits.half), traits):
+        on_gpu = learner_bytes(spec, offloaded, traits) / USABLE_SHARE
+        on_host = offloaded_bytes(spec, offloaded, traits) / USABLE_SHARE
+        needs += f", or {on_gpu / 1e9:.1f} GB and {on_host / 1e9:.1f} GB of RAM"
+    return f", so the base is quantized; 16 bits would need {needs}"

@@ -135,7 +135,7 @@ def plan_learner(
     precision = beside(fastest, unquantized).precision
     if beside(precision, wanted).precision == "4bit":
         precision = "4bit"
-    return beside(precision, wanted.model_copy(update={"precision": precision}))
+    return beside(precision, wanted.in_precision(precision))
 
 
 def worker_bytes(

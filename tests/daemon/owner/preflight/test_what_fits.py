@@ -35,6 +35,7 @@ from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode
 from p2pdiloco_daemon.owner.preflight.machines import CARDS_GIB, gpus_that_join, who_can_join
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
 from p2pdiloco_daemon.training.learner import fitting
+from p2pdiloco_daemon.training.learner.fit_reason import consequences
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES
@@ -49,6 +50,7 @@ MODELS = {
 }
 """Where each config differs from that of Llama 3.1 8B."""
 RTX_4060 = replace(card(8), free_bytes=7_440_000_000)
+RTX_3090 = replace(card(24), free_bytes=24_370_000_000)
 RADEON = replace(card(12), traits=RDNA3)
 MAC = Device((16 << 30) * 2 // 3, traits=MPS)
 T4 = Device(15_600_000_000, "fp16", traits=VOLTA)
@@ -166,6 +168,28 @@ def test_a_small_card_offloads_only_its_long_chats(length: int, runs: Runs) -> N
     shorter = with_length(spec, fit.resident_budget.num_tokens)
     needed = learner_bytes(shorter, resident.without_budgets(), RTX_4060.traits)
     assert needed <= learner_bytes(spec, fit, RTX_4060.traits) <= RTX_4060.free_bytes
+
+
+def test_a_large_card_offloads_its_long_chats_and_keeps_16_bits(runs: Runs) -> None:
+    spec = with_length(runs("Qwen3-8B"), 8000)
+    fit = plan_fit(spec, RTX_3090, Preferences())
+    assert fit.precision == "bf16" and fit.offloads_activations
+    assert fit.resident_budget.num_rows(6000)
+    assert leaves_spare(learner_bytes(spec, fit, RTX_3090.traits), RTX_3090.free_bytes)
+    listed = who_can_join(spec, 0)[CARDS_GIB.index(24)]
+    assert listed.precision == "bf16"
+
+
+def test_a_large_card_without_spare_ram_still_joins_in_4_bits(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = with_length(runs("Qwen3-8B"), 8000)
+    install(RTX_3090, monkeypatch, 4 * 10**9)
+    join(spec, RTX_3090)
+    fit = plan_fit(spec, replace(RTX_3090, host_bytes=10**9), Preferences())
+    assert fit.precision == "4bit" and not fit.offloads_activations
+    reason = consequences(spec, fit, Preferences(), RTX_3090.traits)
+    assert reason.endswith("16 bits would need 25.8 GB, or 22.7 GB and 3.1 GB of RAM")
 
 
 def test_every_card_has_room_for_a_tree_of_chats_with_a_long_prefix(runs: Runs) -> None:
