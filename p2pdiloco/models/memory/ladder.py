@@ -29,15 +29,22 @@ from p2pdiloco.models.memory.pass_sizes import size_max, useful_size, with_budge
 from p2pdiloco.spec import RunSpec
 
 
-def plan_fit(spec: RunSpec, device: Device, wanted: Preferences, num_failures: int = 0) -> Fit:
+def plan_fit(
+    spec: RunSpec,
+    device: Device,
+    wanted: Preferences,
+    num_failures: int = 0,
+    have_shrunk: bool = False,
+) -> Fit:
     """Returns the fastest fit that the device has room for, or else the smallest fit.
 
-    The result is one size smaller for each of the `num_failures` times that memory has run out.
+    The result is one size smaller for each of the `num_failures` learners that have run out of
+    memory. If those `have_shrunk` their own passes before they ended, it is one rung lower for each.
     """
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
     for _ in range(num_failures):
-        fit = _after_failure(fit.at_most(spec.inner.batch_size), spec, device, wanted)
+        fit = _after_failure(fit.at_most(spec.inner.batch_size), spec, device, wanted, have_shrunk)
     return fit
 
 
@@ -137,36 +144,44 @@ def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     return _first_with_spare([candidates[0], *affordable], spec, device)
 
 
-def _after_failure(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
+def _after_failure(
+    fit: Fit, spec: RunSpec, device: Device, wanted: Preferences, has_shrunk: bool
+) -> Fit:
     """Returns the fit for a new learner, after one has run out of memory with this fit."""
-    if fit.offloads_activations:
-        return _with_more_in_ram(fit, spec, device, wanted) or fit
-    # Dropping these alone is not worth a restart.
-    fit = replace(fit, checkpointed_budget=None, resident_budget=None)
-    fallbacks = _fallbacks(spec, wanted, device.traits)
-    if fit.precision != fallbacks[-1]:
-        next_precision = fallbacks[-1] if fit.precision in fallbacks else fallbacks[0]
-        return fit.smaller() or replace(fit, precision=next_precision)
-    smallest = smallest_fit(spec, wanted, device.traits)
-    if fit.micro_batch_size > smallest.micro_batch_size or not fit.gradient_checkpointing:
-        return fit.smaller() or fit
-    return _with_more_in_ram(fit, spec, device, wanted) or fit.smaller() or fit
+    # Giving each checkpointed row a pass of its own is worth a restart only as a last resort.
+    by_rows = replace(fit, checkpointed_budget=None, resident_budget=None)
+    smaller = by_rows.smaller()
+    lower = _next_rung(fit, spec, device, wanted) if has_shrunk or not smaller else None
+    last_resort = min(fit, by_rows, key=lambda each: learner_bytes(spec, each, device.traits))
+    return lower or smaller or last_resort
 
 
-def _with_more_in_ram(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit | None:
-    """Returns a fit that needs less VRAM than this failed one, if the RAM allows any."""
-    # A learner drops its budgets before it gives up, so even one row at a time was too much.
-    failed = fit.without_budgets()
-    device = replace(device, free_bytes=learner_bytes(spec, failed, device.traits))
+def _next_rung(fit: Fit, spec: RunSpec, device: Device, wanted: Preferences) -> Fit | None:
+    """Returns the first fit that needs less memory than this one does for one row at a time.
+
+    One more streamed layer would hardly help, so a rung has as many as leave memory spare.
+    """
+    traits = device.traits
+    failed = replace(fit.without_budgets(), micro_batch_size=1, gradient_checkpointing=True)
+    failed_bytes = learner_bytes(spec, failed, traits)
+    device = replace(device, free_bytes=min(device.free_bytes, failed_bytes))
     lower = [
         each
-        for each in offloaded_fits(spec, wanted, device.traits)
-        if _fits_host(each, spec, device)
-        and learner_bytes(spec, each, device.traits) < device.free_bytes
+        for each in _rungs(spec, wanted, traits)
+        if _fits_host(each, spec, device) and learner_bytes(spec, each, traits) < failed_bytes
     ]
     if not lower:
         return None
-    return with_budgets(_first_with_spare(lower, spec, device), spec, device, wanted)
+    rung = _first_with_spare(lower, spec, device) if lower[0].num_streamed_layers else lower[0]
+    return with_budgets(rung, spec, device, wanted)
+
+
+def _rungs(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> Iterator[Fit]:
+    """Yields the fits that only a new learner can change to, each for one row at a time."""
+    for precision in _fallbacks(spec, wanted, traits):
+        yield Fit(precision, 1, gradient_checkpointing=True)
+        for fit in offloaded_fits(spec, wanted.in_precision(precision), traits):
+            yield fit.at_most(1)
 
 
 def _fits_host(fit: Fit, spec: RunSpec, device: Device) -> bool:

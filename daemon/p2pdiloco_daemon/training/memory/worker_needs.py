@@ -119,14 +119,19 @@ def beside_worker(wanted: Preferences) -> Preferences:
 
 
 def plan_learner(
-    spec: RunSpec, device: Device, wanted: Preferences, backend: str, num_failures: int = 0
+    spec: RunSpec,
+    device: Device,
+    wanted: Preferences,
+    backend: str,
+    num_failures: int = 0,
+    have_shrunk: bool = False,
 ) -> Fit:
     """Works like `plan_fit`, but leaves room for a worker in the same precision."""
 
     def beside(precision: Precision, preferences: Preferences) -> Fit:
         taken = int(worker_bytes(spec, precision, device.traits, backend) / USABLE_SHARE)
         left = replace(device, free_bytes=device.free_bytes - taken)
-        return plan_fit(spec, left, beside_worker(preferences), num_failures)
+        return plan_fit(spec, left, beside_worker(preferences), num_failures, have_shrunk)
 
     # Choose the fastest precision that fits beside a worker, and 4 bits only if 16 do not fit.
     unlimited = replace(device, free_bytes=sys.maxsize)

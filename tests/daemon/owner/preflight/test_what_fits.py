@@ -228,6 +228,28 @@ def test_failures_lead_down_the_ladder_as_far_as_the_ram_allows(ram_gb: int, run
     assert bool(fits[-1].num_streamed_layers) == bool(ram_gb)
 
 
+def test_each_restart_after_a_lack_of_vram_descends_one_rung(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = runs("Qwen3-8B")
+    monkeypatch.setattr(fitting, "measure_device", lambda *_: RTX_3090)
+    monkeypatch.setattr(fitting, "prepare_attention", lambda *_: RTX_3090.traits)
+
+    def rung(num_failures: int, **history: bool) -> tuple[str, bool, bool]:
+        start = Start("", "", "node", "cpu", 1, num_oom_kills=num_failures, **history)
+        fit, _ = fitting.choose_fit(spec, start)
+        return fit.precision, fit.offloads_activations, bool(fit.num_streamed_layers)
+
+    assert [rung(num_failures) for num_failures in range(5)] == [
+        ("bf16", False, False),
+        ("bf16", True, False),
+        ("4bit", False, False),
+        ("4bit", True, False),
+        ("4bit", True, True),
+    ]
+    assert rung(1, host_ran_out=True) == rung(0), "a learner that is killed has tried no other size"
+
+
 def test_a_learner_streams_more_after_a_lack_of_vram_and_less_after_one_of_ram(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
