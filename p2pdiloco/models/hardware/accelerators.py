@@ -91,25 +91,35 @@ def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
     """Makes this the process's current device, so that libraries take no memory on the first GPU.
 
     Products in float32 may round their inputs to TF32, unless `is_exact` is set. A GPU gets no more
-    than the VRAM that is free now. Under Windows and WSL, its driver would otherwise lend host
-    memory instead of failing, and steps would be several times slower.
+    than the VRAM that is free now.
     """
     device = torch.device(device)
     module = torch.get_device_module(device)
     if device.index is not None and hasattr(module, "set_device"):
         module.set_device(device)
-    if device.type in ("cuda", "xpu") and not has_unified_memory(str(device)):
-        with suppress(AttributeError, RuntimeError):  # On Intel GPUs: older torch, or WSL.
-            free, total = module.mem_get_info(device)
-            available = free + module.memory_reserved()
-            module.set_per_process_memory_fraction(min(1.0, available / total))
+    limit_vram(device)
     if traits_of(device).has_tf32:
         torch.backends.cuda.matmul.allow_tf32 = not is_exact
         torch.backends.cudnn.allow_tf32 = not is_exact
 
 
+def limit_vram(device: torch.device | str, reserved_bytes: int = 0) -> None:
+    """Makes the current GPU fail beyond the VRAM that is free now, less `reserved_bytes`.
+
+    Under Windows and WSL, its driver would otherwise lend host memory instead of failing, and steps
+    would be several times slower.
+    """
+    device = torch.device(device)
+    if device.type in ("cuda", "xpu") and not has_unified_memory(str(device)):
+        module = torch.get_device_module(device)
+        with suppress(AttributeError, RuntimeError):  # On Intel GPUs: older torch, or WSL.
+            free, total = module.mem_get_info(device)
+            available = max(0, free + module.memory_reserved() - reserved_bytes)
+            module.set_per_process_memory_fraction(min(1.0, available / total))
+
+
 def limit_memory(device: torch.device | str, num_bytes: int) -> None:
-    """Makes a GPU that uses the host's memory fail beyond `num_bytes`. `activate` limits others.
+    """Makes a GPU that uses the host's memory fail beyond `num_bytes`. Others have `limit_vram`.
 
     By default it may take all RAM, so the machine would swap before the learner could repeat a step
     in smaller parts.

@@ -67,6 +67,9 @@ takes most of a pass's memory.
 
 USABLE_SHARE = 0.85
 """The share of free memory that a plan takes where it has a choice: allocators waste the rest."""
+RESERVED_VRAM_BYTES = 300_000_000
+"""The free VRAM that a learner leaves alone if any fit allows that. It is for the desktop, and for
+the kernels that the driver loads on their first use, outside of torch's allocator."""
 
 CPU_MICRO_BATCH_TOKENS = 512
 """The most tokens in a micro-batch for each CPU thread, which gains no speed from more."""

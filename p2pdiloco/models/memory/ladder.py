@@ -14,6 +14,7 @@ from dataclasses import replace
 from p2pdiloco.models.hardware.devices import CPU, DeviceTraits
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import (
+    RESERVED_VRAM_BYTES,
     RL_UNCHECKPOINTED_TOKENS_MAX,
     USABLE_SHARE,
     Device,
@@ -133,15 +134,21 @@ def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     """Returns the fit for a device on which even `smallest_fit` leaves no memory spare.
 
     The node was admitted for the first fit that its GPU holds, so that one needs no spare RAM.
-    Streaming slows every pass, so it never begins just to leave memory spare.
+    Streaming slows every pass, so it begins only if no other fit leaves `RESERVED_VRAM_BYTES`. If
+    streaming cannot leave them either, the learner does without them.
     """
     traits = device.traits
+
+    def within(fits: Sequence[Fit], num_bytes: int) -> list[Fit]:
+        return [each for each in fits if learner_bytes(spec, each, traits) <= num_bytes]
+
     fits = [smallest_fit(spec, wanted, traits), *offloaded_fits(spec, wanted, traits)]
-    held = [each for each in fits if learner_bytes(spec, each, traits) <= device.free_bytes]
+    admitted, *lower = within(fits, device.free_bytes) or fits
+    affordable = [admitted, *(each for each in lower if _fits_host(each, spec, device))]
+    held = within(affordable, device.free_bytes - RESERVED_VRAM_BYTES)
+    held = held or within(affordable, device.free_bytes)
     unstreamed = [each for each in held if not each.num_streamed_layers]
-    candidates = unstreamed or held or fits
-    affordable = [each for each in candidates[1:] if _fits_host(each, spec, device)]
-    return _first_with_spare([candidates[0], *affordable], spec, device)
+    return _first_with_spare(unstreamed or held or affordable, spec, device)
 
 
 def _after_failure(

@@ -6,6 +6,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.models.hardware.devices import DeviceTraits
 from p2pdiloco.models.memory.fit import (
+    RESERVED_VRAM_BYTES,
     USABLE_SHARE,
     Fit,
     Preferences,
@@ -24,6 +25,7 @@ def consequences(spec: RunSpec, fit: Fit, wanted: Preferences, traits: DeviceTra
         resident = Fit(fit.precision, fit.micro_batch_size, gradient_checkpointing=True)
         if fit.num_streamed_layers:
             needed = learner_bytes(spec, replace(resident, offloads_activations=True), traits)
+            needed += RESERVED_VRAM_BYTES
             faster = "keeping all layers on the GPU"
         else:
             needed = round(learner_bytes(spec, resident, traits) / USABLE_SHARE)

@@ -12,6 +12,7 @@ from p2pdiloco.learn.mixed_precision import fastest_precision, measure_fastest_t
 from p2pdiloco.models.hardware.accelerators import (
     avoid_fp16,
     limit_memory,
+    limit_vram,
     prefer_type,
     row_of,
     traits_of,
@@ -20,6 +21,7 @@ from p2pdiloco.models.hardware.devices import TABLE, FloatType
 from p2pdiloco.models.hardware.fused_attention import prepare_attention
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import (
+    RESERVED_VRAM_BYTES,
     USABLE_SHARE,
     Device,
     Fit,
@@ -72,9 +74,7 @@ def choose_fit(
     else:
         fit = _plan(spec, device, wanted, start)
         where = start.device
-    planned_bytes = learner_bytes(spec, fit, device.traits) / USABLE_SHARE + KERNEL_BYTES
-    allowed_bytes = max(device.free_bytes, int(planned_bytes))
-    limit_memory(start.device, min(allowed_bytes, total_host_bytes()))
+    _limit(start, learner_bytes(spec, fit, device.traits), device.free_bytes)
     overflow = "the model overflows fp16, so that is not used; " if start.avoids_fp16 else ""
     if start.num_oom_kills:
         return fit, f"{overflow}an earlier learner ran out of memory"
@@ -110,6 +110,17 @@ def choose_type(device: str) -> None:
     """Times a Mac's types, and makes this process use the fastest. Other devices have a table."""
     if device == "mps":
         prefer_type(device, measure_fastest_type(device, time.perf_counter))
+
+
+def _limit(start: Start, planned_bytes: int, free_bytes: int) -> None:
+    """Limits the memory that this process takes on its device, but never to less than its plan.
+
+    If an earlier learner ran out of memory, the plan may be too low, so no VRAM is reserved.
+    """
+    allowed_bytes = max(free_bytes, int(planned_bytes / USABLE_SHARE + KERNEL_BYTES))
+    limit_memory(start.device, min(allowed_bytes, total_host_bytes()))
+    if planned_bytes + RESERVED_VRAM_BYTES <= free_bytes and not start.num_oom_kills:
+        limit_vram(start.device, RESERVED_VRAM_BYTES)
 
 
 def _weakest(own: Device, start: Start) -> Device:

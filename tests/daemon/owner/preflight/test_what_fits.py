@@ -22,6 +22,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.hardware.devices import MPS, RDNA3, VOLTA
 from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.models.memory.fit import (
+    RESERVED_VRAM_BYTES,
     Device,
     Preferences,
     learner_bytes,
@@ -150,7 +151,7 @@ def test_all_name_the_same_length_where_even_streaming_is_not_enough(
 
 @pytest.mark.parametrize(
     ("machine", "length"),
-    [(Machine(8, 16), 6000), (Machine(12, 16), 22_000), (Machine(24, 32), 60_000)],
+    [(Machine(8, 16), 6000), (Machine(12, 16), 21_500), (Machine(24, 32), 60_000)],
 )
 def test_offloading_alone_admits_long_contexts(machine: Machine, length: int, runs: Runs) -> None:
     spec = with_length(runs("Llama-3.1-8B"), length)
@@ -168,6 +169,17 @@ def test_a_small_card_offloads_only_its_long_chats(length: int, runs: Runs) -> N
     shorter = with_length(spec, fit.resident_budget.num_tokens)
     needed = learner_bytes(shorter, resident.without_budgets(), RTX_4060.traits)
     assert needed <= learner_bytes(spec, fit, RTX_4060.traits) <= RTX_4060.free_bytes
+
+
+@pytest.mark.parametrize(("ram_gb", "streams"), [(8, True), (2.2, False)])
+def test_a_plan_takes_the_last_of_the_vram_only_if_it_cannot_stream(
+    ram_gb: float, streams: bool, runs: Runs
+) -> None:
+    spec = with_length(runs("Qwen3-8B"), 6500)
+    fit = plan_fit(spec, replace(RTX_4060, host_bytes=int(ram_gb * 1e9)), Preferences())
+    left_bytes = RTX_4060.free_bytes - learner_bytes(spec, fit, RTX_4060.traits)
+    assert left_bytes >= 0
+    assert bool(fit.num_streamed_layers) == (left_bytes >= RESERVED_VRAM_BYTES) == streams
 
 
 def test_a_large_card_offloads_its_long_chats_and_keeps_16_bits(runs: Runs) -> None:

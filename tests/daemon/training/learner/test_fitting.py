@@ -1,6 +1,7 @@
 """A learner plans for its device: a Mac below its memory, and ranks for the weakest card."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -8,7 +9,7 @@ import torch
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.learn import mixed_precision
 from p2pdiloco.models.hardware import accelerators
-from p2pdiloco.models.hardware.devices import AMPERE, MPS, RDNA3, VOLTA
+from p2pdiloco.models.hardware.devices import AMPERE, MPS, PASCAL, RDNA3, VOLTA
 from p2pdiloco.models.memory.fit import Device
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.training.learner import fitting
@@ -30,6 +31,24 @@ def test_a_mac_is_held_to_its_free_memory_and_the_limit_but_gets_its_plan(
     monkeypatch.setattr(fitting, "prepare_attention", lambda *_: MPS)
     fitting.choose_fit(SPEC, Start("", "", "node", "mps", 1, budget_bytes=budget))
     assert fractions == [pytest.approx(limit_gb / 12, rel=0.01)]
+
+
+@pytest.mark.parametrize(
+    ("planned_gb", "num_failures", "limit_gb"), [(6.6, 0, 6.7), (6.8, 0, 7.0), (6.6, 1, 7.0)]
+)
+def test_a_card_keeps_vram_for_the_desktop_unless_the_learner_may_need_it(
+    planned_gb: float, num_failures: int, limit_gb: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fractions: list[float] = []
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(major=6))
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (7 * GB, 8 * GB))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda: 0)
+    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", fractions.append)
+    monkeypatch.setattr(fitting, "prepare_attention", lambda *_: PASCAL)
+    monkeypatch.setattr(fitting, "learner_bytes", lambda *_: int(planned_gb * GB))
+    accelerators.activate("cuda")
+    fitting.choose_fit(SPEC, Start("", "", "node", "cuda", 1, num_oom_kills=num_failures))
+    assert fractions[-1] == pytest.approx(limit_gb / 8)
 
 
 @pytest.mark.parametrize(
