@@ -46,6 +46,7 @@ IMPORTABLE = {
         "ops.aten._scaled_dot_product_flash_attention_for_cpu",
         "ops.aten._scaled_dot_product_flash_attention_for_cpu_backward",
         "Tensor._version",
+        "cuda.memory._set_allocator_settings",
     ],
     "torch._dynamo": ["config.suppress_errors", "exc.TorchDynamoException"],
     "torch._functorch.config": ["force_non_lazy_backward_lowering"],

@@ -40,7 +40,7 @@ def plan_fit(
     """Returns the fastest fit that the device has room for, or else the smallest fit.
 
     The result is one size smaller for each of the `num_failures` learners that have run out of
-    memory. If those `have_shrunk` their own passes before they ended, it is one rung lower for each.
+    memory. If those `have_shrunk` their passes before they ended, it is one rung lower for each.
     """
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)

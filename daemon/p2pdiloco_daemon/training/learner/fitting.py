@@ -32,6 +32,7 @@ from p2pdiloco.models.memory.fit import (
 )
 from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.system.gpu_allocator import expand_segments
 from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, total_host_bytes
 from p2pdiloco_daemon.training.learner.fit_reason import consequences
 from p2pdiloco_daemon.training.learner.messages import Start
@@ -56,6 +57,7 @@ def choose_fit(
     The ranks of a group must call this together, each with its own device. All get the same fit.
     """
     avoid_fp16(start.avoids_fp16)
+    allocator_warning = expand_segments(start.device)
     device = measure_device(spec, start.device, start.threads)
     host_bytes = 0 if start.host_ran_out else min(device.host_bytes, start.budget_bytes)
     device = replace(
@@ -75,12 +77,14 @@ def choose_fit(
         fit = _plan(spec, device, wanted, start)
         where = start.device
     _limit(start, learner_bytes(spec, fit, device.traits), device.free_bytes)
-    overflow = "the model overflows fp16, so that is not used; " if start.avoids_fp16 else ""
+    preface = "the model overflows fp16, so that is not used; " if start.avoids_fp16 else ""
+    if allocator_warning:
+        preface += f"{allocator_warning}; "
     if start.num_oom_kills:
-        return fit, f"{overflow}an earlier learner ran out of memory"
+        return fit, f"{preface}an earlier learner ran out of memory"
     free = f"{device.free_bytes / 1e9:.1f} GB"
     why = f"the memory limit leaves {free} for it" if is_limited else f"{free} were free on {where}"
-    return fit, overflow + why + consequences(spec, fit, wanted, device.traits)
+    return fit, preface + why + consequences(spec, fit, wanted, device.traits)
 
 
 def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
