@@ -55,6 +55,12 @@ LLAMA = "Llama-3.1-8B"
 _QWEN = {"model_type": "qwen3", "vocab_size": 151_936, "hidden_size": 5120, "head_dim": 128}
 CHANGES: dict[str, dict[str, Any]] = {
     LLAMA: {},
+    "Qwen3-8B": {
+        **_QWEN,
+        "hidden_size": 4096,
+        "intermediate_size": 12_288,
+        "num_hidden_layers": 36,
+    },
     "Qwen3-14B": {
         **_QWEN,
         "intermediate_size": 17_408,

@@ -45,7 +45,6 @@ from p2pdiloco_daemon.training.node_options import NodeOptions
 QWEN = {"model_type": "qwen3", "num_hidden_layers": 36, "vocab_size": 151_936, "head_dim": 128}
 MODELS = {
     **CHANGES,
-    "Qwen3-8B": QWEN | {"intermediate_size": 12_288},
     "Qwen3-4B": QWEN
     | {"hidden_size": 2560, "intermediate_size": 9728, "tie_word_embeddings": True},
 }

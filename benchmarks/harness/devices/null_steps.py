@@ -1,0 +1,173 @@
+"""A learner of a real model's size on the null GPU without values, and what its steps ask of it.
+
+Each case gets a new process, because the card and torch's allocator belong to one. The learner
+chooses its fit and sets up its device as in a node. Its probes compare values, so they are taken as
+passed. Every chat begins with the same few tokens, and its second half is the answer.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from pydantic import BaseModel
+from torch import Tensor
+from transformers import masking_utils
+
+from benchmarks.harness.null_gpu.cards import CARDS, environment
+from benchmarks.harness.null_gpu.counters import counting
+from benchmarks.harness.planned_step import Chats, loop_of, run_of
+from p2pdiloco.data.records import Example
+from p2pdiloco.learn import cross_entropy, fused_norm, loss, shortcuts
+from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.packing import Batch, collate
+from p2pdiloco.models import checkpoint
+from p2pdiloco.models.hardware.accelerators import activate, traits_of
+from p2pdiloco.models.memory.fit import Fit, learner_bytes, offloaded_bytes
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.system import gpu_allocator
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.training.learner import fitting
+from p2pdiloco_daemon.training.learner.messages import Start
+
+PREFIX_TOKENS = 20
+
+
+class Case(BaseModel):
+    base: Path
+    length_max: int
+    card: str
+    batches: Sequence[Sequence[int]]
+    """The lengths of each step's chats."""
+    free_ram_bytes: int = 8 * 10**9
+    is_wsl: bool = False
+
+
+class Step(BaseModel):
+    num_waits: int
+    to_host_bytes: int
+    to_device_bytes: int
+    pageable_bytes: int
+    pinned_bytes: int
+
+
+class Outcome(BaseModel):
+    fit: Fit
+    plan_bytes: int
+    plan_ram_bytes: int
+    steps: list[Step]
+    tensor_bytes: int
+    """The peak of the tensors in the steps."""
+    allocator_bytes: int
+    """The peak of what the allocator has taken from the card, loading included."""
+    num_flushes: int
+    """How often the allocator had to return its cache to the driver, to make room."""
+    num_out_of_memory: int
+    """How often even that was not enough, so that a step was repeated."""
+
+
+def run(case: Case) -> Outcome:
+    """Takes the case's steps in a new process. Raises an error if its learner ends."""
+    child = subprocess.run(
+        [sys.executable, "-c", f"from {__name__} import _serve; _serve()"],
+        input=case.model_dump_json().encode(),
+        stdout=subprocess.PIPE,
+        env=os.environ | environment(CARDS[case.card], has_values=False),
+        check=True,
+    )
+    return Outcome.model_validate_json(child.stdout)
+
+
+def _serve() -> None:
+    quiet_libraries()
+    case = Case.model_validate_json(sys.stdin.read())
+    spec = run_of(case.base, case.length_max)
+    with _without_values():
+        outcome = _take_steps(spec, case)
+    sys.stdout.write(outcome.model_dump_json())
+
+
+def _take_steps(spec: RunSpec, case: Case) -> Outcome:
+    activate("cuda")
+    with (
+        patch.object(fitting, "free_host_bytes", return_value=case.free_ram_bytes),
+        patch.object(gpu_allocator, "is_wsl", return_value=case.is_wsl),
+    ):
+        fit, _ = fitting.choose_fit(spec, Start("", "", "node", "cuda", 1), PREFIX_TOKENS)
+    loop = loop_of(spec, fit, [], "cuda")
+    chats = loop._stream = _Chats([PREFIX_TOKENS])
+    loop.step()  # probes the model, and makes the moments
+    loading_bytes = torch.cuda.max_memory_reserved()
+    torch.cuda.reset_peak_memory_stats()
+    steps = []
+    for batch in case.batches:
+        chats.lengths = batch
+        with counting() as counts:
+            loop.step()
+        steps.append(Step.model_validate(counts, from_attributes=True))
+    assert not loop.remarks, loop.remarks
+    statistics = torch.cuda.memory_stats()
+    return Outcome(
+        fit=fit,
+        plan_bytes=learner_bytes(spec, fit, traits_of("cuda")),
+        plan_ram_bytes=offloaded_bytes(spec, fit, traits_of("cuda")),
+        steps=steps,
+        tensor_bytes=torch.cuda.max_memory_allocated(),
+        allocator_bytes=max(loading_bytes, torch.cuda.max_memory_reserved()),
+        num_flushes=statistics["num_alloc_retries"],
+        num_out_of_memory=statistics["num_ooms"],
+    )
+
+
+@dataclass
+class _Chats(Chats):
+    def next_batch(self, batch_size: int) -> list[Example]:
+        chats = super().next_batch(batch_size)
+        for chat in chats:
+            chat.tokens[:PREFIX_TOKENS] = 1
+            chat.is_target[: len(chat.tokens) // 2] = False
+        return chats
+
+
+@contextmanager
+def _without_values() -> Iterator[None]:
+    """Gives their usual answers to the parts that would read values from the card."""
+    find_packed = masking_utils.find_packed_sequence_indices
+    look_up = torch.nn.Embedding.forward
+    is_packed = False
+
+    def collate_and_note(*arguments: Any) -> Batch:
+        nonlocal is_packed
+        batch = collate(*arguments)
+        is_packed = batch.positions_bs is not None
+        return batch
+
+    def find_packed_rows(positions: Tensor) -> Any:
+        indices = find_packed(positions)
+        return indices if is_packed else None
+
+    def look_up_any(embedding: torch.nn.Embedding, tokens: Tensor) -> Tensor:
+        return look_up(embedding, torch.zeros_like(tokens) if tokens.is_cpu else tokens)
+
+    def plain_head(_model: object, layer: torch.nn.Linear) -> cross_entropy.Head:
+        return cross_entropy.Head(layer, layer.out_features, 1.0, None)
+
+    with (
+        patch.object(checkpoint, "unmapped_files", nullcontext),
+        patch.object(torch.nn.init, "kaiming_uniform_", lambda weight, **_: weight),
+        patch.object(torch.nn.Embedding, "forward", look_up_any),
+        patch.object(loss, "collate", collate_and_note),
+        patch.object(masking_utils, "find_packed_sequence_indices", find_packed_rows),
+        patch.object(cross_entropy, "_probe", plain_head),
+        patch.object(fused_norm, "_offset_of", lambda *_: 0),
+        patch.object(shortcuts._ProbePass, "equals", lambda *_: True),
+        patch.object(shortcuts, "_ignores_positions", lambda *_: False),
+        patch.object(InnerLoop, "_packs", True),
+    ):
+        yield
