@@ -386,8 +386,9 @@ class _ProbePass:
         self, expected: "_ProbePass", model: PreTrainedModel, half_rounding: float = _HALF_ROUNDING
     ) -> bool:
         """Returns whether the two passes agree within the rounding of the model's precision."""
+        # `model.dtype` would be an adapter's float32 once the embedding has moved to the host.
         is_float32 = (
-            model.dtype == torch.float32
+            model.get_input_embeddings().weight.dtype == torch.float32
             and not traits_of(model.device).has_tf32
             and not torch.is_autocast_enabled(model.device.type)
         )

@@ -21,7 +21,7 @@ from p2pdiloco.learn import packing
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.shortcuts import Shortcuts, leave_to_compiler
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.hardware.devices import AMPERE, MPS, VOLTA, DeviceTraits
+from p2pdiloco.models.hardware.devices import AMPERE, MPS, RDNA3, VOLTA, DeviceTraits
 from p2pdiloco.models.memory.fit import Fit, Precision, TokenBudget
 
 EXAMPLES = chats(130, [12, 30, 5, 20])
@@ -119,6 +119,22 @@ def test_long_chats_take_one_checkpointed_tree_without_a_mask(
         monkeypatch.delattr(packing, "attention_mask")
         assert require_exact_step(loop, transformers_loss(model, examples)) == [(1, 1000)]
     assert not loop.remarks
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.parametrize(
+    "row", [RDNA3, pytest.param(VOLTA, marks=pytest.mark.exhaustive)], ids=["bf16", "fp16"]
+)
+def test_a_card_without_tf32_takes_trees_while_the_embedding_is_on_the_host(
+    row: DeviceTraits, tmp_path: Path
+) -> None:
+    settings = {"num_hidden_layers": 4, "initializer_range": 0.1, "tie_word_embeddings": False}
+    FAMILIES["qwen3"].model(**settings).save_pretrained(tmp_path)
+    with imitating(row):
+        model = adapted(load_checkpoint(str(tmp_path), "4bit", DEVICE))
+        loop = loop_of(model, EXAMPLES, Fit("4bit", 4))
+        assert model.get_input_embeddings().weight.is_cpu
+        assert loop._takes_trees, loop.remarks
 
 
 @pytest.mark.usefixtures("ledger")
