@@ -3,10 +3,12 @@
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from benchmarks.harness.stand_in_device import DEVICE, LEDGER, imitating
+from p2pdiloco.models.frozen_base import frozen_ends
 from p2pdiloco.models.frozen_base.streaming import PackedWeight
 from p2pdiloco.models.hardware.devices import AMPERE
 from p2pdiloco_daemon.workflows.doctor import sample_runs, variants
@@ -17,7 +19,8 @@ from p2pdiloco_daemon.workflows.doctor.finding import Level
 @pytest.fixture(autouse=True)
 def card(device: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     if device == DEVICE:
-        monkeypatch.setattr(sample_runs, "WIDE", sample_runs.TINY)
+        tying = {"tie_word_embeddings": sample_runs.WIDE["tie_word_embeddings"]}
+        monkeypatch.setattr(sample_runs, "WIDE", {**sample_runs.TINY, **tying})
         monkeypatch.setattr(LEDGER, "memory_bytes", 1 << 30)
     with imitating(AMPERE):
         yield
@@ -40,10 +43,15 @@ def test_each_shortcut_is_taken_and_agrees_with_the_plain_path(device: str, tmp_
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_batch")
-def test_each_fit_agrees_with_the_one_above(device: str, tmp_path: Path) -> None:
+def test_each_fit_agrees_with_the_one_above(
+    device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_host = Mock(wraps=frozen_ends.HostEmbedding)
+    monkeypatch.setattr(frozen_ends, "HostEmbedding", on_host)
     finding = try_part("fits", device, tmp_path)
     assert finding.level is Level.OK, "\n".join(finding.lines())
     if device == DEVICE:
+        assert on_host.called
         exact = [each.partition(":")[0] for each in finding.details if "same gradient" in each]
         assert exact == ["checkpointing", "offloading", "streaming"]
 

@@ -64,9 +64,11 @@ WIDE: Config = {
     "intermediate_size": 4096,
     "num_hidden_layers": 3,
     "num_attention_heads": 12,
+    "tie_word_embeddings": False,
     "initializer_range": 0.02,
 }
-"""A model that loads quickly, but whose products take a GPU longer than launching them."""
+"""A model that loads quickly, but whose products take a GPU longer than launching them. Like most
+large models it has a head of its own, so in 4 bits its embedding stays on the host."""
 
 _EXPERTS: Config = {
     **TINY,
