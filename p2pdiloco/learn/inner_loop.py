@@ -13,7 +13,7 @@ Shapes: B sequences, S tokens.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from importlib.util import find_spec
@@ -34,6 +34,7 @@ from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.loss import Objective, batch_loss
 from p2pdiloco.learn.offloading import Offloading
 from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Batch, Row, objection_to_packing, pack
+from p2pdiloco.learn.pass_context import register_pass_context
 from p2pdiloco.learn.shortcuts import (
     Kernels,
     Shortcuts,
@@ -336,6 +337,7 @@ class InnerLoop(MicroBatchLoop[Row]):
             )
         self._stream = stream
         self._dealt = stream if isinstance(stream, DealtStream) else None
+        register_pass_context(self.model, self._forward_context)
 
     @property
     def cursor(self) -> int:
@@ -415,10 +417,21 @@ class InnerLoop(MicroBatchLoop[Row]):
         return packed if len(packed) < len(rows) and self._packs else rows
 
     def _accumulate(self, examples: Sequence[Row]) -> float:
+        with self._shortcuts_applied():
+            return super()._accumulate(examples)
+
+    @contextmanager
+    def _forward_context(self) -> Iterator[None]:
+        """Makes the forward passes within the block compute as those of a step."""
+        with self._shortcuts_applied(), self._precision.autocast():
+            yield
+
+    @contextmanager
+    def _shortcuts_applied(self) -> Iterator[None]:
         kernels = self._kernels.applied() if self.shortcuts.kernels else nullcontext()
         branches = branch_attention.applied(self.model) if self._takes_branches else nullcontext()
         with kernels, branches:
-            return super()._accumulate(examples)
+            yield
 
     def _passes(self, examples: Sequence[Row]) -> Iterator[tuple[Sequence[Row], float]]:
         """Yields this rank's passes, as the layout plans them.
