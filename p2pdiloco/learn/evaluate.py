@@ -20,6 +20,7 @@ from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.inner_loop import next_token_loss
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.paired_losses import ExampleLoss, combined
+from p2pdiloco.learn.pass_context import as_in_training
 from p2pdiloco.learn.text import Text, Tokenizer
 from p2pdiloco.models.fragment_tensors import is_sharded
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
@@ -79,7 +80,7 @@ def example_losses(model: torch.nn.Module, examples: Iterable[Example]) -> list[
     def loss_of(sequence: Example) -> ExampleLoss:
         return ExampleLoss(target_loss(model, [sequence]).item(), sequence.num_targets)
 
-    with evaluating(model):
+    with as_in_training(model), evaluating(model):
         return [combined(list(map(loss_of, example.sequences()))) for example in examples]
 
 
@@ -103,7 +104,8 @@ def held_out_loss(
         return next_token_loss(model, batch.to(device)).item() * len(batch)
 
     batch_size = max(1, _BATCH_TOKENS // len(windows[0]))
-    sums = in_pieces(model, summed_loss, len(windows), batch_size)
+    with as_in_training(model):
+        sums = in_pieces(model, summed_loss, len(windows), batch_size)
     return sum(sums) / len(windows) / text.held_out_bytes_per_token
 
 

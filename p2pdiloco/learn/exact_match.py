@@ -13,14 +13,16 @@ import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
+from p2pdiloco.learn.cpu_attention import CpuAttention
 from p2pdiloco.learn.cross_entropy import Head, head_of
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.layout import branches_of, fill
 from p2pdiloco.learn.loss import mean_losses, streamed_scores
 from p2pdiloco.learn.packing import Batch, Row, collate
 from p2pdiloco.learn.paired_losses import ExampleLoss, combined
+from p2pdiloco.learn.pass_context import as_in_training
 from p2pdiloco.learn.prefix_tree import Tree, nodes_max
-from p2pdiloco.learn.shortcuts import evaluation_kernels, objection_to_trees
+from p2pdiloco.learn.shortcuts import objection_to_trees
 from p2pdiloco.learn.streamed_head import is_streamable
 
 TREE_TOKENS = 512
@@ -63,7 +65,7 @@ def _grade_sequences(
     longest = max(len(each.tokens) for each in examples)
     width = min(pass_tokens, longest + TREE_TOKENS, nodes_max(model))
     graded: _GradedById = {}
-    with evaluation_kernels(model):
+    with CpuAttention().applied(), as_in_training(model):
         for tree, _ in fill(branches_of(examples), width):
             graded |= _grade_tree(model, tree)
     return [graded[id(each)] for each in examples]
@@ -85,8 +87,9 @@ def padded_loss_and_matches(
         return _grade_batch(model, rows, make_batch(rows))
 
     graded: _GradedById = {}
-    for of_pass in in_pieces(model, grade, count=len(by_length), size=rows_per_pass):
-        graded |= of_pass
+    with as_in_training(model):
+        for of_pass in in_pieces(model, grade, count=len(by_length), size=rows_per_pass):
+            graded |= of_pass
     return [graded[id(each)] for each in examples]
 
 

@@ -12,11 +12,11 @@ All ranks of a sharded model must run a probe together.
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain
 from types import ModuleType
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet
 
 import numpy as np
 import torch
@@ -66,8 +66,6 @@ _PROBE_ERRORS = (
 
 _TREE_OBJECTIONS: WeakKeyDictionary[torch.nn.Module, str | None] = WeakKeyDictionary()
 _COMPILED: WeakSet[torch.nn.Module] = WeakSet()
-_KERNELS: WeakKeyDictionary[torch.nn.Module, ref["Kernels"]] = WeakKeyDictionary()
-"""The kernels of each model that is being trained."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +110,6 @@ class Kernels:
                 self.objection = self._probe(is_adapted)
             except _PROBE_ERRORS as error:
                 self.objection = _failure(error)
-        _KERNELS[model] = ref(self)
 
     @property
     def skips_masked_pairs(self) -> bool:
@@ -212,17 +209,6 @@ def _is_exact_with_random_b(group: Group, model: PreTrainedModel) -> bool:
         replacements = group.forwards()
         expected = run(layer.forward for layer in replacements)
         return run(replacements.values()).equals(expected, model, _LAYER_HALF_ROUNDING)
-
-
-@contextmanager
-def evaluation_kernels(model: PreTrainedModel) -> Iterator[None]:
-    """Speeds up the evaluation of a model that takes prefix trees, within the `with` block.
-
-    Its layers are fused only if its trainer has probed them, which an evaluation would not repay.
-    """
-    kernels = _KERNELS[model]() if model in _KERNELS else None
-    with cpu_attention.CpuAttention().applied(), kernels.applied() if kernels else nullcontext():
-        yield
 
 
 @contextmanager

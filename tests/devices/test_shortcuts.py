@@ -18,7 +18,9 @@ from exact_steps import (
 from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.learn import packing
+from p2pdiloco.learn.exact_match import loss_and_matches
 from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.learn.shortcuts import Shortcuts, leave_to_compiler
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.hardware.devices import AMPERE, MPS, RDNA3, VOLTA, DeviceTraits
@@ -135,6 +137,18 @@ def test_a_card_without_tf32_takes_trees_while_the_embedding_is_on_the_host(
         loop = loop_of(model, EXAMPLES, Fit("4bit", 4))
         assert model.get_input_embeddings().weight.is_cpu
         assert loop._takes_trees, loop.remarks
+
+
+@pytest.mark.usefixtures("ledger")
+def test_a_learner_evaluates_long_chats_without_a_mask(monkeypatch: pytest.MonkeyPatch) -> None:
+    examples = chats(700, [101, 121, 81])
+    with imitating(AMPERE):
+        model = adapted(FAMILIES["qwen3"].model(num_hidden_layers=1)).to(DEVICE)
+        loop = loop_of(model, examples, Fit("float32", 1))
+        assert loop._takes_branches
+        monkeypatch.delattr(packing, "attention_mask")
+        losses = [each.loss for each in loss_and_matches(model, examples, 1024)]
+        assert mean_loss(losses) == pytest.approx(transformers_loss(model, examples).item(), 1e-5)
 
 
 @pytest.mark.usefixtures("ledger")

@@ -3,6 +3,8 @@
 import copy
 import gc
 import weakref
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +26,12 @@ from benchmarks.harness.families import FAMILIES
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import fused_lora, fused_rotation
 from p2pdiloco.learn.compiled import CompiledLayers
-from p2pdiloco.learn.exact_match import loss_and_matches
+from p2pdiloco.learn.evaluate import example_losses
+from p2pdiloco.learn.exact_match import loss_and_matches, padded_loss_and_matches
 from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.fused_lora import find_groups
 from p2pdiloco.learn.loss import Objective
+from p2pdiloco.learn.packing import collate
 from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
 from p2pdiloco.models.adapters import add_adapter, without_adapter
@@ -155,6 +159,31 @@ def test_an_evaluation_uses_the_fused_layers_of_the_trainer(
     matrix.register_forward_hook(lambda *call: peft_calls.append(call))
     losses = [each.loss for each in loss_and_matches(model, SHORT, 1024)]
     assert mean_loss(losses) == pytest.approx(expected, rel=tolerance) and not peft_calls
+
+
+@pytest.mark.parametrize(
+    "evaluate",
+    [
+        lambda model: loss_and_matches(model, SHORT, 1024),
+        lambda model: padded_loss_and_matches(model, SHORT, 1024, partial(collate, model)),
+        lambda model: example_losses(model, SHORT),
+    ],
+    ids=["trees", "rows", "text"],
+)
+def test_an_evaluation_has_the_autocast_of_the_loop_from_its_start_to_its_end(
+    evaluate: Callable[[Any], object],
+) -> None:
+    model = adapted(tiny_model())
+    types: list[torch.dtype] = []
+    projection = model.model.layers[0].mlp.up_proj
+    projection.register_forward_hook(lambda *call: types.append(call[2].dtype))
+    loop = loop_of(model, SHORT, Fit("bf16", 4))
+    evaluate(model)
+    assert types[-1] == torch.bfloat16
+    del loop
+    gc.collect()
+    evaluate(model)
+    assert types[-1] == torch.float32
 
 
 def test_kernels_do_not_keep_their_model_alive() -> None:
