@@ -10,7 +10,9 @@ from transformers import AutoConfig
 
 from benchmarks.harness.families import FAMILIES, SIZES
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
+from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
 from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco.models.memory.fit import frozen_bytes, host_embedding_bytes
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco_daemon.owner.preflight import model_placement
 from p2pdiloco_daemon.training.learner.answers import answers_of
@@ -36,11 +38,7 @@ def test_a_small_card_answers_in_4_bits(
     for name in ("merged", "adapter"):
         (tmp_path / name).mkdir()
         task.export(weights, tmp_path / name, adapter_only=name == "adapter")
-    config = AutoConfig.from_pretrained(tmp_path / "merged")
-    free = {
-        DEVICE: generate.weight_bytes(config, model_placement.ModelPlacement(DEVICE, "bf16")),
-        "cpu": 10**10,
-    }
+    free = {DEVICE: frozen_bytes(run.spec, "bf16"), "cpu": 10**10}
     for module in (model_placement, generate):
         monkeypatch.setattr(module, "choose_device", lambda _: DEVICE)
     monkeypatch.setattr(model_placement, "free_memory_bytes", free.get)
@@ -50,7 +48,8 @@ def test_a_small_card_answers_in_4_bits(
         gc.collect()
         before, merged = ledger.used_bytes, generate.Sampler(tmp_path / "merged", 3, 0, 0)
         gc.collect()
-        planned = generate.weight_bytes(config, model_placement.ModelPlacement(DEVICE, "4bit"))
+        planned = frozen_bytes(run.spec, "4bit", AMPERE)
+        planned -= host_embedding_bytes(run.spec, "4bit", AMPERE)
         assert 0.9 * planned < ledger.used_bytes - before < free[DEVICE]
         assert f"rounded to 4bit, to fit the memory of {DEVICE}" in caplog.text
         set_weights(model := task.model("4bit", DEVICE), run.spec, weights)
@@ -61,3 +60,50 @@ def test_a_small_card_answers_in_4_bits(
         free[DEVICE] = 0
         assert generate.Sampler(tmp_path / "merged", 3, 0, 0).answer(chat)
         assert "this runs on the CPU" in caplog.text
+
+
+def test_sample_holds_a_base_in_4_bits_as_a_learner_does(
+    ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = {**sample_runs.TINY, "tie_word_embeddings": False, "intermediate_size": 1024}
+    run = sample_runs.build(partial(sample_runs.chat, config=table), tmp_path)
+    monkeypatch.setattr(generate, "_stored_precision", lambda _: "4bit")
+    for module in (model_placement, generate):
+        monkeypatch.setattr(module, "choose_device", lambda _: DEVICE)
+    with imitating(AMPERE):
+        gc.collect()
+        before = ledger.used_bytes
+        sampler = generate.Sampler(tmp_path / "checkpoint", 3, 0, 0)
+        gc.collect()
+        held = ledger.used_bytes - before
+        assert sampler.answer([{"role": "user", "content": "Count."}])
+        model = run.task().model("4bit", DEVICE)
+        keep_embedding_on_host(model)
+        gc.collect()
+    assert run.spec.genesis
+    learner_held = ledger.used_bytes - before - held - 4 * run.spec.genesis.num_parameters
+    assert held == pytest.approx(learner_held, rel=0.01)
+
+
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.parametrize(("free_gb", "expected"), [(7.44, DEVICE), (6.4, DEVICE), (6.1, "cpu")])
+def test_sample_puts_a_model_of_8_b_on_any_card_that_can_load_it(
+    free_gb: float, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = AutoConfig.for_model(
+        "qwen3",
+        vocab_size=151936,
+        hidden_size=4096,
+        intermediate_size=12288,
+        num_hidden_layers=36,
+        num_key_value_heads=8,
+        tie_word_embeddings=False,
+        dtype="bfloat16",
+    )
+    for module in (model_placement, generate):
+        monkeypatch.setattr(module, "choose_device", lambda _: DEVICE)
+    free = {DEVICE: int(free_gb * 1e9), "cpu": 32 * 10**9}
+    monkeypatch.setattr(model_placement, "free_memory_bytes", free.get)
+    with imitating(AMPERE):
+        placement = generate._place_model(config, 0, "auto")
+    assert placement and placement.device == expected

@@ -32,23 +32,18 @@ from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.conventions import recorded_system_message
 from p2pdiloco.export.modelfile import end_tokens_of
 from p2pdiloco.models import earlier
-from p2pdiloco.models.adapters import linear_layers
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint
 from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.frozen_base.four_bit import is_4bit
-from p2pdiloco.models.frozen_base.frozen_ends import LAYER_TABLE
-from p2pdiloco.models.frozen_base.frozen_experts import adapt_by_tokens, num_packable_values
-from p2pdiloco.models.hardware.accelerators import activate, avoiding_fp16, float_type, traits_of
+from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
+from p2pdiloco.models.frozen_base.frozen_experts import adapt_by_tokens
+from p2pdiloco.models.hardware.accelerators import activate, avoiding_fp16, traits_of
 from p2pdiloco.models.loader import load_model
-from p2pdiloco.models.memory.fit import (
-    DOUBLE_NF4_BYTES_PER_PARAMETER,
-    NF4_BYTES_PER_PARAMETER,
-    Precision,
-)
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.probes import probe_logits
-from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco_daemon.owner.preflight.model_placement import ModelPlacement, NoRoom, find_placement
 from p2pdiloco_daemon.training.learner.device import choose_device
+from p2pdiloco_daemon.workflows.export.sample_memory import needed_bytes, run_of
 
 logger = logging.getLogger(__name__)
 
@@ -97,6 +92,10 @@ class Sampler:
             raise UserError(f"{directory} cannot be loaded: {one_line(error)}; {advice}") from error
         probe_logits(self._model)  # This raises unless the model is causal and its output finite.
         self._model.eval()
+        self._dtype = self._model.dtype  # Without its embedding, it may name an adapter's type.
+        is_quantized = getattr(self._model, "is_loaded_in_4bit", False)
+        if is_quantized and not traits_of(self._model.device).shares_host_memory:
+            keep_embedding_on_host(self._model)
         tokenizer = load_tokenizer(_tokenizer_source(directory))
         defaults = defaults_in(tokenizer)
         # The caller gives the system message, since it may choose to give none.
@@ -174,7 +173,7 @@ class Sampler:
         ids = inputs.pop("input_ids")[0].tolist()
         inputs.pop("attention_mask", None)
         for name, value in inputs.items():
-            dtype = self._model.dtype if value.is_floating_point() else value.dtype
+            dtype = self._dtype if value.is_floating_point() else value.dtype
             inputs[name] = value.to(self._model.device, dtype)
         return self._answer_to(ids, inputs).strip()
 
@@ -228,17 +227,21 @@ def _load(directory: Path, device: str, *, takes_pictures: bool = False) -> PreT
     """Loads a whole model, or an adapter on its base."""
     source = str(directory)
     revision = None
+    adapter_bytes = 0
     is_adapter = (directory / earlier.ADAPTER_CONFIG).exists()
     if is_adapter:
         source = earlier.base_of(earlier.adapter_folder(source))
         revision = earlier.adapter_config(directory).get("revision")
+        adapter_bytes = sum(each.stat().st_size for each in directory.glob(earlier.ADAPTER_WEIGHTS))
     config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
-    placement = _place_model(config, device)
+    placement = _place_model(config, adapter_bytes, device)
     if placement and placement.precision == "4bit":
         if revision and not Path(source).is_dir():
             source = snapshot_download(source, revision=revision, allow_patterns=_MODEL_FILES)
         with avoiding_fp16():  # Some models overflow it, and a few answers need little speed.
-            model = load_checkpoint(source, "4bit", placement.device, keeps_towers=takes_pictures)
+            model = load_checkpoint(
+                source, "4bit", placement.device, keeps_towers=takes_pictures, quantizes_scales=True
+            )
     else:
         arguments: dict[str, object] = {"device_map": placement.device} if placement else {}
         if placement and placement.precision != _stored_precision(config):
@@ -260,7 +263,9 @@ def _stored_precision(config: PretrainedConfig) -> Precision:
     return "bf16" if getattr(config.dtype, "itemsize", 4) < 4 else "float32"
 
 
-def _place_model(config: PretrainedConfig, wanted: str) -> ModelPlacement | None:
+def _place_model(
+    config: PretrainedConfig, adapter_bytes: int, wanted: str
+) -> ModelPlacement | None:
     """Chooses the device and precision, with the same fallbacks as a learner.
 
     Returns None if nothing fits. The weights then stay mapped from their files, and the system
@@ -271,8 +276,9 @@ def _place_model(config: PretrainedConfig, wanted: str) -> ModelPlacement | None
     fallbacks = _PRECISIONS[_PRECISIONS.index(stored) + 1 :]
     if not find_spec("bitsandbytes"):
         fallbacks = tuple(each for each in fallbacks if each != "4bit")
+    needs = partial(needed_bytes, run_of(config), adapter_bytes)
     try:
-        placement = find_placement([stored, *fallbacks], partial(weight_bytes, config), device)
+        placement = find_placement([stored, *fallbacks], needs, device)
     except NoRoom as error:
         logger.warning("warning: this will be slow, since the model %s", error)
         return None
@@ -283,19 +289,3 @@ def _place_model(config: PretrainedConfig, wanted: str) -> ModelPlacement | None
         words = "warning: the model is rounded to %s, to fit the memory of %s"
         logger.warning(words, placement.precision, placement.device)
     return placement
-
-
-def weight_bytes(config: PretrainedConfig, placement: ModelPlacement) -> int:
-    """Returns the memory that a model's weights take on the placement's device."""
-    model = meta_model(config).requires_grad_(False)
-    if placement.precision != "4bit":
-        return int(model.num_parameters() * float_type(placement.precision).itemsize)
-    # Linear layers and experts are packed into 4 bits, and the other weights take 2 bytes each.
-    linear = sum(each.get_parameter("weight").numel() for each in linear_layers(model).values())
-    experts = 0 if is_4bit(config) else num_packable_values(model)
-    others = model.num_parameters() - linear - experts
-    if not traits_of(placement.device).shares_host_memory:
-        others -= sum(w.numel() for name, w in model.named_parameters() if LAYER_TABLE in name)
-    return int(
-        linear * NF4_BYTES_PER_PARAMETER + experts * DOUBLE_NF4_BYTES_PER_PARAMETER + 2 * others
-    )
