@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import bitsandbytes
 import pytest
 from transformers import AutoConfig
 
@@ -107,3 +108,16 @@ def test_sample_puts_a_model_of_8_b_on_any_card_that_can_load_it(
     with imitating(AMPERE):
         placement = generate._place_model(config, 0, "auto")
     assert placement and placement.device == expected
+
+
+@pytest.mark.usefixtures("ledger")
+def test_sample_says_that_it_does_without_a_faulty_4_bit_kernel(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    checkpoint = sample_runs.chat(tmp_path).model.checkpoint
+    right = bitsandbytes.matmul_4bit
+    monkeypatch.setattr(bitsandbytes, "matmul_4bit", lambda *args, **named: -right(*args, **named))
+    placement = model_placement.ModelPlacement(DEVICE, "4bit")
+    monkeypatch.setattr(generate, "_place_model", lambda *_: placement)
+    generate.Sampler(Path(checkpoint), 3, 0, 0)
+    assert "wrong 4-bit product" in caplog.text

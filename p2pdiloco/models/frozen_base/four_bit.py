@@ -14,6 +14,7 @@ from torch import Tensor
 from transformers import BitsAndBytesConfig, PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
+from p2pdiloco.models.frozen_base.four_bit_kernel import replace_if_faulty
 from p2pdiloco.models.hardware.accelerators import float_type, traits_of
 from p2pdiloco.patching import original, patch, patched
 
@@ -77,15 +78,22 @@ def equalized_columns() -> Iterator[None]:
 
 
 def prepare_for_training(model: PreTrainedModel, device: str) -> None:
-    """Makes the 4-bit layers compute in the device's best type, whatever the checkpoint says."""
-    for layer in _packed_layers(model).values():
-        patch(layer, "compute_dtype", float_type(traits_of(device).precision))
+    """Makes the 4-bit layers compute in the device's best type, whatever the checkpoint says.
+
+    It also tests the device's kernel for their products.
+    """
+    dtype = float_type(traits_of(device).precision)
+    layers = list(_packed_layers(model).values())
+    for layer in layers:
+        patch(layer, "compute_dtype", dtype)
         patch(layer, "compute_type_is_set", True)
         # In an evaluation, bitsandbytes would repack the layer for a kernel without gradients.
         patch(layer, "support_avx512bf16_for_cpu", False)
         if not traits_of(device).compiles:
             # Otherwise bitsandbytes would retry its failing compilation at each call.
             patch(torch._dynamo.config, "suppress_errors", True)
+    if layers:
+        replace_if_faulty(layers[0].weight.quant_state, dtype, device)
 
 
 def cast_others(model: PreTrainedModel, dtype: torch.dtype) -> None:

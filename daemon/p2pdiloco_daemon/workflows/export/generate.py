@@ -35,6 +35,7 @@ from p2pdiloco.models import earlier
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint
 from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.frozen_base.four_bit import is_4bit
+from p2pdiloco.models.frozen_base.four_bit_kernel import kernel_warning
 from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
 from p2pdiloco.models.frozen_base.frozen_experts import adapt_by_tokens
 from p2pdiloco.models.hardware.accelerators import activate, avoiding_fp16, traits_of
@@ -90,6 +91,8 @@ class Sampler:
             if (directory / "adapter_config.json").exists():
                 advice = "an adapter needs the base that it names; export without --adapter"
             raise UserError(f"{directory} cannot be loaded: {one_line(error)}; {advice}") from error
+        if warning := kernel_warning():
+            logger.warning("warning: %s", warning)
         probe_logits(self._model)  # This raises unless the model is causal and its output finite.
         self._model.eval()
         self._dtype = self._model.dtype  # Without its embedding, it may name an adapter's type.
