@@ -42,6 +42,7 @@ from p2pdiloco.learn.shortcuts import (
     objection_to_branches,
     objection_to_trees,
 )
+from p2pdiloco.models.frozen_base.four_bit_kernel import kernel_warning
 from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
 from p2pdiloco.models.frozen_base.frozen_experts import avoid_products_into_views
 from p2pdiloco.models.hardware.accelerators import forget_shapes, is_out_of_memory, traits_of
@@ -109,6 +110,8 @@ class FittedLoop(LocalModel):
         self.remarks: set[str] = set()
         """Sentences for the log that explain why steps are slower or take more memory than usual.
         """
+        if warning := kernel_warning():
+            self.remarks.add(warning)
         traits = traits_of(device)
         self._traits = traits
         product = product_type(fit.precision, traits)

@@ -6,11 +6,12 @@ from pathlib import Path
 import bitsandbytes
 import pytest
 import torch
-from exact_steps import adapted, chats, transformers_loss
+from exact_steps import adapted, chats, loop_of, transformers_loss
 from tiny_checkpoint import tiny_model
 
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.frozen_base.four_bit_kernel import kernel_warning
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import trained_parameters
 
 RIGHT = bitsandbytes.matmul_4bit
@@ -54,6 +55,7 @@ def test_a_gradient_is_right_despite_a_fault(
     base.save_pretrained(tmp_path)
     spoil(monkeypatch, range(513), 0.5)
     model = adapted(load_checkpoint(str(tmp_path), "4bit", quantizes_scales=True))
+    assert loop_of(model, examples, Fit("4bit", 2)).remarks == {kernel_warning()}
 
     def gradient() -> torch.Tensor:
         trained = list(trained_parameters(model).values())
