@@ -5,7 +5,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
+import bitsandbytes
 import pytest
+from torch import Tensor
 
 from benchmarks.harness.stand_in_device import DEVICE, LEDGER, imitating
 from p2pdiloco.models.frozen_base import frozen_ends
@@ -53,7 +55,7 @@ def test_each_fit_agrees_with_the_one_above(
     if device == DEVICE:
         assert on_host.called
         exact = [each.partition(":")[0] for each in finding.details if "same gradient" in each]
-        assert exact == ["checkpointing", "offloading", "streaming"]
+        assert exact == ["checkpointing", "4 bits", "offloading", "streaming"]
 
 
 @pytest.mark.exhaustive
@@ -65,3 +67,31 @@ def test_a_wrong_copy_in_the_backward_pass_is_a_problem(
     monkeypatch.setattr(PackedWeight, "dequantized_like", lambda *args: right(*args).flip(0))
     finding = try_part("fits", DEVICE, tmp_path)
     assert finding.level is Level.PROBLEM and finding.text.endswith("wrong with streaming")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_batch", "ledger")
+def test_a_4_bit_product_that_is_slightly_wrong_in_one_shape_is_a_problem(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test after loading tries only the first matrix, which is square."""
+    right = bitsandbytes.matmul_4bit
+
+    def faulty(inputs: Tensor, *others: object, **options: object) -> Tensor:
+        outputs = right(inputs, *others, **options)
+        return outputs * 0.9 if outputs.shape[-1] > inputs.shape[-1] else outputs
+
+    monkeypatch.setattr(bitsandbytes, "matmul_4bit", faulty)
+    finding = try_part("fits", DEVICE, tmp_path)
+    assert finding.level is Level.PROBLEM and "wrong with 4 bits" in finding.text
+
+
+@pytest.mark.exhaustive
+@pytest.mark.usefixtures("short_batch", "ledger")
+def test_a_4_bit_product_that_was_replaced_after_loading_is_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right = bitsandbytes.matmul_4bit
+    monkeypatch.setattr(bitsandbytes, "matmul_4bit", lambda *args, **named: -right(*args, **named))
+    finding = try_part("fits", DEVICE, tmp_path)
+    assert finding.level is Level.WARNING and "wrong 4-bit product" in " ".join(finding.details)

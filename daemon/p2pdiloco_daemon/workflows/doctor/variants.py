@@ -7,7 +7,7 @@ plainer variant on the same device, which differs from it in one respect.
 import math
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
@@ -18,6 +18,7 @@ from torch import Tensor
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.shortcuts import Shortcuts
+from p2pdiloco.models.frozen_base.four_bit_kernel import dequantized_products
 from p2pdiloco.models.hardware.accelerators import activate, free_unused_memory, traits_of
 from p2pdiloco.models.hardware.fused_attention import prepare_attention
 from p2pdiloco.models.memory.config_sizes import config_sizes
@@ -38,7 +39,8 @@ FLOAT32_ERROR_MAX = 0.01
 HALF_ERROR_MAX = 0.25
 """The largest relative error of a gradient that rounding in 16 bits explains."""
 REPEATED_ERROR_MAX = 0.05
-"""The limit where the same kernels run. A GPU's attention may still add in another order."""
+"""The limit where the same values are multiplied in the same type. A GPU's kernels may still add
+them in another order."""
 QUANTIZED_ERROR_MAX = 0.8
 """The limit for a 4-bit base, which is a slightly different model. No gradient would give 1."""
 
@@ -55,6 +57,8 @@ class Variant:
     reference: "Variant | None" = None
     """The earlier variant with whose gradient this one's is compared."""
     error_max: float = 0.0
+    dequantizes: bool = False
+    """Whether a 4-bit base does without the device's kernel for its products."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,14 +97,16 @@ def fit_variants(run: SampleRun, device: str) -> list[Variant]:
     traits = traits_of(device)
     variants = [Variant("the plain path in float32", Fit("float32", len(LENGTHS)))]
 
-    def descend(name: str, fit: Fit, error_max: float) -> Fit:
-        variants.append(Variant(name, fit, Shortcuts(), variants[-1], error_max))
+    def descend(name: str, fit: Fit, error_max: float, dequantizes: bool = False) -> Fit:
+        variants.append(Variant(name, fit, Shortcuts(), variants[-1], error_max, dequantizes))
         return fit
 
     fit = descend(traits.half, Fit(traits.half, len(LENGTHS)), HALF_ERROR_MAX)
     fit = descend("checkpointing", replace(fit, gradient_checkpointing=True), REPEATED_ERROR_MAX)
     if find_spec("bitsandbytes"):
-        fit = descend("4 bits", replace(fit, precision="4bit"), QUANTIZED_ERROR_MAX)
+        fit = replace(fit, precision="4bit")
+        descend("dequantized 4 bits", fit, QUANTIZED_ERROR_MAX, dequantizes=True)
+        descend("4 bits", fit, REPEATED_ERROR_MAX)
     if traits.shares_host_memory:
         return variants
     fit = descend("offloading", replace(fit, offloads_activations=True), REPEATED_ERROR_MAX)
@@ -119,12 +125,13 @@ def try_variants(run: SampleRun, device: str, variants: Sequence[Variant]) -> It
         free_unused_memory(device)
         bytes_before = resident_bytes()
         loop = _loop_of(run, device, variant)
-        gradients[variant] = _first_gradient(loop)
+        with dequantized_products() if variant.dequantizes else nullcontext():
+            gradients[variant] = _first_gradient(loop)
+            with watching_memory(device, bytes_before) as read_peak:
+                step_s, num_tokens = _timed_step(loop)
+                peak_bytes = read_peak()
         expected = gradients[variant.reference or variant]
         error = float(torch.dist(gradients[variant], expected) / expected.norm())
-        with watching_memory(device, bytes_before) as read_peak:
-            step_s, num_tokens = _timed_step(loop)
-            peak_bytes = read_peak()
         if loop.fit != variant.fit:
             loop.remarks.add(f"{variant.name} ran out of memory, and took smaller passes")
         yield Outcome(variant, error, step_s, num_tokens, peak_bytes, frozenset(loop.remarks))
