@@ -15,7 +15,7 @@ export P2PDILOCO_RELAYS := none
 # The tests start thousands of processes, each of which would compile our modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help install example demo test test-slow test-all test-gpu test-clients clients durations coverage check style types imports site format docs clean
+.PHONY: help install example demo test test-slow test-all test-gpu test-cuda test-clients clients durations coverage check style types imports site format docs clean
 
 help:
 	@echo "make example  an owner and a friend on this machine teach a real model five chats"
@@ -24,6 +24,7 @@ help:
 	@echo "make test-slow the other tests that CI runs on every commit"
 	@echo "make test-all the tests with every seed and case, and the real clients (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
+	@echo "make test-cuda whole commands with torch's CUDA build on a null GPU; needs Linux and a C++ compiler"
 	@echo "make test-clients exports in real llama.cpp and Ollama, which it installs from conda-forge"
 	@echo "make durations store how long the tests of the last runs took, in tests/durations.json"
 	@echo "make coverage test-all, and the lines that it runs, in _build/coverage"
@@ -56,6 +57,20 @@ example: $(VENV)/installed
 
 demo: $(VENV)/installed
 	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
+
+# The null GPU needs the CUDA build of torch, in an environment of its own. As for users, uv installs
+# the newest one that pyproject.toml allows. It links the files from its cache, which takes seconds.
+CUDA_VENV := _build/cuda
+UV ?= $(or $(shell command -v uv),$(VENV)/bin/uv)
+
+$(VENV)/bin/uv: | $(BIN)/pip
+	$(PIP) install --quiet --constraint constraints.txt uv
+
+$(CUDA_VENV)/installed: pyproject.toml constraints.txt | $(UV)
+	$(UV) venv --quiet --allow-existing --python $(PYTHON) $(CUDA_VENV)
+	grep -v '^torch==' constraints.txt >$(CUDA_VENV)/constraints.txt
+	$(UV) pip install --quiet --python $(CUDA_VENV) --constraint $(CUDA_VENV)/constraints.txt --editable . --group cuda
+	@touch $@
 
 # The tests of exports ask real clients. Each gets an environment of its own: in a shared one, Ollama
 # loads llama.cpp's build of the library ggml, and crashes. Either variable may name an existing
@@ -106,6 +121,9 @@ test-all: $(VENV)/installed-dev $(if $(TESTS),,clients)
 
 test-gpu: $(VENV)/installed-dev
 	$(PYTEST) tests/devices --device=$(or $(DEVICE),auto)
+
+test-cuda: $(CUDA_VENV)/installed
+	$(CUDA_VENV)/bin/python -m benchmarks.harness.null_gpu 4060 $(PYTEST:$(BIN)/%=%) $(or $(TESTS),tests/cuda)
 
 test-clients: $(VENV)/installed-dev clients
 	$(PYTEST) $(or $(TESTS),tests/clients)

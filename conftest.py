@@ -22,8 +22,9 @@ os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = f"unix:path={os.devnull}"
 # No test contacts a public relay. Those of the tunnel name a relay of their own, inside a lab.
 os.environ["P2PDILOCO_RELAYS"] = "none"
 
-collect_ignore = ["tests/devices"]
-"""The stand-in for a GPU cannot be removed from a process, so that folder gets its own pytest."""
+collect_ignore = ["tests/cuda", "tests/devices"]
+"""Each of these gets its own pytest. The null GPU needs another build of torch, and the stand-in
+for a GPU cannot be removed from a process."""
 
 
 class ByFile(LoadScopeScheduling):  # type: ignore[misc]

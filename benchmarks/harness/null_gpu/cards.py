@@ -50,8 +50,10 @@ class SharedCard:
     card: Card
     folder: Path
 
-    def environment(self) -> dict[str, str]:
+    def __post_init__(self) -> None:
         self.folder.mkdir(exist_ok=True)
+
+    def environment(self) -> dict[str, str]:
         return environment(self.card) | {"NULL_GPU_USERS": str(self.folder)}
 
     def used_bytes(self) -> int:

@@ -76,7 +76,8 @@ class _Values(TorchDispatchMode):
             results = op(*args, **kwargs)
             values = _compute(op, args, kwargs)
         for result, computed in zip(_leaves(results), _leaves(values), strict=False):
-            if isinstance(result, Tensor) and computed is not None and result.numel():
+            # Either kernel may leave out a result that its own backward pass does not read.
+            if all(isinstance(each, Tensor) and each.numel() for each in (result, computed)):
                 _on_host(result).copy_(computed.reshape(result.shape))
         return results
 
