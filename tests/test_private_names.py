@@ -62,6 +62,7 @@ IMPORTABLE = {
         "PreTrainedModel._set_gradient_checkpointing",
     ],
     "transformers.core_model_loading": [
+        *("Concatenate.convert", "_materialize_copy"),
         "get_device",
         "is_env_variable_true",
         "set_param_for_module",

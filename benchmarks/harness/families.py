@@ -24,6 +24,20 @@ SIZES = {
     "eos_token_id": 2,
 }
 _WINDOWS = {"sliding_window": 128, "layer_types": ["sliding_attention", "full_attention"] * 2}
+_DELTA_RULE = {
+    "linear_num_key_heads": 1,
+    "linear_num_value_heads": 2,
+    "linear_key_head_dim": 32,
+    "linear_value_head_dim": 32,
+}
+_QWEN4 = {
+    **_DELTA_RULE,
+    "hc_lowrank": 16,
+    "indexer_n_heads": 2,
+    "indexer_head_dim": 32,
+    "indexer_budget": 16,
+}
+_EXPERTS = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,19 +63,20 @@ FAMILIES = {
     for family in (
         Family("Llama", "llama"),
         Family("Qwen3", "qwen3"),
+        Family("Qwen3 with experts", "qwen3_moe", _EXPERTS),
+        Family("Qwen3.5", "qwen3_5_text", _DELTA_RULE, packs=False),
+        Family("Qwen4", "qwen4_text", _QWEN4, packs=False),
         Family(
-            "Qwen3 with experts",
-            "qwen3_moe",
-            {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 64},
-        ),
-        Family(
-            "Qwen3.5",
-            "qwen3_5_text",
+            "Qwen4 with experts",
+            "qwen4_moe_text",
             {
-                "linear_num_key_heads": 1,
-                "linear_num_value_heads": 2,
-                "linear_key_head_dim": 32,
-                "linear_value_head_dim": 32,
+                **_QWEN4,
+                **_EXPERTS,
+                "shared_expert_intermediate_size": 64,
+                "ple_layer_ids": [2],
+                "heads_per_ngram": 2,
+                "ngram_vocab_size_base": 1000,
+                "split_ngram_parts": 4,
             },
             packs=False,
         ),
@@ -82,6 +97,15 @@ FAMILIES = {
         Family("Phi-3 and Phi-4", "phi3"),
         Family("Ministral 3", "ministral3", {"max_position_embeddings": 262_144}),
         Family("LFM2", "lfm2", {"layer_types": ["conv", "full_attention"] * 2}, packs=False),
+        Family(
+            "LFM3",
+            "lfm3",
+            {
+                "layer_types": ["conv", "sliding_attention", "conv", "full_attention"],
+                "sliding_window": 128,
+            },
+            packs=False,
+        ),
         Family(
             "Granite 4",
             "granitemoehybrid",

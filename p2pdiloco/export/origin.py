@@ -126,12 +126,13 @@ class Origin:
         self._files = files
         self._archive = files.model / ARCHIVE_FILE
         self._has_archive = bool(listed(spec, f"model/{ARCHIVE_FILE}"))
-        self._has_base = bool(listed(spec, "base/"))
+        self.has_base = bool(listed(spec, "base/"))
+        """Whether the peer has the checkpoint's weights, as the frozen base of an adapter."""
         contents = self._contents()
         hub = spec.manifest.hub if spec.manifest else None
         self.repository = hub.repository if hub else contents.repository
         """The checkpoint's name on the hub, if it came from there."""
-        self.tensors = stored_tensors(files.base) if self._has_base else contents.tensors
+        self.tensors = stored_tensors(files.base) if self.has_base else contents.tensors
         # bitsandbytes stores a tensor `NAME.quant_state.*` beside each 4-bit weight.
         states = (name.partition(".quant_state.") for name in self.tensors)
         self.packed = {name for name, is_state, _ in states if is_state}
@@ -144,7 +145,7 @@ class Origin:
             with ZipFile(self._archive) as archive:
                 names = [n for n in archive.namelist() if _is_kept(n) and not matches(n, but)]
                 archive.extractall(folder, names)
-        elif self._has_base and not matches("config.json", but):
+        elif self.has_base and not matches("config.json", but):
             shutil.copyfile(self._files.base / "config.json", folder / "config.json")
 
     def text_of(self, name: str) -> str | None:
@@ -158,7 +159,7 @@ class Origin:
     def tensor(self, name: str) -> Tensor:
         """Reads a tensor of the base, or one that the model does not load, and unpacks it."""
         path = self._files.base / self.tensors[name].file
-        if not self._has_base:
+        if not self.has_base:
             path = self._files.model / UNUSED_FILE
         if name not in self.packed:
             return _read(path, name)

@@ -89,17 +89,24 @@ class TensorNames:
             value = next(made[own] for own in made if self._state.get(own) is tensor)
             yield value[0] if isinstance(value, list) else value
 
-    def values(self, blocks_of: BlocksOf) -> Iterator[tuple[str, Value]]:
+    def parts_of(self, tensors: Iterable[Tensor]) -> set[str]:
+        """Returns the names of the stored tensors that transformers joins into any of these."""
+        return {name for tensor in tensors for _, name, _ in self._fused.get(tensor, ())}
+
+    def values(
+        self, blocks_of: BlocksOf, copied: Collection[str] = ()
+    ) -> Iterator[tuple[str, Value]]:
         """Yields the model's tensors under the checkpoint's names and in its layout.
 
         Tensors that the checkpoint lacks are included. Tensors that transformers fuses or splits
-        are converted one layer at a time.
+        are converted one layer at a time, unless the caller has `copied` all their stored parts.
         """
         for name, own in self._renamed.items():
             yield name, Value(self._state[own].shape, partial(blocks_of, self._state[own]))
         as_loaded = copy.copy(self._model)
         as_loaded._weight_conversions = [rule for rule in self._rules if rule.was_used()]
         seen = set(self._sources)
+        seen.update(each for each in self._fused if self.parts_of([each]).issubset(copied))
         layers = defaultdict[str, list[str]](list)
         head = getattr(self._model.get_output_embeddings(), "weight", None)
         for name, tensor in self._state.items():

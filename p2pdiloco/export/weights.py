@@ -18,6 +18,7 @@ from p2pdiloco.export.origin import FLOATS, Origin
 from p2pdiloco.export.settings import add_older_keys, editing
 from p2pdiloco.export.tensor_names import TensorNames, Value, is_part_of
 from p2pdiloco.models.earlier import BASE_FOLDER
+from p2pdiloco.models.frozen_base.frozen_ends import lookup_tables
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.run_model import BlocksOf, RunModel, in_memory
 from p2pdiloco.spec import RunSpec
@@ -136,11 +137,13 @@ def _write_shards(
     carried = {
         name for name in names.unused if not is_part_of(name.rpartition(".")[0], origin.packed)
     }
+    if origin.has_base:  # No adapter changes a lookup table, so its parts need not be joined.
+        carried |= names.parts_of(table.weight for table in lookup_tables(model).values())
     floats = Counter(FLOATS[each.dtype] for each in stored.values() if each.dtype in FLOATS)
     usual = max(floats, key=floats.__getitem__, default=dtype)
 
     def values() -> Iterator[tuple[str, Value]]:
-        yield from (each for each in names.values(blocks_of) if each[0] not in carried)
+        yield from (each for each in names.values(blocks_of, carried) if each[0] not in carried)
         yield from ((name, Value.of(origin.tensor(name))) for name in sorted(carried))
 
     layout: dict[str, Tensor] = {}

@@ -265,6 +265,9 @@ def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
     """Returns whether a layer can take an adapter. Some subclasses of Linear, such as routers,
     compute more than a product."""
     parent, _, leaf = name.rpartition(".")
+    # The indexer of sparse attention only chooses tokens, so no gradient reaches it.
+    if type(model.get_submodule(parent)).__name__.endswith("Indexer"):
+        return False
     # The parameters `A_log` and `D` identify the mixer of a Mamba layer.
     is_in_mamba = all(hasattr(model.get_submodule(parent), each) for each in ("A_log", "D"))
     if is_in_mamba and leaf in _READ_BY_MAMBA:

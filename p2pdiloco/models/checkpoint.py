@@ -9,6 +9,7 @@ transformers fills missing tensors with random numbers and only logs it; here th
 Only safetensors weights are read, and no code from a checkpoint is run.
 """
 
+import copy
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
@@ -33,15 +34,20 @@ from p2pdiloco.errors import UserError, advice_for_gated, one_line
 from p2pdiloco.models import refusals
 from p2pdiloco.models.frozen_base import four_bit
 from p2pdiloco.models.frozen_base.frozen_ends import (
-    LAYER_TABLE,
     compute_in_float32,
     look_up_tables_on_host,
+    lookup_tables,
     upcast_products,
 )
 from p2pdiloco.models.frozen_base.frozen_experts import packing_experts
 from p2pdiloco.models.gguf_names import hint_for_missing
 from p2pdiloco.models.hardware.accelerators import float_type, has_native_bf16, traits_of
-from p2pdiloco.models.loader import load_model, sparing_device, unmapped_files
+from p2pdiloco.models.loader import (
+    joining_part_by_part,
+    load_model,
+    sparing_device,
+    unmapped_files,
+)
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.towers import drop_towers, is_multimodal
 from p2pdiloco.spec.genesis import GenesisSpec
@@ -176,11 +182,12 @@ def load_weights(
     traits = traits_of(device)
     dtype = float_type(traits.half if wants_4bit else precision)
     quantizes = wants_4bit and not is_stored_in_4bit
-    # A 4-bit base keeps any per-layer embedding tables in host memory, to save VRAM.
+    # A 4-bit base keeps its lookup tables in host memory, to save VRAM.
     has_host_tables = wants_4bit and not traits.shares_host_memory
-    host_modules = LAYER_TABLE if has_host_tables else None
+    host_modules = _table_names(kind, source, config) if has_host_tables else []
     with (
         loading(source),
+        joining_part_by_part(),
         unmapped_files() if wants_4bit or device != "cpu" else nullcontext(),
         four_bit.equalized_columns() if quantizes else nullcontext(),
         packing_experts() if quantizes else nullcontext(),
@@ -324,6 +331,12 @@ def loading(source: str) -> Iterator[None]:
 def refuse_other_formats(source: str) -> None:
     """Raises UserError if a repository on the hub has its weights in a format such as GGUF."""
     _refuse(source, refusals.objection_to_files(_files_on_hub(source)))
+
+
+def _table_names(kind: Any, source: str, config: PretrainedConfig) -> list[str]:
+    """Returns the names of a model's lookup tables, without loading it."""
+    with loading(source), torch.device("meta"):
+        return list(lookup_tables(load_model(kind, copy.deepcopy(config))))
 
 
 def _refuse(source: str, objection: str | None) -> None:

@@ -1,10 +1,12 @@
 """The one place where transformers or peft makes a model, so that it runs installed code only."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import torch
+from torch import Tensor
 from transformers import PretrainedConfig, core_model_loading, modeling_utils
 from transformers.integrations import sdpa_attention
 
@@ -47,7 +49,7 @@ def unmapped_files() -> Iterator[None]:
 
 
 @contextmanager
-def sparing_device(on_host: str | None) -> Iterator[None]:
+def sparing_device(on_host: Collection[str]) -> Iterator[None]:
     """Makes transformers load the modules named `on_host` on the host, and reserve no VRAM.
 
     With a device map, transformers would move those modules to the device in each pass. Its
@@ -56,12 +58,46 @@ def sparing_device(on_host: str | None) -> Iterator[None]:
     place = original(core_model_loading, "get_device")
 
     def get_device(device_map: object, name: str, **how: object) -> object:
-        return "cpu" if on_host in name.split(".") else place(device_map, name, **how)
+        module_name = name.rpartition(".")[0]
+        return "cpu" if module_name in on_host else place(device_map, name, **how)
 
     with (
         patched(core_model_loading, "get_device", get_device),
         patched(modeling_utils, "caching_allocator_warmup", lambda *_: None),
     ):
+        yield
+
+
+@contextmanager
+def joining_part_by_part() -> Iterator[None]:
+    """Makes transformers free each part of a tensor that is stored in parts, once it is copied.
+
+    It would otherwise hold the tensor twice, and a table of n-grams can take 40 GB.
+    """
+    usual = original(core_model_loading.Concatenate, "convert")
+
+    def convert(operation: Any, stored: dict[str, Any], **context: Any) -> Any:
+        if operation.dim != 0 or not operation.num_shards_attribute:
+            return usual(operation, stored, **context)
+        (parts,) = stored.values()
+        return {operation.get_target_pattern(context["target_patterns"]): _drained(parts)}
+
+    with patched(core_model_loading.Concatenate, "convert", convert):
+        yield
+
+
+@contextmanager
+def without_values() -> Iterator[None]:
+    """Keeps meta tensors on their device while transformers loads them.
+
+    It moves the parts of a very large tensor to the CPU to join them, whatever the device map says.
+    """
+    usual = original(core_model_loading, "_materialize_copy")
+
+    def materialize(tensor: Tensor, _device: object, dtype: torch.dtype | None) -> object:
+        return usual(tensor, "meta", dtype)
+
+    with patched(core_model_loading, "_materialize_copy", materialize):
         yield
 
 
@@ -71,3 +107,15 @@ def repeat_grouped_heads() -> None:
     Some devices fuse only that kind of attention, but transformers asks for grouped heads on all.
     """
     patch(sdpa_attention, "use_gqa_in_sdpa", lambda *_: False)
+
+
+def _drained(parts: list[Tensor]) -> Tensor:
+    """Moves the rows of all parts into one tensor, and leaves the list empty.
+
+    The pages of the result take no memory until they are written.
+    """
+    lengths = [len(part) for part in parts]
+    whole = parts[0].new_empty(sum(lengths), *parts[0].shape[1:])
+    for rows in whole.split_with_sizes(lengths):
+        rows.copy_(parts.pop(0))
+    return whole

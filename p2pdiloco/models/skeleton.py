@@ -12,7 +12,6 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from safetensors import safe_open
 from torch import Tensor
@@ -21,7 +20,8 @@ from transformers import AutoModelForCausalLM, GenerationConfig, PretrainedConfi
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.frozen_base.four_bit import is_4bit
-from p2pdiloco.models.loader import load_model
+from p2pdiloco.models.loader import load_model, without_values
+from p2pdiloco.models.memory.dry_run import untouched_like
 from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.spec.genesis import GenesisSpec
 
@@ -50,7 +50,7 @@ def load_skeleton(
     if is_packed:
         for table in (config, config.get_text_config()):
             vars(table).pop("quantization_config", None)
-    with checkpoint.loading(source):
+    with checkpoint.loading(source), without_values():
         stored = _Stored(folder)
         template = meta_model(config, genesis)
         if is_packed and stack_names(template) and any(map(_PACKED_EXPERT.search, stored.shapes)):
@@ -149,7 +149,7 @@ def _fill(model: PreTrainedModel) -> None:
     weight as a change to all.
     """
     largest_size = max(each.numel() for each in model.parameters())
-    zeros = torch.from_numpy(np.zeros(largest_size, np.float32))
+    zeros = untouched_like(torch.empty(largest_size, dtype=torch.float32, device="meta"))
     weights = {}
     for each in model.parameters():
         values = zeros[: each.numel()].view(each.shape).to(each.dtype)

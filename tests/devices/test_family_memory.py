@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from checkpoint_kinds import model_with_tower
 
 from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.planned_step import loop_of, peak_bytes, plain_path, run_of
@@ -25,12 +26,15 @@ CASES = {
     "qwen3": (2048, FOUR_BITS, AMPERE),
     "qwen3_moe": (256, FOUR_BITS, AMPERE),
     "qwen3_5_text": (256, Fit("bf16", 8), AMPERE),
+    "qwen4_text": (1024, Fit("bf16", 2), AMPERE),
+    "qwen4_moe_text": (256, FOUR_BITS, AMPERE),
     "gemma2": (2048, BF16, AMPERE),
     "gemma3_text": (2048, BF16, AMPERE),
     "gemma4_text": (256, FOUR_BITS, MPS),
     "phi3": (256, BF16, AMPERE),
     "ministral3": (256, BF16, AMPERE),
     "lfm2": (2048, FOUR_BITS, AMPERE),
+    "lfm3": (256, FOUR_BITS, AMPERE),
     "granitemoehybrid": (256, BF16, AMPERE),
     "gpt_oss": (256, FOUR_BITS, AMPERE),
 }
@@ -113,14 +117,36 @@ def test_each_failure_plans_less_memory(runs: Runs) -> None:
 
 
 @pytest.mark.slow
-def test_tables_per_layer_never_reach_a_card(tmp_path: Path, ledger: Ledger) -> None:
-    model = FAMILIES["gemma4_text"].model(vocab_size_per_layer_input=1 << 15)
+@pytest.mark.parametrize(
+    ("kind", "rows_key", "num_rows"),
+    [
+        ("gemma4_text", "vocab_size_per_layer_input", 1 << 15),
+        pytest.param("qwen4_moe_text", "ngram_vocab_size_base", 1 << 18, marks=EXHAUSTIVE),
+    ],
+)
+def test_lookup_tables_never_reach_a_card(
+    kind: str, rows_key: str, num_rows: int, tmp_path: Path, ledger: Ledger
+) -> None:
+    model = FAMILIES[kind].model(**{rows_key: num_rows})
     model.save_pretrained(tmp_path)
     spec, fit = run_of(tmp_path, 32), Fit("4bit", 1, True)
     with imitating(AMPERE):
         taken = max(peak_bytes(spec, fit), learner_bytes(spec, fit, AMPERE))
         loss = loop_of(spec, fit, [32]).step().loss
-    assert taken < model.model.embed_tokens_per_layer.weight.numel()
+    assert taken < max(each.numel() for each in model.parameters())
+    assert loss == pytest.approx(loop_of(spec, fit, [32], "cpu").step().loss, abs=0.005)
+
+
+@EXHAUSTIVE
+@pytest.mark.usefixtures("ledger")
+def test_a_checkpoint_with_a_tower_leaves_its_table_on_the_host_too(tmp_path: Path) -> None:
+    model_with_tower("qwen4_moe").save_pretrained(tmp_path)
+    spec, fit = run_of(tmp_path, 32), Fit("4bit", 1, True)
+    with imitating(AMPERE):
+        loop = loop_of(spec, fit, [32])
+        loss = loop.step().loss
+    table = loop.model.get_decoder().layers[0].ple.ple_embedding.ngram_embedding
+    assert table.weight.device.type == "cpu"
     assert loss == pytest.approx(loop_of(spec, fit, [32], "cpu").step().loss, abs=0.005)
 
 

@@ -86,7 +86,7 @@ def test_eight_layers_learn_the_same_bits_wherever_they_are(
         "stored in 4 bits",
         *(
             pytest.param(kind, marks=pytest.mark.exhaustive)
-            for kind in ("gemma4_text", "gpt_oss", "lfm2")
+            for kind in ("gemma4_text", "gpt_oss", "lfm2", "qwen4_moe_text")
         ),
     ],
 )
@@ -106,6 +106,14 @@ def test_other_checkpoints_stream_too(kind: str, ledger: Ledger, tmp_path: Path)
         results.append(train(spec, fit, ledger))
     (expected, resident_bytes), (found, streaming_bytes) = results
     assert found == expected and streaming_bytes < resident_bytes
+
+
+@pytest.mark.exhaustive
+def test_a_lookup_table_does_not_count_as_streamed(ledger: Ledger, tmp_path: Path) -> None:
+    FAMILIES["qwen4_moe_text"].model(ngram_vocab_size_base=1 << 16).save_pretrained(tmp_path)
+    layers = loop_of(run_of(tmp_path, 24), streaming(3), [24]).model.model.layers
+    blocks = [layer.mlp.experts.get_base_layer().packed_stacks["down_proj"] for layer in layers]
+    assert [each[0].values.device.type == "cpu" for each in blocks] == [True, True, True, False]
 
 
 @pytest.mark.exhaustive

@@ -32,6 +32,7 @@ ROUNDED: list[tuple[str, Precision]] = [
     ("llama", "bf16"),
     ("qwen3_moe", "4bit"),
     ("qwen3_5_text", "bf16"),
+    ("qwen4_moe_text", "bf16"),
     ("gemma3_text", "bf16"),
     ("gemma4_text", "bf16"),
     ("phi3", "bf16"),

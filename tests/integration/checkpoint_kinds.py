@@ -23,6 +23,8 @@ _HYBRID = {
     "linear_num_value_heads": 2,
 }
 _EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
+_INDEXED = {"hc_lowrank": 8, "indexer_n_heads": 2, "indexer_head_dim": 32, "indexer_budget": 8}
+_NGRAMS = {"ple_layer_ids": [1], "ngram_vocab_size_base": 500, "split_ngram_parts": 16}
 _MAMBA_2 = {"mamba_n_heads": 4, "mamba_d_state": 8, "mamba_chunk_size": 16}
 
 WITH_TOWERS: dict[str, tuple[dict, dict]] = {
@@ -35,6 +37,11 @@ WITH_TOWERS: dict[str, tuple[dict, dict]] = {
     "qwen3_vl": (_MROPE, _QWEN_VIT),
     "qwen3_vl_moe": (_MROPE | _EXPERTS, _QWEN_VIT),
     "qwen3_5": (_HYBRID, _QWEN_VIT),
+    "qwen4": (_HYBRID | _INDEXED, _QWEN_VIT),
+    "qwen4_moe": (
+        _HYBRID | _INDEXED | _EXPERTS | _NGRAMS | {"shared_expert_intermediate_size": 32},
+        _QWEN_VIT,
+    ),
     "llama4": (
         {"num_local_experts": 2, "intermediate_size_mlp": 64},
         _VIT | {"vision_output_dim": 32, "projector_input_dim": 32, "projector_output_dim": 32},
@@ -51,6 +58,11 @@ TEXT_MODELS: dict[str, dict] = {
     "bamba": _MAMBA_2 | {"attn_layer_indices": [1]},
     "qwen3_moe": _EXPERTS,
     "gpt_oss": {"num_local_experts": 4, "num_experts_per_tok": 2, "head_dim": 32},
+    "lfm3": {
+        "layer_types": ["conv", "sliding_attention"],
+        "sliding_window": 4,
+        "head_dim": 32,
+    },
     "phimoe": {"num_local_experts": 4},
 }
 """Options for `tiny_model`."""

@@ -2,11 +2,13 @@
 
 A matrix in 16 bits can still be multiplied in float32, by upcasting one block of it at a time. In a
 4-bit base, this concerns the embedding and the head. They are not quantized, and at 8 B each has a
-quarter of the bytes of all other layers together.
+quarter of the bytes of all other layers together. It also concerns the tables of
+`lookup_tables`, which can be as large as the rest of the model.
 
 Shapes: H hidden, V vocabulary.
 """
 
+import inspect
 from functools import partial
 from typing import Any
 
@@ -14,14 +16,32 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-LAYER_TABLE = "embed_tokens_per_layer"
-"""The name of an embedding with a vector for each token and layer: 5.6 GB in Gemma 4 E4B."""
-
 BLOCK_VALUES = 1 << 24
 """The most values of a matrix that are upcast to float32 at once."""
 
 UPCAST_ROWS_MIN = 32
 """The fewest input rows for which upcasting the weights pays. With fewer, bf16 is faster."""
+
+
+def lookup_tables(model: PreTrainedModel) -> dict[str, torch.nn.Embedding]:
+    """Returns a language model's embeddings that are larger than that of its tokens, by name.
+
+    Such a table has a vector for each token and layer, or for each hashed n-gram. A pass reads only
+    a few of its rows, and no adapter changes it. Embeddings that take more than indices are left
+    out, since they compute positions.
+    """
+    if model.get_output_embeddings() is None:
+        return {}
+    num_token_values = model.get_input_embeddings().weight.numel()
+    in_decoder = set(model.get_decoder().modules())
+    return {
+        name: module
+        for name, module in model.named_modules()
+        if isinstance(module, torch.nn.Embedding)
+        and module in in_decoder
+        and module.weight.numel() > num_token_values
+        and len(inspect.signature(module.forward).parameters) == 1
+    }
 
 
 def compute_in_float32(model: PreTrainedModel) -> None:
@@ -36,7 +56,7 @@ def compute_in_float32(model: PreTrainedModel) -> None:
         embedding.register_forward_hook(_upcast_output)
         head.forward = partial(_apply_in_float32, head)  # type: ignore[method-assign]
         kept_in_half = {embedding.weight, head.weight}
-    for table in _layer_tables(model).values():
+    for table in lookup_tables(model).values():
         table.register_forward_hook(_upcast_output)
         kept_in_half.add(table.weight)
     for tensor in (*model.parameters(), *model.buffers()):
@@ -65,8 +85,8 @@ def keep_embedding_on_host(model: PreTrainedModel) -> None:
 
 
 def look_up_tables_on_host(model: PreTrainedModel) -> None:
-    """Makes a model on a device use its per-layer embeddings, which were loaded on the host."""
-    for name, table in _layer_tables(model).items():
+    """Makes a model on a device use its lookup tables, which were loaded on the host."""
+    for name, table in lookup_tables(model).items():
         table.requires_grad_(False)
         model.set_submodule(name, HostEmbedding(table))
 
@@ -85,10 +105,6 @@ class HostEmbedding(torch.nn.Module):
     def forward(self, tokens: Tensor) -> Tensor:
         rows: Tensor = self._unregistered[0](tokens.cpu())
         return rows.to(tokens.device)
-
-
-def _layer_tables(model: PreTrainedModel) -> dict[str, torch.nn.Embedding]:
-    return {name: each for name, each in model.named_modules() if name.endswith(LAYER_TABLE)}
 
 
 def _upcast_output(_layer: object, _inputs: object, output: Tensor) -> Tensor:

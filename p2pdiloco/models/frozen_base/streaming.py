@@ -86,7 +86,7 @@ def streaming_layers(num_layers: int) -> Iterator[None]:
 def _first_layers(model: PreTrainedModel, count: int) -> Iterator[torch.nn.Module]:
     """Yields layers until they are as large as `count` average ones, which the plan assumes."""
     sizes = {
-        layer: sum(each.numel() for each in layer.parameters())
+        layer: _num_streamable_values(layer)
         for layer in model.get_decoder().modules()
         if isinstance(layer, GradientCheckpointingLayer)
     }
@@ -96,6 +96,12 @@ def _first_layers(model: PreTrainedModel, count: int) -> Iterator[torch.nn.Modul
             return
         num_values_left -= num_values
         yield layer
+
+
+def _num_streamable_values(layer: torch.nn.Module) -> int:
+    """Counts a layer's parameters without its lookup tables, which are on the host anyway."""
+    modules = (each for each in layer.modules() if not isinstance(each, torch.nn.Embedding))
+    return sum(each.numel() for module in modules for each in module.parameters(recurse=False))
 
 
 def _move_to_host(module: Any, name: str) -> None:

@@ -22,7 +22,7 @@ class ConfigSizes:
     reads_weights: bool = False
     """Whether the model's code multiplies by a linear layer's weight itself, as Mamba's does."""
     num_table_values: int = 0
-    """The size of an embedding with a vector for each token and layer."""
+    """The size of the lookup tables, with a vector for each token and layer or for each n-gram."""
     num_positions: int = 0
     """The length of a language model's context."""
     has_windows: bool = False
@@ -55,7 +55,12 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
 
     num_heads = size("num_attention_heads", "n_head", "attention_heads")
     width = size("hidden_size", "n_embd", "d_model")
-    table_values = size("vocab_size_per_layer_input") * size("hidden_size_per_layer_input")
+    layer_table_values = size("vocab_size_per_layer_input") * size("hidden_size_per_layer_input")
+    ngram_table_values = size("ngram_vocab_size_base") * size("ple_embed_dim")
+    ngram_layers = sizes.get("ple_layer_ids")
+    table_values = size("num_hidden_layers") * layer_table_values
+    if isinstance(ngram_layers, list):
+        table_values += len(ngram_layers) * ngram_table_values
     layer_types = sizes.get("layer_types")
     return ConfigSizes(
         vocabulary_size=size("vocab_size"),
@@ -67,7 +72,7 @@ def config_sizes(spec: RunSpec) -> ConfigSizes:
         num_patches=(size("image_size") // max(1, size("patch_size"))) ** 2,
         has_own_head=(table | sizes).get("tie_word_embeddings") is False,
         reads_weights=sizes.get("model_type") in ("mamba", "falcon_mamba", "jamba", "zamba"),
-        num_table_values=size("num_hidden_layers") * table_values,
+        num_table_values=table_values,
         num_positions=size("max_position_embeddings", "n_positions"),
         has_windows=bool(size("sliding_window", "attention_chunk_size")),
         window_tokens=size("sliding_window"),

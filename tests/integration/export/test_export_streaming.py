@@ -16,6 +16,7 @@ from rich.filesize import decimal
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from torch.profiler import profile
 
+from benchmarks.harness.families import FAMILIES
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.streaming import BLOCK_ROWS
 from p2pdiloco.models.checkpoint import load_checkpoint
@@ -76,6 +77,20 @@ def test_no_embedding_is_held_whole(member: Member, tmp_path: Path, form: tuple[
         assert export(member, tmp_path / "out", "--no-evaluate", *form) == 0
     embedding = tensors_in(member.root / "base")["model.safetensors", "model.embed_tokens.weight"]
     assert 0 < max(event.self_cpu_memory_usage for event in seen.events()) < embedding.nbytes / 2
+
+
+@pytest.mark.exhaustive
+def test_a_table_that_is_stored_in_parts_is_copied_part_by_part(tmp_path: Path) -> None:
+    model = FAMILIES["qwen4_moe_text"].model(ngram_vocab_size_base=1 << 15, split_ngram_parts=16)
+    member = trained(tmp_path, model, AdapterSpec())
+    with profile(profile_memory=True, acc_events=True) as seen:
+        out = member.export()
+    before, after = tensors_in(tmp_path / "base"), tensors_in(out)
+    parts = [key for key in before if "ngram_embedding" in key[1]]
+    assert after.keys() == before.keys() and len(parts) == 16
+    assert all(torch.equal(after[key], before[key]) for key in parts)
+    table_bytes = sum(before[key].nbytes for key in parts)
+    assert max(event.self_cpu_memory_usage for event in seen.events()) < table_bytes / 2
 
 
 def test_a_late_block_beyond_float16_keeps_its_tensor_in_float32(tmp_path: Path) -> None:

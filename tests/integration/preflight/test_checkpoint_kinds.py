@@ -108,7 +108,7 @@ def adapted(task: Task) -> set[str]:
     [
         pytest.param("mistral3", None, id="mistral3-whole"),
         pytest.param("gemma4", LORA, id="gemma4-lora"),
-        *(exhaustive(kind, None, id=f"{kind}-whole") for kind in ("gemma4", "llama4")),
+        *(exhaustive(kind, None, id=f"{kind}-whole") for kind in ("gemma4", "llama4", "qwen4_moe")),
         *(exhaustive(kind, LORA, id=f"{kind}-lora") for kind in WITH_TOWERS if kind != "gemma4"),
     ],
 )
@@ -117,6 +117,7 @@ def test_a_model_with_a_tower_trains_its_text_model(kind: str, adapter: AdapterS
     task, warnings = start(adapter)
     assert "vis" in warnings
     assert not any("vis" in name or "projector" in name for name in names(task))
+    assert not (adapter and any("indexer" in name for name in names(task)))
     require_faithful_exports(task)
     for export in ("merged", "adapter") if adapter else ("merged",):
         Sampler(Path(export), 2, seed=0).continue_text("How")

@@ -12,7 +12,9 @@ from transformers import PreTrainedModel
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.learn.packing import objection_to_packing
 from p2pdiloco.models.experts import balancing_coefficient
+from p2pdiloco.models.frozen_base.frozen_ends import lookup_tables
 from p2pdiloco.models.hardware.devices import AMPERE
+from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import Device, Fit, Preferences, learner_bytes
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import with_defaults
@@ -53,6 +55,8 @@ def test_a_step_has_the_loss_of_transformers(kind: str, tmp_path: Path) -> None:
     assert result.loss == pytest.approx(nats / result.tokens, abs=1e-4)
     assert (objection_to_packing(theirs) is None) == family.packs
     assert (theirs.config._attn_implementation == "sdpa") == family.fuses_attention
+    num_table_values = sum(table.weight.numel() for table in lookup_tables(theirs).values())
+    assert config_sizes(task.spec).num_table_values == pytest.approx(num_table_values, rel=0.05)
 
 
 @pytest.mark.parametrize(("defaults", "asks"), [("0.4", False), exhaustive(DEFAULTS, True)])

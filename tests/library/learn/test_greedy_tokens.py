@@ -4,6 +4,7 @@ import math
 
 import pytest
 import torch
+from costly_cases import exhaustive_but
 
 from benchmarks.harness.families import FAMILIES, Family
 from p2pdiloco.learn.evaluate import greedy_tokens
@@ -13,11 +14,13 @@ KINDS = FAMILIES | {
     "gpt2": Family("learnt positions", "gpt2", {"max_position_embeddings": 10}),
     "rwkv": Family("no mask", "rwkv"),
 }
+QUICK = KINDS.keys() - {"qwen4_text", "qwen4_moe_text", "lfm3"}
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", exhaustive_but(KINDS, *QUICK))
 def test_a_batch_changes_no_answer(kind: str) -> None:
-    model = KINDS[kind].model(initializer_range=0.2, eos_token_id=None, mamba_chunk_size=8).eval()
+    model = KINDS[kind].model(initializer_range=0.2, mamba_chunk_size=8).eval()
+    model.generation_config.eos_token_id = None
     alone = [
         model.generate(torch.tensor([prompt]), max_new_tokens=limit)[0, len(prompt) :].tolist()
         for prompt, limit in zip(PROMPTS, LIMITS, strict=True)

@@ -1,13 +1,17 @@
 """Every model is made by `load_model`, and has the hub's kernels off."""
 
 import ast
+import weakref
 from collections.abc import Iterator
 from pathlib import Path
 
 import peft
 import pytest
-from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM
+import torch
+from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM, core_model_loading
 
+from benchmarks.harness.devices.real_sizes import write_zeros
+from benchmarks.harness.families import FAMILIES
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.loader import load_model
 from p2pdiloco.models.skeleton import load_skeleton
@@ -69,3 +73,41 @@ def test_the_base_of_an_adapter_has_the_hub_s_kernels_off(folder: Path, kind: ty
     config = peft.LoraConfig(task_type="CAUSAL_LM")
     peft.get_peft_model(load_checkpoint(str(folder)), config).save_pretrained(folder.parent / "a")
     assert not load_model(kind, folder.parent / "a").use_kernels
+
+
+def test_each_part_of_a_table_is_freed_once_it_is_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, name = FAMILIES["qwen4_moe_text"].model(), "model.layers.1.ple.ple_embedding"
+    model.save_pretrained(tmp_path)
+    table = model.get_submodule(name).ngram_embedding.weight
+    part_shape, parts, num_held = table.chunk(4)[0].shape, [], []
+    read, copy = core_model_loading._materialize_copy, torch.Tensor.copy_
+
+    def noting_parts(*arguments: object) -> torch.Tensor:
+        tensor = read(*arguments)
+        if tensor.shape == part_shape:
+            parts.append(weakref.ref(tensor))
+        return tensor
+
+    def counting_parts(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
+        if target.shape == part_shape:
+            num_held.append(sum(part() is not None for part in parts))
+        return copy(target, source)
+
+    monkeypatch.setattr(core_model_loading, "_materialize_copy", noting_parts)
+    monkeypatch.setattr(torch.Tensor, "copy_", counting_parts)
+    loaded = load_checkpoint(str(tmp_path))
+    assert num_held[:3] == [4, 3, 2]
+    assert torch.equal(loaded.get_submodule(name).ngram_embedding.weight, table)
+
+
+def test_a_skeleton_joins_the_parts_of_a_table_without_their_values(tmp_path: Path) -> None:
+    model = FAMILIES["qwen4_moe_text"].model()
+    model.save_pretrained(tmp_path)
+    assert load_skeleton(str(tmp_path), pytest.fail).num_parameters() == model.num_parameters()
+
+
+def test_a_skeleton_may_have_a_tensor_that_exceeds_the_memory(tmp_path: Path) -> None:
+    write_zeros(tmp_path, "Llama-3.1-8B", vocab_size=1 << 23, num_hidden_layers=1)
+    assert load_skeleton(str(tmp_path), pytest.fail).lm_head.weight.nbytes > 128 * 10**9

@@ -68,6 +68,8 @@ OTHERS = {
     "gpt_bigcode": {},
     "gpt_oss": MIXED | {"num_local_experts": 4, "num_experts_per_tok": 2},
     "gptj": {"rotary_dim": 4},
+    "lfm3": GROUPED | {"layer_types": ["conv", "full_attention"]},
+    "qwen4_text": GROUPED | {"layer_types": ["linear_attention", "indexed_attention"]},
     "granite": GROUPED,
     "granitemoe": GROUPED | {"num_local_experts": 4},
     "llama4_text": GROUPED | {"intermediate_size_mlp": 16, "num_local_experts": 2},

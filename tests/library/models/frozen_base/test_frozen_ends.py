@@ -9,6 +9,7 @@ import torch
 from tiny_checkpoint import tiny_model
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from benchmarks.harness.families import FAMILIES
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.frozen_base import frozen_ends
@@ -44,6 +45,29 @@ def test_only_an_embedding_of_its_own_leaves_the_model(is_tied: bool) -> None:
     frozen_ends.keep_embedding_on_host(model)
     assert len(list(model.parameters())) == count - (not is_tied)
     assert torch.equal(model(tokens).logits, expected)
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        ("llama", []),
+        ("gemma4_text", ["model.embed_tokens_per_layer"]),
+        ("qwen4_moe_text", ["model.layers.1.ple.ple_embedding.ngram_embedding"]),
+    ],
+)
+def test_lookup_tables_leave_the_model_and_give_the_same_rows(
+    kind: str, expected: list[str]
+) -> None:
+    model, tokens = FAMILIES[kind].model().eval(), torch.arange(3, 12)[None]
+    logits, names = model(tokens).logits, set(model.state_dict())
+    frozen_ends.look_up_tables_on_host(model)
+    assert names - set(model.state_dict()) == {f"{name}.weight" for name in expected}
+    assert torch.equal(model(tokens).logits, logits)
+
+
+def test_an_embedding_that_computes_positions_is_no_lookup_table() -> None:
+    model = tiny_model("opt", max_position_embeddings=4096, word_embed_proj_dim=64, ffn_dim=64)
+    assert frozen_ends.lookup_tables(model) == {}
 
 
 class _Products(TorchDispatchMode):
