@@ -22,7 +22,7 @@ help:
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
 	@echo "make test     the quick and the essential tests (TESTS=tests/daemon for one folder, with its slow tests)"
 	@echo "make test-slow the other tests that CI runs on every commit"
-	@echo "make test-all the tests with every seed and case, and the real clients (PART=2/8 for one part)"
+	@echo "make test-all the tests with every seed and case, the real clients and test-cuda (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
 	@echo "make test-cuda whole commands with torch's CUDA build on a null GPU; needs Linux and a C++ compiler"
 	@echo "make test-clients exports in real llama.cpp and Ollama, which it installs from conda-forge"
@@ -61,6 +61,7 @@ demo: $(VENV)/installed
 # The null GPU needs the CUDA build of torch, in an environment of its own. As for users, uv installs
 # the newest one that pyproject.toml allows. It links the files from its cache, which takes seconds.
 CUDA_VENV := _build/cuda
+IS_LINUX := $(filter Linux,$(shell uname -s))
 UV ?= $(or $(shell command -v uv),$(VENV)/bin/uv)
 
 $(VENV)/bin/uv: | $(BIN)/pip
@@ -96,16 +97,18 @@ PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.x
 # WORKERS=0 runs one test after the other. The slow tests often wait for timeouts and slow links, so
 # two more workers keep the cores busy.
 CORES := $(shell env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
-test: WORKERS ?= $(CORES)
+test test-cuda: WORKERS ?= $(CORES)
 test-slow test-all: WORKERS ?= $(shell expr $(CORES) + 2)
 AT_ONCE = --numprocesses $(WORKERS) --no-loadscope-reorder
 
 # Runs the tests that the given options choose. The stand-in for a GPU cannot be removed from a
-# process, so tests/devices gets a second command, which runs even if the first has failed.
+# process, so tests/devices gets a second command, which runs even if the first has failed. So does
+# a third, if one is given.
 define run_set
 status=0; \
 $(PYTEST) $(AT_ONCE) $(1) || status=$$?; \
 $(PYTEST:.xml=-devices.xml) $(AT_ONCE) $(1) --cov-append tests/devices || status=$$?; \
+$(if $(2),$(2) || status=$$?;) \
 exit $$status
 endef
 
@@ -117,13 +120,13 @@ test-slow: $(VENV)/installed-dev $(call installed,$(OLLAMA_PREFIX))
 	$(call run_set,-m "not exhaustive and slow and not essential")
 
 test-all: $(VENV)/installed-dev $(if $(TESTS),,clients)
-	$(if $(TESTS),$(PYTEST) $(PART:%=--part=%) $(TESTS),$(call run_set,$(PART:%=--part=%)))
+	$(if $(TESTS),$(PYTEST) $(PART:%=--part=%) $(TESTS),$(call run_set,$(PART:%=--part=%),$(if $(IS_LINUX),$(MAKE) test-cuda)))
 
 test-gpu: $(VENV)/installed-dev
 	$(PYTEST) tests/devices --device=$(or $(DEVICE),auto)
 
 test-cuda: $(CUDA_VENV)/installed
-	$(CUDA_VENV)/bin/python -m benchmarks.harness.null_gpu 4060 $(PYTEST:$(BIN)/%=%) $(or $(TESTS),tests/cuda)
+	$(CUDA_VENV)/bin/python -m benchmarks.harness.null_gpu 4060 $(PYTEST:$(BIN)/%=%) $(AT_ONCE) $(PART:%=--part=%) $(or $(TESTS),tests/cuda)
 
 test-clients: $(VENV)/installed-dev clients
 	$(PYTEST) $(or $(TESTS),tests/clients)

@@ -161,12 +161,13 @@ PROMISES = {
         "tests/integration/preflight/test_forecast.py"
         "::test_the_benchmark_reads_the_forecast_that_is_printed"
     ),
-    # This tests the estimate. The table's figures come from `benchmarks.devices.vram`.
+    # The table's figures come from `benchmarks.devices.vram`.
     "how much VRAM QLoRA needs": (
-        "tests/devices/test_family_memory.py::test_the_plan_is_near_the_peak"
+        "tests/cuda/test_real_sizes.py"
+        "::test_a_plan_has_room_for_its_longest_chat_and_offloads_no_short_one"
     ),
     "and 5.6 GB of RAM": (
-        "tests/devices/test_family_memory.py::test_tables_per_layer_never_reach_a_card"
+        "tests/devices/test_family_memory.py::test_lookup_tables_never_reach_a_card"
     ),
     "streams the layers that do not fit from RAM": (
         "tests/devices/test_offloading.py::test_other_checkpoints_stream_too"

@@ -16,10 +16,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import numpy as np
-
 from benchmarks.harness.devices import null_steps
-from benchmarks.harness.devices.real_sizes import CHANGES, LLAMA, write_zeros
+from benchmarks.harness.devices.real_sizes import MODELS, write_zeros
+from benchmarks.harness.null_gpu.cards import CARDS
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 
 OUTPUT = RESULTS / "changing_lengths"
@@ -64,12 +63,12 @@ COLUMNS = {
 
 
 def measure(base: Path, setting: Setting, num_steps: int) -> dict[str, Any]:
-    drawn = SHORTEST * (LONGEST / SHORTEST) ** np.random.default_rng(0).random(num_steps - 2)
-    lengths = [FIRST_LENGTH, *(min(int(each), setting.length_max) for each in drawn)]
+    drawn = null_steps.drawn_lengths(SHORTEST, LONGEST, num_steps - 2)
+    lengths = [FIRST_LENGTH, *(min(each, setting.length_max) for each in drawn)]
     case = null_steps.Case(
         base=base,
         length_max=setting.length_max,
-        card=setting.card,
+        card=CARDS[setting.card],
         batches=[[each] for each in (*lengths, setting.length_max)],
         is_wsl=setting.is_wsl,
     )
@@ -112,11 +111,11 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=OUTPUT)
     arguments = parser.parse_args()
     with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
-        base = write_zeros(Path(work), LLAMA, **CHANGES[MODEL])
+        base = write_zeros(Path(work), MODEL)
         for name in arguments.cases:
             figures = measure(base, CASES[name], arguments.steps)
             found = read_json(arguments.output) | {name: figures}
-            settings = {"changes": CHANGES[MODEL], **asdict(CASES[name])}
+            settings = {"config": MODELS[MODEL][1], **asdict(CASES[name])}
             write(arguments.output, found, report(found), settings, part=name)
 
 

@@ -38,7 +38,8 @@ class Homes:
         """Starts a run that ends with the export `run-model`."""
         what = ["--model", str(model), "--data", str(data), *options]
         where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
-        words = ["train", str(self.folder / "run.toml"), *what, *where, "--no-upnp"]
+        words = ["train", str(self.folder / "run.toml"), *what, *where]
+        words += ["--no-upnp", "--verbose"]
         with patch.dict(os.environ, self.card(card).environment()):
             owner = PagedDaemon(self.folder / "owner", words, launcher=launcher)
         self._stack.callback(owner.end)

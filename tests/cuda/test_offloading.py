@@ -1,4 +1,4 @@
-"""Offloading with CUDA's copies and pinning, and plans of real size with torch's allocator."""
+"""Offloading with CUDA's copies and pinning, and the settings of torch's allocator."""
 
 import os
 import subprocess
@@ -10,13 +10,10 @@ import numpy as np
 import pytest
 from costly_cases import exhaustive
 
-from benchmarks.harness.devices import null_steps
-from benchmarks.harness.devices.real_sizes import CHANGES, LLAMA, write_zeros
 from benchmarks.harness.families import FAMILIES
-from benchmarks.harness.null_gpu.cards import CARDS
 from benchmarks.harness.null_gpu.counters import Counts, counting
 from benchmarks.harness.planned_step import loop_of, run_of
-from p2pdiloco.models.memory.fit import RESERVED_VRAM_BYTES, Fit
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 REPORT_SEGMENT = """
@@ -27,11 +24,6 @@ assert expand_segments("cuda") is None
 tensor = torch.empty(1 << 22, device="cuda")
 print([segment["is_expandable"] for segment in torch.cuda.memory_snapshot()])
 """
-
-
-@pytest.fixture(scope="module")
-def qwen(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return write_zeros(tmp_path_factory.mktemp("base"), LLAMA, **CHANGES["Qwen3-8B"])
 
 
 def test_an_offloaded_step_learns_the_same_and_neither_waits_nor_pins_anew(tmp_path: Path) -> None:
@@ -61,27 +53,3 @@ def test_segments_expand_unless_the_user_has_settings(settings: str, expected: s
     variables = os.environ | {"PYTORCH_CUDA_ALLOC_CONF": settings}
     answer = subprocess.check_output([sys.executable, "-c", REPORT_SEGMENT], env=variables)
     assert answer.decode().strip() == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("card", "length", "is_wsl", "precision"),
-    [
-        ("4060", 5800, False, "4bit"),
-        exhaustive("4060", 5800, True, "4bit"),
-        exhaustive("4060", 8000, False, "4bit"),
-        exhaustive("3090", 8000, False, "bf16"),
-    ],
-)
-def test_a_plan_has_room_for_its_longest_chat_and_offloads_no_short_one(
-    card: str, length: int, is_wsl: bool, precision: str, qwen: Path
-) -> None:
-    batches = [[1000], [length // 3, length // 5], [length, length]]
-    case = null_steps.Case(base=qwen, length_max=length, card=card, batches=batches, is_wsl=is_wsl)
-    outcome = null_steps.run(case)
-    assert outcome.fit.precision == precision and not outcome.num_out_of_memory
-    assert outcome.allocator_bytes <= CARDS[card].free_bytes - RESERVED_VRAM_BYTES
-    short, _, long = outcome.steps
-    assert short.to_host_bytes < 10**6 < long.to_host_bytes
-    assert sum(step.pinned_bytes for step in outcome.steps) <= outcome.plan_ram_bytes
-    assert outcome.fit.num_streamed_layers or short.num_waits <= 10

@@ -4,6 +4,7 @@ from bisect import bisect_left
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from benchmarks.harness.null_gpu.cards import CARDS, Card
 from p2pdiloco.models.hardware.devices import AMPERE
 from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, with_length
 from p2pdiloco.models.memory.config_sizes import config_sizes
@@ -19,6 +20,11 @@ FREE_RAM_SHARE = 0.75
 
 def card(gib: int) -> Device:
     return Device((gib << 30) - CARD_TAKEN_BYTES, "bf16", traits=AMPERE)
+
+
+def null_card(gib: int) -> Card:
+    """Returns the same card for the null GPU."""
+    return replace(CARDS["3090"], total_bytes=gib << 30, free_bytes=card(gib).free_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,9 +44,11 @@ class Machine:
         """Returns the RAM that a node takes apart from what it offloads."""
         return self.capacity.estimate(spec, AMPERE).host_bytes
 
+    def spare_ram_bytes(self, spec: RunSpec) -> int:
+        return self.capacity.free.host_bytes - self.node_bytes(spec)
+
     def fit(self, spec: RunSpec) -> Fit:
-        host_bytes = self.capacity.free.host_bytes - self.node_bytes(spec)
-        device = replace(card(self.card_gib), host_bytes=host_bytes)
+        device = replace(card(self.card_gib), host_bytes=self.spare_ram_bytes(spec))
         return plan_fit(spec, device, Preferences())
 
     def longest_context(self, spec: RunSpec, needs_spare: bool = False) -> int:

@@ -2,7 +2,8 @@
 
 Each case gets a new process, because the card and torch's allocator belong to one. The learner
 chooses its fit and sets up its device as in a node. Its probes compare values, so they are taken as
-passed. Every chat begins with the same few tokens, and its second half is the answer.
+passed, and a router gives all experts equally many tokens. Every chat begins with the same few
+tokens, and its second half is the answer.
 """
 
 import os
@@ -15,12 +16,13 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import numpy as np
 import torch
 from pydantic import BaseModel
 from torch import Tensor
 from transformers import masking_utils
 
-from benchmarks.harness.null_gpu.cards import CARDS, environment
+from benchmarks.harness.null_gpu.cards import Card, environment
 from benchmarks.harness.null_gpu.counters import counting
 from benchmarks.harness.planned_step import Chats, loop_of, run_of
 from p2pdiloco.data.records import Example
@@ -28,8 +30,15 @@ from p2pdiloco.learn import cross_entropy, fused_norm, loss, shortcuts
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.packing import Batch, collate
 from p2pdiloco.models import checkpoint
+from p2pdiloco.models.frozen_base import frozen_experts
 from p2pdiloco.models.hardware.accelerators import activate, traits_of
-from p2pdiloco.models.memory.fit import Fit, learner_bytes, offloaded_bytes
+from p2pdiloco.models.memory.fit import (
+    Fit,
+    Preferences,
+    host_embedding_bytes,
+    learner_bytes,
+    offloaded_bytes,
+)
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system import gpu_allocator
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -42,11 +51,14 @@ PREFIX_TOKENS = 20
 class Case(BaseModel):
     base: Path
     length_max: int
-    card: str
+    card: Card
     batches: Sequence[Sequence[int]]
     """The lengths of each step's chats."""
     free_ram_bytes: int = 8 * 10**9
     is_wsl: bool = False
+    preferences: Preferences = Preferences()
+    packs: bool = True
+    """Whether the probes would find that the model takes packed rows and trees."""
 
 
 class Step(BaseModel):
@@ -61,6 +73,8 @@ class Outcome(BaseModel):
     fit: Fit
     plan_bytes: int
     plan_ram_bytes: int
+    table_bytes: int
+    """The embeddings that stay on the host."""
     steps: list[Step]
     tensor_bytes: int
     """The peak of the tensors in the steps."""
@@ -72,13 +86,19 @@ class Outcome(BaseModel):
     """How often even that was not enough, so that a step was repeated."""
 
 
+def drawn_lengths(shortest: int, longest: int, count: int) -> list[int]:
+    """Draws the lengths of chats evenly in the logarithm, always with the same seed."""
+    exponents = np.random.default_rng(0).random(count)
+    return [int(shortest * (longest / shortest) ** each) for each in exponents]
+
+
 def run(case: Case) -> Outcome:
     """Takes the case's steps in a new process. Raises an error if its learner ends."""
     child = subprocess.run(
         [sys.executable, "-c", f"from {__name__} import _serve; _serve()"],
         input=case.model_dump_json().encode(),
         stdout=subprocess.PIPE,
-        env=os.environ | environment(CARDS[case.card], has_values=False),
+        env=os.environ | environment(case.card, has_values=False),
         check=True,
     )
     return Outcome.model_validate_json(child.stdout)
@@ -88,7 +108,7 @@ def _serve() -> None:
     quiet_libraries()
     case = Case.model_validate_json(sys.stdin.read())
     spec = run_of(case.base, case.length_max)
-    with _without_values():
+    with without_values(case.packs):
         outcome = _take_steps(spec, case)
     sys.stdout.write(outcome.model_dump_json())
 
@@ -99,7 +119,8 @@ def _take_steps(spec: RunSpec, case: Case) -> Outcome:
         patch.object(fitting, "free_host_bytes", return_value=case.free_ram_bytes),
         patch.object(gpu_allocator, "is_wsl", return_value=case.is_wsl),
     ):
-        fit, _ = fitting.choose_fit(spec, Start("", "", "node", "cuda", 1), PREFIX_TOKENS)
+        start = Start("", "", "node", "cuda", 1, case.preferences.model_dump_json())
+        fit, _ = fitting.choose_fit(spec, start, PREFIX_TOKENS)
     loop = loop_of(spec, fit, [], "cuda")
     chats = loop._stream = _Chats([PREFIX_TOKENS])
     loop.step()  # probes the model, and makes the moments
@@ -111,12 +132,13 @@ def _take_steps(spec: RunSpec, case: Case) -> Outcome:
         with counting() as counts:
             loop.step()
         steps.append(Step.model_validate(counts, from_attributes=True))
-    assert not loop.remarks, loop.remarks
+    assert not (case.packs and loop.remarks), loop.remarks
     statistics = torch.cuda.memory_stats()
     return Outcome(
         fit=fit,
         plan_bytes=learner_bytes(spec, fit, traits_of("cuda")),
         plan_ram_bytes=offloaded_bytes(spec, fit, traits_of("cuda")),
+        table_bytes=host_embedding_bytes(spec, fit.precision, traits_of("cuda")),
         steps=steps,
         tensor_bytes=torch.cuda.max_memory_allocated(),
         allocator_bytes=max(loading_bytes, torch.cuda.max_memory_reserved()),
@@ -136,10 +158,11 @@ class _Chats(Chats):
 
 
 @contextmanager
-def _without_values() -> Iterator[None]:
+def without_values(packs: bool = True) -> Iterator[None]:
     """Gives their usual answers to the parts that would read values from the card."""
     find_packed = masking_utils.find_packed_sequence_indices
     look_up = torch.nn.Embedding.forward
+    grouped_product = frozen_experts._grouped_mm
     is_packed = False
 
     def collate_and_note(*arguments: Any) -> Batch:
@@ -158,7 +181,16 @@ def _without_values() -> Iterator[None]:
     def plain_head(_model: object, layer: torch.nn.Linear) -> cross_entropy.Head:
         return cross_entropy.Head(layer, layer.out_features, 1.0, None)
 
+    def route_evenly(chosen_n: Tensor, numbers_e: Tensor, **_: object) -> Tensor:
+        return _even_ends(len(chosen_n), len(numbers_e))
+
+    def multiply_evenly(rows_ni: Tensor, matrices_eio: Tensor, _ends_e: Tensor) -> Any:
+        return grouped_product(rows_ni, matrices_eio, _even_ends(len(rows_ni), len(matrices_eio)))
+
     with (
+        torch.backends.cudnn.flags(enabled=False),
+        patch.object(torch, "searchsorted", route_evenly),
+        patch.object(frozen_experts, "_grouped_mm", multiply_evenly),
         patch.object(checkpoint, "unmapped_files", nullcontext),
         patch.object(torch.nn.init, "kaiming_uniform_", lambda weight, **_: weight),
         patch.object(torch.nn.Embedding, "forward", look_up_any),
@@ -168,6 +200,13 @@ def _without_values() -> Iterator[None]:
         patch.object(fused_norm, "_offset_of", lambda *_: 0),
         patch.object(shortcuts._ProbePass, "equals", lambda *_: True),
         patch.object(shortcuts, "_ignores_positions", lambda *_: False),
-        patch.object(InnerLoop, "_packs", True),
+        patch.object(InnerLoop, "_packs", packs),
+        nullcontext() if packs else patch.object(InnerLoop, "_takes_trees", False),
     ):
         yield
+
+
+def _even_ends(num_rows: int, num_experts: int) -> Tensor:
+    """Returns the row at which each expert's share ends. The host computes it, so it has values."""
+    ends = [num_rows * (index + 1) // num_experts for index in range(num_experts)]
+    return torch.tensor(ends, dtype=torch.int32, device="cuda")

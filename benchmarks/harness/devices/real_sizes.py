@@ -19,6 +19,9 @@ SHAPE = {
 }
 """The sizes of Llama 3.1 8B."""
 
+_QWEN = {"model_type": "qwen3", "vocab_size": 151_936, "hidden_size": 5120, "head_dim": 128}
+_QWEN3_8B = {**_QWEN, "hidden_size": 4096, "intermediate_size": 12_288, "num_hidden_layers": 36}
+
 MODELS: dict[str, tuple[int, dict[str, Any]]] = {
     "Qwen3.5-4B": (
         8,
@@ -42,6 +45,7 @@ MODELS: dict[str, tuple[int, dict[str, Any]]] = {
         },
     ),
     "Llama-3.1-8B": (8, {"model_type": "llama", **SHAPE}),
+    "Qwen3-8B": (8, {**SHAPE, **_QWEN3_8B}),
     "gpt-oss-20b": (
         16,
         {"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32},
@@ -52,15 +56,9 @@ MODELS: dict[str, tuple[int, dict[str, Any]]] = {
 
 
 LLAMA = "Llama-3.1-8B"
-_QWEN = {"model_type": "qwen3", "vocab_size": 151_936, "hidden_size": 5120, "head_dim": 128}
 CHANGES: dict[str, dict[str, Any]] = {
     LLAMA: {},
-    "Qwen3-8B": {
-        **_QWEN,
-        "hidden_size": 4096,
-        "intermediate_size": 12_288,
-        "num_hidden_layers": 36,
-    },
+    "Qwen3-8B": _QWEN3_8B,
     "Qwen3-14B": {
         **_QWEN,
         "intermediate_size": 17_408,

@@ -685,5 +685,7 @@ LAUNCHES(cublasSgemmEx)
 LAUNCHES(cublasSgemmStridedBatched)
 LAUNCHES(cublasSgemm_v2)
 LAUNCHES(cublasSgemv_v2)
+LAUNCHES(cublasStrsmBatched)
+LAUNCHES(cublasStrsm_v2)
 
 }  // extern "C"
