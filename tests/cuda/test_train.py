@@ -30,7 +30,8 @@ def test_two_cards_train_in_4_bits_and_a_third_exports_and_samples(
     together = ["--invite", "Anna", "--wait-for", "2", "--epochs", "1000"]
     owner = homes.train("4060", base, chats, *together, *in_4_bits, launcher=TYPED)
     anna = homes.join("2060", owner.line_starting(PREFIX), in_4_bits, TYPED)
-    hers = anna.until("merged work", lambda status: (status["tokens"] or {}).get("merged"))
+    anna.until("merged work", lambda status: (status["tokens"] or {}).get("merged"))
+    hers = anna.until("enough steps to learn", lambda status: status["learner"]["step"] >= 150)
     assert setup_of(hers) == setup_of(own_node(owner)) == ("cuda", "4bit", 0)
     assert main(["finish", "--dir", owner.get()["directory"]]) == 0
     output_of(anna)

@@ -20,7 +20,6 @@ This module must not import torch at its top, or a paused node would hold that m
 """
 
 import asyncio
-import gc
 import logging
 import shlex
 from collections.abc import Iterator
@@ -46,6 +45,7 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.own_paths import remember_paths
+from p2pdiloco_daemon.system.lasting_import import freeze_objects
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
 from p2pdiloco_daemon.system.sensors import this_machine
@@ -142,7 +142,8 @@ def _train(claim: Claim, control: Controller) -> None:
 
     options = claim.options
     require_peer_addresses(options)
-    _freeze_imported_objects()
+    # A collection that walks torch's objects would stop the loop for half a second.
+    freeze_objects()
     with closing(asyncio.Runner()) as runner, _retrying_from_standby(claim, control):
         # An attached script is the node's learner, so no learner has to be forked.
         forkserver_context = nullcontext() if options.attach else running_forkserver()
@@ -163,7 +164,8 @@ def _deliver(claim: Claim, control: Controller) -> None:
 
     options = claim.options
     require_peer_addresses(options)
-    _freeze_imported_objects()
+    # A collection that walks torch's objects would stop the loop for half a second.
+    freeze_objects()
     with closing(asyncio.Runner()) as runner, _retrying_from_standby(claim, control):
         # A delivery needs no GPU, and even probing for one would take memory.
         delivery_options = node_options(options, forkserver=None, devices=("cpu",))
@@ -183,11 +185,6 @@ def _deliver(claim: Claim, control: Controller) -> None:
 def _exec_standby(claim: Claim) -> NoReturn:
     """Replaces this process by a new `join`, which keeps the claim and begins in the standby."""
     hand_over(claim.fds, claim.state, claim.options.for_successor().to_argv())
-
-
-def _freeze_imported_objects() -> None:
-    """Hides torch's objects from the collector, which would stop the loop for half a second."""
-    gc.freeze()
 
 
 @contextmanager

@@ -1,7 +1,6 @@
 """Checks and signs a run, and starts its bootstrap peer, for `bootstrap` and `train`."""
 
 import asyncio
-import gc
 import logging
 import os
 import sys
@@ -57,6 +56,7 @@ from p2pdiloco_daemon.storage.directories import (
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.system.lasting_import import freeze_objects
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.log_file import open_log_file
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, forkserver_on_demand
@@ -181,7 +181,8 @@ def serve(options: "BootstrapPeerOptions", companion: "Companion | None" = None)
         remember_bootstrap_peer(options.directory)
     # A line for each merge would scroll the invite away. The status page has them.
     logging.getLogger("p2pdiloco_daemon.training.shell.node_shell").setLevel(logging.WARNING)
-    gc.freeze()  # A collection that walks torch's objects would stop the loop for half a second.
+    # A collection that walks torch's objects would stop the loop for half a second.
+    freeze_objects()
     asyncio.run(run_bootstrap_peer(options, companion))
 
 

@@ -1,5 +1,6 @@
 """Imports large libraries without the garbage collector, which would walk them again and again."""
 
+import atexit
 import gc
 import importlib
 import sys
@@ -18,5 +19,16 @@ def import_lasting(module: str) -> ModuleType:
     try:
         return importlib.import_module(module)
     finally:
-        gc.freeze()
+        freeze_objects()
         gc.enable()
+
+
+def freeze_objects() -> None:
+    """Hides all objects that exist now from the garbage collector, until the interpreter exits.
+
+    They must be collected then. Triton, which comes with torch's CUDA build, would otherwise print
+    dozens of lines about leaks.
+    """
+    gc.freeze()
+    atexit.unregister(gc.unfreeze)
+    atexit.register(gc.unfreeze)
