@@ -293,7 +293,8 @@ class QuorumState(CoreState):
         """Returns whether the run is ending, and the fragment's last merge is to be dense.
 
         A dense merge is the plain mean of the learners. If the synchronizer has decided on one,
-        that overrides our own estimate.
+        that overrides our own estimate. An agreed model needs none, even if the estimate has
+        changed since, as it does with a restart.
         """
         if not (self.is_ending and self.config.autoscales and self.config.adaptive):
             return False
@@ -308,7 +309,9 @@ class QuorumState(CoreState):
         head = register.chain.head if register.chain else None
         is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
         # The product is the number of *turnovers*: how often each value was sent, on average.
-        return density is not None and bool(is_decided or register.version * density < least)
+        has_few_turnovers = density is not None and register.version * density < least
+        is_wanted = has_few_turnovers and not self.is_agreed
+        return density is not None and bool(is_decided or is_wanted)
 
     def _is_at_end(self) -> bool:
         """Returns whether the learners have trained the run's tokens, merged or not."""

@@ -21,7 +21,7 @@ from p2pdiloco.strategies.quorum import contributor, election, state
 def started(millions: int, mbit: list[float], **keys: int) -> World:
     swarm = Swarm(num_machines=len(mbit), state_bytes=1000, step_spread=0, **keys)
     world = World(1, swarm.with_defaults(millions * 10**6))
-    for machine, up in zip(world.machines.values(), mbit, strict=True):
+    for machine, up in zip(world.machines.values(), mbit, strict=False):
         world.network.attach(machine.name, Link(up_mbit_s=up, latency_s=0.02))
     world.start_all()
     return world
@@ -44,6 +44,23 @@ def test_at_the_end_a_member_sends_what_the_round_asks_for(
     contributor.round_opened(node, other, opened)
     (prepare,) = (each for each in node.out if isinstance(each, actions.PrepareContribution))
     assert (prepare.density == DENSE) == is_dense == bool(is_dense and node.last_merge_s)
+
+
+def test_a_member_that_returns_to_a_finished_run_adds_no_dense_merge(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(state, "TURNOVERS_MIN_SPARSE_END", 0)
+    world = started(1, [5], has_observer=True, end_tokens=20_000)
+    member, _ = world.machines.values()
+    run_until(world, 600, partial(has_ended, world))
+    final = list(member.replica)
+    for machine in world.up:
+        world.leave(machine)
+    # A new process has yet to measure its link, and so estimates the density anew.
+    monkeypatch.setattr(state, "TURNOVERS_MIN_SPARSE_END", 10**6)
+    world.start(member)
+    world.run(world.now + 60)
+    assert list(member.replica) == final
 
 
 @pytest.mark.parametrize(
