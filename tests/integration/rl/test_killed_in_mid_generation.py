@@ -32,7 +32,9 @@ turns_max = 3
 answer_tokens_max = 3
 replayed_share = 1.0
 """
-BLAME = (*ACCUSATIONS, "is banned", "timed out on a turn", "given up", "are not learnt from")
+BLAME = (*ACCUSATIONS, "is banned")
+LOSSES = ("timed out on a turn", "given up", "are not learnt from")
+"""The kill must cause none of these. A slow start of three nodes on one machine can."""
 
 
 @pytest.fixture
@@ -77,6 +79,7 @@ def test_a_step_survives_sigkill(swarm: Swarm, process: str, dispatches: bool) -
 
     killed = victim.rollout_worker() if process == "worker" else victim
     assert killed
+    said_before = {node.name: len(node.words()) for node in swarm.living()}
     killed.kill()
     hold.unlink()
     swarm.wait_for_merges(2)
@@ -99,3 +102,5 @@ def test_a_step_survives_sigkill(swarm: Swarm, process: str, dispatches: bool) -
         status = node.get()
         assert status["tokens"]["adds_up"] and not status["defences"]["named"]
         assert not [words for words in BLAME if words in node.words()], node.words()
+        said_since = node.words()[said_before[node.name] :]
+        assert not [words for words in LOSSES if words in said_since], node.words()
