@@ -106,6 +106,7 @@ class Swarm:
     without a label has its own invite."""
     has_observer: bool = False
     """Whether the bootstrap peer runs a node, beside `num_machines`."""
+    shares_data: bool = True
     deals_data: bool = False
     """With `autoscales`: whether the members share out one shard of data."""
     slack_steps: int = 0

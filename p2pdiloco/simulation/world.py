@@ -199,6 +199,7 @@ class World(DataPlane):
             # A simulation may plan its rounds where a spec could not, and the other way round.
             features=features_of(spec.protocol_version, spec.sync.rules, bool(self.swarm.adaptive)),
             gossip=self.swarm.gossip,
+            shares_data=self.swarm.shares_data,
         )
 
     def _discover(self, machine: Machine, life: int) -> None:

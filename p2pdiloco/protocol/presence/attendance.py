@@ -47,6 +47,8 @@ class Attendance:
         """Those of them for whom the run puts off its end."""
         self.invite_names: Mapping[str, str] = {}
         """At the bootstrap peer: the name that the owner gave to each invite."""
+        self._present: set[str] | None = None
+        """Who was here last before the run's end, or None if this node has started after it."""
         self._left_s: dict[str, float] = {}
         self._joined: set[str] = set()
         self._merged: set[str] = set()
@@ -64,12 +66,15 @@ class Attendance:
         elapsed_s = min(node.now - self._updated_at, GAP_MAX_S)
         self._updated_at = node.now
         self._tokens_merged = tokens_merged
-        if not (node.orders and (node.orders.roster.entries or self._left_s)):
+        if node.config.shares_data or not node.orders:
             return
         if not node.is_ending:
-            expected = [each for each in node.orders.roster.entries if each.peer not in node.faulty]
-            self._count_time(expected, elapsed_s)
-            self._find_absent(expected)
+            self._present = present_invites(node)
+        if self._present is None or not (node.orders.roster.entries or self._left_s):
+            return
+        expected = [each for each in node.orders.roster.entries if each.peer not in node.faulty]
+        self._count_time(expected, elapsed_s)
+        self._find_absent(expected, self._present)
         self._decide()
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
@@ -123,9 +128,8 @@ class Attendance:
             left_s = dict.fromkeys(left_s, min(left_s.values()))
         self._left_s = left_s
 
-    def _find_absent(self, expected: Collection[RosterEntry]) -> None:
+    def _find_absent(self, expected: Collection[RosterEntry], present: set[str]) -> None:
         node = self._node
-        present = present_invites(node)
         self.absent = [each for each in expected if each.invite not in present]
         heads = [r.chain.head for r in node.registers if r.chain and r.chain.head]
         for peer in (node.me, *node.ready_peers):

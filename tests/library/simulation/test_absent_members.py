@@ -21,6 +21,7 @@ from p2pdiloco.protocol.signed.orders import (
     RosterEntry,
     Start,
 )
+from p2pdiloco.simulation import model_checks
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.world import World
@@ -51,11 +52,12 @@ class Friends:
         by_invite: bool = True,
         epochs: float | None = EPOCHS,
         owner_trains: bool = False,
+        signs_at_once: bool = True,
     ) -> None:
         self.epochs = epochs
         swarm = Swarm(num_machines=3, has_observer=True, end_tokens=EPOCHS * TOKENS)
         swarm = replace(swarm.with_defaults(100_000), deals_data=False, num_fragments=2)
-        self.world = World(seed, replace(swarm, by_invite=by_invite))
+        self.world = World(seed, replace(swarm, by_invite=by_invite, shares_data=False))
         *self.members, self.observer = self.world.machines.values()
         self.members[0].is_owners = owner_trains
         self.invited = [each.invite for each in self.members if by_invite]
@@ -63,7 +65,8 @@ class Friends:
         self.world.start(self.observer)
         for member in self.members[:num_present]:
             self.start(member)
-        self.run(30)
+        if signs_at_once:
+            self.run(30)
 
     def start(self, member: Machine, tokens: int = TOKENS) -> None:
         self.world.start(member)
@@ -143,6 +146,25 @@ def test_finish_gets_the_head_start_that_was_trained_without_absent_friends(
     friends.finish_without_a_wait()
     assert friends.tokens_merged == pytest.approx(head_start, rel=0.1)
     assert len(friends.observer.node.attendance.left_behind) == 2
+
+
+@pytest.mark.parametrize("is_first", [True, False], ids=["the first", "one that excuses them"])
+def test_a_roster_that_arrives_at_the_end_still_tells_who_was_left_behind(is_first: bool) -> None:
+    friends = Friends(
+        num_present=1, epochs=None if is_first else EPOCHS, signs_at_once=not is_first
+    )
+    world, observer = friends.world, friends.observer
+    if not is_first:
+        friends.run_until_waiting()
+        world.owner.issue(Start())
+    world.run(world.now + 1)
+    late = roster.next_roster(observer.node.state, friends.invited, friends.epochs, TOKENS)
+    while not observer.node.state.is_ending:
+        assert world.now < 1500
+        world.run(world.now + 1)
+    world.owner.issue(late)
+    friends.finish()
+    assert len(observer.node.attendance.left_behind) == 2
 
 
 def test_a_late_friend_gets_high_rates_and_her_part_of_all_epochs() -> None:
@@ -304,6 +326,7 @@ def test_a_lone_partner_may_forget_our_data_only_if_it_is_the_owner(
         return evaluation
 
     monkeypatch.setattr(world.model_checks, "_evaluate", on_own_data)
+    monkeypatch.setattr(model_checks, "RUINED_LOSS", 20.0)  # beyond the limit for own data
     friends.start(bert)
     friends.run(60)
     assert bool(bert.node.state.trial.refusal) != is_owners
