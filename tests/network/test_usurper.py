@@ -31,7 +31,9 @@ HONEST = ("anna", "bert")
 TOGETHER, ALONE = 8, 12
 """The merges of each fragment before a member begins to work alone, and while it does."""
 LENGTH = 3
-"""The run ends at this multiple of the tokens that it had before."""
+"""The run ends at this multiple of the tokens that it had before, and a lead."""
+LEAD_S = 20.0
+"""The lead lasts so long at the run's pace, so that the end does not come before the attack."""
 
 
 class Run(Swarm):
@@ -49,8 +51,11 @@ class Run(Swarm):
             node = self.join(name, "--stay", invite=invite, machine=host, launcher=launcher)
             assert node.page  # A head start of the others would only make the run longer.
         self.wait_until_together()
+        anna = self.nodes["anna"]
+        began, tokens_before = time.monotonic(), tokens_of(anna.get())
         self.wait_for_merges(TOGETHER)
-        self.nodes["anna"].until("a trained model", lambda s: (s["learner"]["loss"] or 9) < 4)
+        trained = anna.until("a trained model", lambda s: (s["learner"]["loss"] or 9) < 4)
+        self._tokens_per_s = (tokens_of(trained) - tokens_before) / (time.monotonic() - began)
 
     @property
     def _switch(self) -> Path:
@@ -61,7 +66,7 @@ class Run(Swarm):
         return [self.nodes[name] for name in HONEST]
 
     def set_end(self) -> None:
-        self.end_tokens = LENGTH * tokens_of(self.first.get())
+        self.end_tokens = LENGTH * tokens_of(self.first.get()) + round(LEAD_S * self._tokens_per_s)
         assert not main(
             ["amend", "--end-tokens", str(self.end_tokens), "--dir", str(self.root / "boot")]
         )
