@@ -71,7 +71,7 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         wait_until("the killed command's children to end", killed.left_nothing)
         status = owner.until("both", lambda status: len(others(status)) == 2)
         assert status["run"]["id"] == before["run"]["id"]
-        assert {each["invite_name"] for each in status["overview"]["accounts"]} == {"owner", "Anna"}
+        owner.until("their invites", lambda status: invite_names(status) == {"owner", "Anna"})
         weights = Path(status["directory"]) / "run-files/base/model.safetensors"
         assert weights.stat().st_nlink == 2, "the owner's node shares the bootstrap peer's base"
         old = answer_beyond(owner, 0)
@@ -90,6 +90,10 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
     assert ours.read_bytes() == hers.read_bytes()
     base_loss = answer_loss(tmp_path / "base", unseen_chats())
     assert answer_loss(tmp_path / "sums-model", unseen_chats()) < base_loss - 0.1
+
+
+def invite_names(status: JsonObject) -> set[str | None]:
+    return {each["invite_name"] for each in status["overview"]["accounts"]}
 
 
 def command_lines_below(owner: PagedDaemon) -> str:
