@@ -22,14 +22,18 @@ SAMPLE = """
 import sys
 from unittest.mock import patch
 
+from transformers import GenerationMixin
+
 from benchmarks.harness.devices.null_steps import without_values
 from benchmarks.harness.null_gpu.counters import counting
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.workflows.export import generate
 
-with without_values(), patch.object(generate, "probe_logits"), counting() as counts:
+# Whether an answer has ended is a value on the card, too.
+one_token = patch.object(GenerationMixin, "_has_unfinished_sequences", side_effect=[True, False])
+with without_values(), patch.object(generate, "probe_logits"), one_token, counting() as counts:
     status = main(["sample", sys.argv[1], "--prompt", "Hello", "--tokens", "1", "--temperature=0"])
-sys.exit(status or not counts.launches_of("flash"))
+sys.exit(status or not counts.launches_of("gemm_4bit"))
 """
 
 
