@@ -132,6 +132,9 @@ class Daemon:
     def learner(self) -> psutil.Process | None:
         return self._child("p2pdiloco_daemon.training.learner.child.process")
 
+    def rollout_worker(self) -> psutil.Process | None:
+        return self._child("p2pdiloco_daemon.training.rl.worker.process")
+
     def _child(self, word: str) -> psutil.Process | None:
         return next((c for c in self.children() if is_running(c) and _runs(c, word)), None)
 
@@ -375,9 +378,6 @@ class NodeProcess(PagedDaemon):
         status = self.status()
         members = status["members"] if status else []
         return self.trains() and sum(m["ready"] and m["alive"] for m in members) == count
-
-    def rollout_worker(self) -> psutil.Process | None:
-        return self._child("p2pdiloco_daemon.training.rl.worker.process")
 
     def forkserver(self) -> psutil.Process | None:
         return self._child("forkserver")

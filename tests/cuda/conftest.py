@@ -17,12 +17,10 @@ from tests.cuda.homes import Homes
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _null_gpu() -> Iterator[None]:
+def _null_gpu() -> None:
     if not os.environ.get("NULL_GPU_VALUES"):
         pytest.exit("these tests need the null GPU; run `make test-cuda`", returncode=1)
     quiet_libraries()
-    yield
-    gc.unfreeze()  # Otherwise Triton reports its frozen objects as leaks at the exit.
 
 
 @pytest.fixture(autouse=True)

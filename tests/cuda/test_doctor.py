@@ -7,16 +7,17 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from costly_cases import exhaustive
 
 from benchmarks.harness.daemons import PATIENCE_S
 from benchmarks.harness.null_gpu.cards import CARDS, environment
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.workflows.doctor import device_check
 
-pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(("card", "precision"), [("4060", "bf16"), ("2060", "fp16")])
+@pytest.mark.parametrize(("card", "precision"), [("4060", "bf16"), exhaustive("2060", "fp16")])
 def test_every_part_agrees_with_the_cpu(
     card: str,
     precision: str,

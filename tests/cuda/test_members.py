@@ -15,9 +15,9 @@ from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.workflows.doctor import sample_runs
 from tests.cuda import streaming_learner
-from tests.cuda.homes import Homes, setup_of
+from tests.cuda.homes import Homes, has_stepped, setup_of
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 InviteTo = Callable[[Callable[[Path], RunSpec]], str]
 
@@ -51,10 +51,11 @@ def test_a_pause_frees_the_card_and_the_node_resumes_on_it(
     node.until("a pause", lambda status: status["state"] == "paused")
     wait_until("an empty card", lambda: not card.used_bytes())
     assert main(["resume", "--dir", str(node.directory)]) == 0
-    node.until("a step", lambda status: status["state"] == "training")
+    node.until("a step", has_stepped)
     assert setup_of(contributes(node)) == ("cuda", "bf16", 0)
 
 
+@pytest.mark.exhaustive
 def test_a_node_on_a_full_card_says_what_it_needs(homes: Homes, invite_to: InviteTo) -> None:
     card, invite = homes.card("2060"), invite_to(sample_runs.chat)
     with card.taken(card.card.free_bytes):
@@ -63,6 +64,7 @@ def test_a_node_on_a_full_card_says_what_it_needs(homes: Homes, invite_to: Invit
     assert "of memory on cuda" in node.words() and "close other programs" in node.words()
 
 
+@pytest.mark.exhaustive
 def test_a_node_streams_a_layer_from_ram(homes: Homes, invite_to: InviteTo) -> None:
     node = homes.join("4060", invite_to(sample_runs.chat), launcher=streaming_learner.LAUNCHER)
     status = contributes(node)

@@ -80,7 +80,6 @@ def test_the_colours_of_pictures_are_learnt_in_bf16(
     assert counts.num_launches and capsys.readouterr().out.split()[-1] == colour
 
 
-@pytest.mark.exhaustive
 def test_a_card_serves_the_adapter_that_it_trains(homes: Homes, tmp_path: Path) -> None:
     base, chats = write_checkpoint(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl")
     options = ["--rollouts", "--epochs", "1000", "--precision", "bf16"]
@@ -89,5 +88,5 @@ def test_a_card_serves_the_adapter_that_it_trains(homes: Homes, tmp_path: Path) 
     assert answer_beyond(owner, old["policy_versions"][0])["logprobs"] != old["logprobs"]
     status = own_node(owner)
     assert setup_of(status) == ("cuda", "bf16", 0) and status["rollouts"]["restarts"] == 0
-    log = "".join(each.read_text() for each in Path(status["directory"]).rglob("*.log"))
-    assert "the rollout worker generates on cuda" in owner.words() + log
+    worker = owner.rollout_worker()
+    assert worker and homes.card("3090").used_bytes(worker.pid)

@@ -56,8 +56,9 @@ class SharedCard:
     def environment(self) -> dict[str, str]:
         return environment(self.card) | {"NULL_GPU_USERS": str(self.folder)}
 
-    def used_bytes(self) -> int:
-        return sum(map(_held_bytes, self.folder.iterdir()))
+    def used_bytes(self, pid: int | None = None) -> int:
+        """Returns the memory that one process holds, or all of them."""
+        return sum(map(_held_bytes, self.folder.glob(f"{pid}-*" if pid else "*")))
 
     @contextmanager
     def taken(self, num_bytes: int) -> Iterator[None]:

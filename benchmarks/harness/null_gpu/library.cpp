@@ -130,7 +130,8 @@ void set_used_bytes(size_t num_bytes) {
   if (!card().users_folder) return;
   int& fd = context().usage_fd;
   if (fd < 0) {
-    std::string path = std::string(card().users_folder) + "/XXXXXX";
+    std::string name = std::to_string(getpid()) + "-XXXXXX";
+    std::string path = std::string(card().users_folder) + "/" + name;
     fd = mkostemp(path.data(), O_CLOEXEC);
     flock(fd, LOCK_EX);
   }
