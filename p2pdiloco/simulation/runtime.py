@@ -107,6 +107,7 @@ class Swarm:
     has_observer: bool = False
     """Whether the bootstrap peer runs a node, beside `num_machines`."""
     shares_data: bool = True
+    """Whether all members learn from one set of data, and not each from its own."""
     deals_data: bool = False
     """With `autoscales`: whether the members share out one shard of data."""
     slack_steps: int = 0

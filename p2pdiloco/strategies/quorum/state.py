@@ -301,6 +301,8 @@ class QuorumState(CoreState):
         density = (self.plan or self.config.adaptive).density
         if self.plan and self.plan.usual_density:
             density = self.plan.usual_density
+        if density is None:
+            return False
         has_decayed = self.config.decays and self._is_at_end()
         ends_sparse = self.config.features.ends_sparse
         decayed = TURNOVERS_MIN_SPARSE_END if ends_sparse else TURNOVERS_MIN_DECAYED
@@ -309,9 +311,8 @@ class QuorumState(CoreState):
         head = register.chain.head if register.chain else None
         is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
         # The product is the number of *turnovers*: how often each value was sent, on average.
-        has_few_turnovers = density is not None and register.version * density < least
-        is_wanted = has_few_turnovers and not self.is_agreed
-        return density is not None and bool(is_decided or is_wanted)
+        has_few_turnovers = register.version * density < least
+        return bool(is_decided) or (has_few_turnovers and not self.is_agreed)
 
     def _is_at_end(self) -> bool:
         """Returns whether the learners have trained the run's tokens, merged or not."""
