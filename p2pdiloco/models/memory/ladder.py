@@ -8,7 +8,7 @@
 `fit.py` estimates the memory of each, and `capacity.py` decides whether a machine has room for any.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 
 from p2pdiloco.models.hardware.devices import CPU, DeviceTraits
@@ -35,17 +35,19 @@ def plan_fit(
     device: Device,
     wanted: Preferences,
     num_failures: int = 0,
-    have_shrunk: bool = False,
+    have_shrunk: Container[int] = (),
 ) -> Fit:
     """Returns the fastest fit that the device has room for, or else the smallest fit.
 
     The result is one size smaller for each of the `num_failures` learners that have run out of
-    memory. If those `have_shrunk` their passes before they ended, it is one rung lower for each.
+    memory. It is a whole rung lower for those, counted from 0, that `have_shrunk` their passes
+    before they ended.
     """
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
-    for _ in range(num_failures):
-        fit = _after_failure(fit.at_most(spec.inner.batch_size), spec, device, wanted, have_shrunk)
+    for failure in range(num_failures):
+        failed = fit.at_most(spec.inner.batch_size)
+        fit = _after_failure(failed, spec, device, wanted, failure in have_shrunk)
     return fit
 
 

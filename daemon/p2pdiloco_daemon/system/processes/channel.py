@@ -114,5 +114,8 @@ def _fits(value: object, hint: object) -> bool:
     """Returns whether a value has exactly the type of `hint`, which may be a union or a tuple."""
     parts = get_args(hint)
     if get_origin(hint) is tuple:
-        return type(value) is tuple and tuple(map(type, value)) == parts
+        if type(value) is not tuple:
+            return False
+        types = parts[:1] * len(value) if parts[-1] is ... else parts
+        return tuple(map(type, value)) == types
     return any(_fits(value, each) for each in parts) if parts else type(value) is hint

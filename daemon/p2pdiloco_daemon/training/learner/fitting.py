@@ -172,7 +172,8 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
 def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:
     """Plans the fit, and leaves room for a rollout worker that shares the device's memory."""
     # A learner repeats a step in smaller passes, unless the kernel kills it or it holds a shard.
-    have_shrunk = not (start.host_ran_out or start.is_sharded)
+    failures = set(range(start.num_oom_kills))
+    have_shrunk = set() if start.is_sharded else failures.difference(start.system_kills)
     if start.worker and shares_memory(spec, start.device):
         return plan_learner(spec, device, wanted, start.worker, start.num_oom_kills, have_shrunk)
     return plan_fit(spec, device, wanted, start.num_oom_kills, have_shrunk)

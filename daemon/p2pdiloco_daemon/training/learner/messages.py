@@ -88,8 +88,13 @@ class Start:
     """The node's budget for disk writes in bytes per day, or 0 for the default."""
     avoids_fp16: bool = False
     """Whether the model has overflowed fp16 in an earlier learner."""
-    host_ran_out: bool = False
-    """Whether the last of `num_oom_kills` was for lack of RAM, which offloading would worsen."""
+    system_kills: tuple[int, ...] = ()
+    """Those of `num_oom_kills`, counted from 0, that the system has killed for lack of RAM."""
+
+    @property
+    def host_ran_out(self) -> bool:
+        """Whether the last learner lacked RAM, which offloading would worsen."""
+        return self.num_oom_kills - 1 in self.system_kills
 
 
 @dataclass(frozen=True, slots=True)

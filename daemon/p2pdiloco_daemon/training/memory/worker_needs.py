@@ -6,6 +6,7 @@ reserves room for it, and so takes less than it could.
 """
 
 import sys
+from collections.abc import Container
 from dataclasses import dataclass, replace
 
 from p2pdiloco.models.hardware.devices import CPU, HALVES, DeviceTraits, best_traits
@@ -124,7 +125,7 @@ def plan_learner(
     wanted: Preferences,
     backend: str,
     num_failures: int = 0,
-    have_shrunk: bool = False,
+    have_shrunk: Container[int] = (),
 ) -> Fit:
     """Works like `plan_fit`, but leaves room for a worker in the same precision."""
 

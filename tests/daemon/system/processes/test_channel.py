@@ -44,6 +44,7 @@ def message_reader() -> MessageReader[Message]:
 def test_messages_come_out_as_they_went_in() -> None:
     commands: list[Command] = [START, Install(1, 7, 3), Evaluate(), LearnerSettings()]
     commands.append(LearnerSettings(0, (0.5, 0.25), (0.5, 2), b""))
+    commands.append(dataclasses.replace(START, num_oom_kills=3, system_kills=(0, 2)))
     assert command_reader().feed(b"".join(pack(command) for command in commands)) == commands
 
 
@@ -74,7 +75,8 @@ def test_every_field_is_a_kind_the_channel_checks() -> None:
     kinds = (*get_args(Command), *get_args(Message))
     types = {field.type for kind in kinds for field in dataclasses.fields(kind)}
     optional = {each | None for each in (int, bytes, tuple[float, float], tuple[float, int])}
-    assert types == {int, float, str, bool, bytes, tuple[int, int, bool], *optional}
+    tuples = {tuple[int, int, bool], tuple[int, ...]}
+    assert types == {int, float, str, bool, bytes, *tuples, *optional}
 
 
 @pytest.mark.parametrize(
@@ -92,6 +94,7 @@ def test_every_field_is_a_kind_the_channel_checks() -> None:
         msgpack.packb(["LearnerSettings", "1", None, None, None]),
         msgpack.packb(["LearnerSettings", None, [0.5], None, None]),
         msgpack.packb(["LearnerSettings", None, None, [0.5, 2.0], None]),
+        msgpack.packb(["Start", *dataclasses.astuple(START)[:-1], [0, "2"]]),
         msgpack.packb([1, 2, 3]),
         msgpack.packb({"Install": [1, 2, 3]}),
     ],

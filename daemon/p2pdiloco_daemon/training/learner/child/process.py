@@ -122,7 +122,7 @@ def _as_memory_error() -> Iterator[None]:
         ours = [f for f in frames if str(f.f_globals.get("__package__")).startswith("p2pdiloco")]
         raise MemoryError(
             f"out of memory in {ours[-1].f_code.co_qualname}, which cannot be repeated, so the "
-            f"learner restarts from the last merge, one size smaller ({one_line(error)})"
+            f"learner restarts from the last merge, with a smaller fit ({one_line(error)})"
         ) from error
 
 

@@ -209,7 +209,7 @@ class Learner(Supervisor[Command, Message]):
         self._evaluation_precision = "float32"
         self._avoids_fp16 = False
         self._num_oom_kills = 0
-        self._host_ran_out = False
+        self._system_kills: list[int] = []
         self._system_oom_kills = 0
         """The kernel's count of OOM kills when the current process was started."""
 
@@ -449,13 +449,12 @@ class Learner(Supervisor[Command, Message]):
             )
         if child.process.returncode == OUT_OF_MEMORY_CODE:
             self._num_oom_kills += 1
-            self._host_ran_out = False
             return replace(child.death(), may_lack_memory=True)
         # A SIGKILL that we did not send is the OOM killer's if the kernel's count has risen.
         was_killed = child.process.returncode == -signal.SIGKILL and not child.was_killed_here
         if was_killed and await asyncio.to_thread(count_oom_kills) > self._system_oom_kills:
+            self._system_kills.append(self._num_oom_kills)
             self._num_oom_kills += 1
-            self._host_ran_out = True
             how = "out of memory, killed by the system with SIGKILL"
             return Death(how, self.name, may_lack_memory=True)
         return child.death()
@@ -490,7 +489,7 @@ class Learner(Supervisor[Command, Message]):
             worker=options.worker,
             write_limit=options.write_limit or 0,
             avoids_fp16=self._avoids_fp16,
-            host_ran_out=self._host_ran_out,
+            system_kills=tuple(self._system_kills),
         )
 
     async def _deliver(self, child: Connection[Command], message: Message) -> None:
