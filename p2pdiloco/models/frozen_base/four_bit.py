@@ -93,7 +93,9 @@ def prepare_for_training(model: PreTrainedModel, device: str) -> None:
             # Otherwise bitsandbytes would retry its failing compilation at each call.
             patch(torch._dynamo.config, "suppress_errors", True)
     if layers:
-        replace_if_faulty(layers[0].weight.quant_state, dtype, device)
+        # The shape selects the kernel too, and the first layer may be a tower's.
+        largest = max(layers, key=lambda layer: layer.in_features * layer.out_features)
+        replace_if_faulty(largest.weight.quant_state, dtype, device)
 
 
 def cast_others(model: PreTrainedModel, dtype: torch.dtype) -> None:

@@ -19,7 +19,7 @@ from torch.linalg import vector_norm
 from p2pdiloco.models.frozen_base.streaming import PackedWeight
 from p2pdiloco.patching import patch, patched
 
-PROBED_TOKENS = (1, 8, 64, 1024)
+PROBED_TOKENS = (1, 8, 64, 256, 1024)
 """The numbers of tokens that are tested, since the number selects the kernel."""
 ERROR_MAX = 0.05
 """The largest relative error of a right product. Rounding to bf16 causes less than 0.01."""

@@ -32,10 +32,11 @@ def spoil(monkeypatch: pytest.MonkeyPatch, tokens: range, factor: float) -> None
     [
         (range(1, 2), 0.9, True),
         (range(2, 17), math.nan, True),
+        (range(65, 513), 0.9, True),
         (range(513, 9000), 0.9, True),
         (range(9000), 1.01, False),
     ],
-    ids=["one token", "few tokens", "many tokens", "rounding"],
+    ids=["one token", "few tokens", "a short chat", "many tokens", "rounding"],
 )
 def test_a_fault_is_noticed_after_loading(
     tokens: range, factor: float, is_noticed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -44,6 +45,19 @@ def test_a_fault_is_noticed_after_loading(
     spoil(monkeypatch, tokens, factor)
     load_checkpoint(str(tmp_path), "4bit")
     assert bool(kernel_warning()) == is_noticed
+
+
+def test_a_fault_with_only_the_largest_matrices_is_noticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def faulty(*arguments: object, **options: object) -> torch.Tensor:
+        outputs = RIGHT(*arguments, **options)
+        return -outputs if outputs.shape[-1] == 512 else outputs
+
+    tiny_model(num_hidden_layers=1, intermediate_size=512).save_pretrained(tmp_path)
+    monkeypatch.setattr(bitsandbytes, "matmul_4bit", faulty)
+    load_checkpoint(str(tmp_path), "4bit")
+    assert kernel_warning()
 
 
 def test_a_gradient_is_right_despite_a_fault(
