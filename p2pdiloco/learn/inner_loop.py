@@ -48,6 +48,7 @@ from p2pdiloco.models.frozen_base.frozen_experts import avoid_products_into_view
 from p2pdiloco.models.hardware.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.loader import repeat_grouped_heads
 from p2pdiloco.models.memory.fit import Fit, TokenBudget, product_type
+from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.spec import InnerSpec
@@ -276,7 +277,9 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
 
     def _passes(self, examples: Sequence[E]) -> Iterator[tuple[Sequence[E], float]]:
         """Yields this rank's micro-batches, each with a factor for its loss."""
-        return self.parallelism.micro_batches(examples, self.fit.micro_batch_size)
+        for each in self.parallelism.micro_batches(examples, self.fit.micro_batch_size):
+            self._offloading.begin_pass(is_offloaded=True)
+            yield each
 
     def _accumulate(self, examples: Sequence[E]) -> float:
         """Accumulates the gradient of this rank's micro-batches, and returns their loss.
@@ -425,8 +428,13 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     @contextmanager
     def _forward_context(self) -> Iterator[None]:
-        """Makes the forward passes within the block compute as those of a step."""
-        with self._shortcuts_applied(), self._precision.autocast():
+        """Makes the forward passes within the block compute as those of a step.
+
+        A model without an adapter keeps its weights in float32, and is evaluated in that type on
+        every machine, so that its losses can be compared.
+        """
+        autocast = self._precision.autocast() if has_adapter(self.model) else nullcontext()
+        with self._shortcuts_applied(), autocast:
             yield
 
     @contextmanager

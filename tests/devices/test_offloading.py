@@ -19,6 +19,7 @@ from benchmarks.harness.launchers import Executed
 from benchmarks.harness.planned_step import loop_of, peak_bytes, plain_path, run_of
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from benchmarks.harness.swarm import Swarm
+from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.frozen_base import frozen_experts
 from p2pdiloco.models.frozen_base.four_bit import nf4
 from p2pdiloco.models.hardware.devices import AMPERE, PASCAL
@@ -140,6 +141,18 @@ def test_the_plan_covers_the_card_and_the_ram(ledger: Ledger, tmp_path: Path) ->
         with ledger.recording() as events:
             loop_of(spec, fit, [256]).step()
     assert 1 <= offloaded_bytes(spec, fit, AMPERE) / events.num_bytes["to_host"] <= 1.5
+
+
+def test_a_loop_without_budgets_of_its_own_offloads_every_pass(
+    ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    FAMILIES["llama"].model(num_hidden_layers=2).save_pretrained(tmp_path)
+    monkeypatch.delattr(InnerLoop, "_passes")  # which leaves that of a plugin's loop
+    loop = loop_of(run_of(tmp_path, 64), replace(OFFLOADED, precision="float32"), [32])
+    loop.step()  # probes the model
+    with ledger.recording() as events:
+        loop.step()
+    assert events.num_bytes["to_host"] >= 32 * 2 * 4 * loop.model.config.hidden_size
 
 
 def test_only_a_pass_beyond_the_resident_budget_is_offloaded(

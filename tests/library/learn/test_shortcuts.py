@@ -186,6 +186,14 @@ def test_an_evaluation_has_the_autocast_of_the_loop_from_its_start_to_its_end(
     assert types[-1] == torch.float32
 
 
+def test_a_model_without_an_adapter_is_evaluated_in_float32_whatever_its_fit() -> None:
+    model = tiny_model()
+    alone = example_losses(model, SHORT)
+    loop = loop_of(model, SHORT, Fit("bf16", 4))
+    in_training = example_losses(loop.model, SHORT)
+    assert [each.loss for each in in_training] == pytest.approx([each.loss for each in alone], 1e-6)
+
+
 def test_kernels_do_not_keep_their_model_alive() -> None:
     model = adapted(tiny_model())
     Kernels(model)
