@@ -30,16 +30,16 @@ class Admission(BaseModel):
     precision: Precision | None
     """The precision in which the machine would train, or None if it cannot join."""
     card_bytes: int
-    """The least VRAM that the machine needs in `precision`, or in any precision if that is None."""
+    """The least VRAM with which the machine would train in that way, or in any if it cannot."""
     host_bytes: int
     """The least RAM that the machine needs, on the same assumption as `card_bytes`."""
     download_bytes: int
     length_max: int | None = None
     """For a machine that cannot join, the `data.sequence_length` with which it could, if any."""
     offloads_activations: bool = False
-    """Whether the GPU is too small unless the learner keeps activations in RAM."""
+    """Whether the learner would keep activations in RAM."""
     num_streamed_layers: int = 0
-    """The fewest layers that the learner must stream from RAM."""
+    """The layers that the learner would stream from RAM."""
 
     @property
     def label(self) -> str:
@@ -107,7 +107,9 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
             fit = plan_fit(spec, device, wanted)
         wanted = Preferences(precision=fit.precision)
         needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
-    if needs.offloading:
+        if fit.offloads_activations:
+            needs = needs.offloading[fit.num_streamed_layers]
+    elif needs.offloading:
         needs = needs.given(gpu_bytes=free)
     return Admission(
         machine=machine,

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import pytest
 from costly_cases import exhaustive, exhaustive_but
@@ -191,6 +192,20 @@ def test_a_large_card_offloads_its_long_chats_and_keeps_16_bits(runs: Runs) -> N
     assert listed.precision == "bf16"
 
 
+@pytest.mark.parametrize(("length", "gib"), [(4096, 8), (6500, 8), (8000, 8), (8000, 24)])
+def test_the_list_of_machines_names_what_the_learner_moves_to_ram(
+    length: int, gib: int, runs: Runs
+) -> None:
+    spec = with_length(runs("Qwen3-8B"), length)
+    fit = plan_fit(spec, card(gib), Preferences())
+    listed = who_can_join(spec, 0)[CARDS_GIB.index(gib)]
+    assert listed.precision == fit.precision
+    assert listed.offloads_activations and fit.offloads_activations
+    assert listed.num_streamed_layers == fit.num_streamed_layers
+    one_row = fit.at_most(1).without_budgets()
+    assert listed.host_bytes > offloaded_bytes(spec, one_row, card(gib).traits)
+
+
 def test_a_large_card_without_spare_ram_still_joins_in_4_bits(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,8 +261,8 @@ def test_each_restart_after_a_lack_of_vram_descends_one_rung(
     monkeypatch.setattr(fitting, "measure_device", lambda *_: RTX_3090)
     monkeypatch.setattr(fitting, "prepare_attention", lambda *_: RTX_3090.traits)
 
-    def rung(num_failures: int, **history: bool) -> tuple[str, bool, bool]:
-        start = Start("", "", "node", "cpu", 1, num_oom_kills=num_failures, **history)
+    def rung(num_failures: int, kills: tuple[int, ...] = ()) -> tuple[str, bool, bool]:
+        start = Start("", "", "node", "cpu", 1, num_oom_kills=num_failures, system_kills=kills)
         fit, _ = fitting.choose_fit(spec, start)
         return fit.precision, fit.offloads_activations, bool(fit.num_streamed_layers)
 
@@ -258,7 +273,9 @@ def test_each_restart_after_a_lack_of_vram_descends_one_rung(
         ("4bit", True, False),
         ("4bit", True, True),
     ]
-    assert rung(1, host_ran_out=True) == rung(0), "a learner that is killed has tried no other size"
+    assert rung(1, kills=(0,)) == rung(0), "a learner that is killed has tried no other size"
+    assert rung(3, kills=(2,))[0] == "4bit", "a kill leads back to no fit that has failed"
+    assert rung(2, kills=(0,)) == rung(1), "an earlier kill costs no rung"
 
 
 def test_a_learner_streams_more_after_a_lack_of_vram_and_less_after_one_of_ram(
@@ -268,12 +285,12 @@ def test_a_learner_streams_more_after_a_lack_of_vram_and_less_after_one_of_ram(
     monkeypatch.setattr(fitting, "measure_device", lambda *_: card(8))
     monkeypatch.setattr(fitting, "prepare_attention", lambda *_: card(8).traits)
 
-    def streamed(**history: int) -> int:
+    def streamed(**history: Any) -> int:
         fit, _ = fitting.choose_fit(spec, Start("", "", "node", "cpu", 1, **history))
         assert learner_bytes(spec, fit, card(8).traits) <= card(8).free_bytes
         return fit.num_streamed_layers
 
-    assert streamed(num_oom_kills=1, host_ran_out=True) < streamed() < streamed(num_oom_kills=1)
+    assert streamed(num_oom_kills=1, system_kills=(0,)) < streamed() < streamed(num_oom_kills=1)
 
 
 @pytest.mark.slow
