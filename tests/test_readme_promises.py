@@ -76,7 +76,10 @@ PROMISES = {
         "tests/devices/test_four_bit.py"
         "::test_the_device_holds_what_was_planned_with_its_tables_in_16_bits"
     ),
-    "a model of 8 B then fits a GPU of 8 GB": (
+    "CUDA's host code has run on an imitated card": (
+        "tests/cuda/test_train.py::test_two_cards_train_in_4_bits_and_a_third_exports_and_samples"
+    ),
+    "A model of 8 B then fits an imitated GPU of 8 GB": (
         "tests/daemon/owner/preflight/test_what_fits.py::test_8_b_fits_every_card"
     ),
     "sends only the largest values of its update": (
