@@ -58,8 +58,8 @@ example: $(VENV)/installed
 demo: $(VENV)/installed
 	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
 
-# The null GPU needs the CUDA build of torch, in an environment of its own. As for users, uv installs
-# the newest one that pyproject.toml allows. It links the files from its cache, which takes seconds.
+# The null GPU needs the CUDA build of torch, in an environment of its own. uv links its files from
+# a cache, so only the first installation on a machine takes more than seconds.
 CUDA_VENV := _build/cuda
 IS_LINUX := $(filter Linux,$(shell uname -s))
 UV ?= $(or $(shell command -v uv),$(VENV)/bin/uv)
