@@ -23,7 +23,8 @@ def test_the_index_lists_every_runnable_module() -> None:
 
 def test_commands_name_modules_that_exist() -> None:
     reports = [path.read_text() for path in RESULTS.glob("*.md")]
-    assert not modules_named("\n".join([INDEX, *SOURCES.values(), *reports])) - SOURCES.keys()
+    existing = {name.removesuffix(".__main__") for name in SOURCES}
+    assert not modules_named("\n".join([INDEX, *SOURCES.values(), *reports])) - existing
 
 
 def test_the_index_links_to_results_that_exist() -> None:

@@ -162,7 +162,7 @@ def without_values(packs: bool = True) -> Iterator[None]:
     """Gives their usual answers to the parts that would read values from the card."""
     find_packed = masking_utils.find_packed_sequence_indices
     look_up = torch.nn.Embedding.forward
-    grouped_product = frozen_experts._grouped_mm
+    grouped_product = vars(frozen_experts)["_grouped_mm"]
     is_packed = False
 
     def collate_and_note(*arguments: Any) -> Batch:

@@ -55,7 +55,10 @@ def install() -> None:
     torch._C._push_on_torch_dispatch_stack(_Values())
 
 
-class _Values(TorchDispatchMode):
+class _Values(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         """Saves each process the import of the compiler."""
