@@ -10,8 +10,8 @@ import socket
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Mapping, Sequence
-from itertools import filterfalse
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import filterfalse, islice
 from pathlib import Path
 from typing import TypeVar
 
@@ -43,6 +43,9 @@ PATIENCE_S = 400.0
 LEAVE_S = 60.0
 """A node promises to be out within ten seconds; here others may have the processors just then."""
 
+PORT_BLOCKS = range(20_000, 29_000, 100)
+"""The kernel may give a port from 32,768 on to any socket, before a daemon has bound it."""
+
 _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -56,11 +59,34 @@ def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = 
         time.sleep(0.2)
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
+def free_port(count: int = 1) -> int:
+    """Returns the first of `count` neighbouring ports, which stay free until a test binds them."""
+    while True:
+        first, *others = islice(_OWN_PORTS, count)
+        if others == list(range(first + 1, first + count)):
+            return first
+
+
+def _own_ports() -> Iterator[int]:
+    """Yields free ports that no other process of this harness gets while this one lives.
+
+    It claims a block of them by keeping the first one bound.
+    """
+    with contextlib.ExitStack() as claims:
+        for first in PORT_BLOCKS:
+            with contextlib.suppress(OSError):
+                claims.enter_context(socket.create_server(("127.0.0.1", first)))
+                yield from filter(_is_free, range(first + 1, first + PORT_BLOCKS.step))
+
+
+def _is_free(port: int) -> bool:
+    with contextlib.suppress(OSError), socket.socket() as probe:
+        probe.bind(("127.0.0.1", port))
+        return True
+    return False
+
+
+_OWN_PORTS = _own_ports()
 
 
 def _listen_host(machine: Machine) -> str:

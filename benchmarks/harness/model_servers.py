@@ -2,7 +2,6 @@
 
 import json
 import os
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -12,6 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
+
+from benchmarks.harness.daemons import free_port
 
 START_S = 120.0
 ANSWER_S = 900.0
@@ -27,7 +28,7 @@ def llama_cpp(
     weights: Path, options: str = CHAT_OPTIONS, program: str = "llama-server"
 ) -> Iterator[tuple[Ask, int]]:
     """Also gives the id of its process."""
-    port = _free_port()
+    port = free_port()
     arguments = f"--host 127.0.0.1 --port {port} -t 1 {options}".split()
     with _serving([program, "-m", str(weights), *arguments], {}, port, "health") as served:
         yield served
@@ -36,7 +37,7 @@ def llama_cpp(
 @contextmanager
 def ollama_server() -> Iterator[tuple[Ask, str]]:
     """Also gives its address, for OLLAMA_HOST. Its models are temporary."""
-    port = _free_port()
+    port = free_port()
     address = f"127.0.0.1:{port}"
     with TemporaryDirectory() as home:
         settings = {"HOME": home, "OLLAMA_HOST": address, "OLLAMA_NO_CLOUD": "1"}
@@ -85,11 +86,6 @@ def _serving(
         finally:
             server.terminate()
             server.wait()
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return int(free.getsockname()[1])
 
 
 def _answers(port: int, route: str) -> bool:

@@ -1,9 +1,14 @@
-"""The harness reuses signed runs, which must not carry anything from one test to the next."""
+"""The harness keeps tests apart, although it reuses signed runs and they share a machine."""
 
+import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.daemons import free_port
+from benchmarks.harness.reporting import REPOSITORY
 from benchmarks.harness.swarm import Swarm
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
@@ -16,3 +21,12 @@ def test_an_option_holds_only_for_the_run_that_it_was_given_to(tmp_path: Path) -
         with Swarm(root, options=options) as swarm:
             awaited.append(swarm.first.spec.sync.wait_for)
     assert awaited == [3, 0, 2]
+
+
+def test_a_free_port_goes_to_nobody_else() -> None:
+    first, last = free_port(3), free_port()
+    program = "from benchmarks.harness.daemons import free_port; print(free_port())"
+    theirs = int(subprocess.check_output([sys.executable, "-c", program], cwd=REPOSITORY))
+    with socket.create_server(("127.0.0.1", 0)) as of_the_kernel:
+        assert first + 2 < last < of_the_kernel.getsockname()[1]
+    assert theirs // 100 not in (first // 100, last // 100)

@@ -3,10 +3,8 @@
 import http.client
 import json
 import os
-import random
 import re
 import signal
-import socket
 import subprocess
 import urllib.request
 from functools import partial
@@ -15,7 +13,7 @@ from pathlib import Path
 import pytest
 from tiny_checkpoint import write_checkpoint
 
-from benchmarks.harness.daemons import PATIENCE_S, wait_until
+from benchmarks.harness.daemons import PATIENCE_S, free_port, wait_until
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
@@ -24,22 +22,6 @@ from p2pdiloco_daemon.system.processes.command import cli_command
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 MERGES = 6
-
-
-def free_ports(count: int) -> int:
-    """The first of `count` neighbouring free ports."""
-    for first in random.sample(range(18700, 28700, count), 100):
-        probes = [socket.socket() for _ in range(count)]
-        try:
-            for offset, probe in enumerate(probes):
-                probe.bind(("127.0.0.1", first + offset))
-            return first
-        except OSError:
-            continue
-        finally:
-            for probe in probes:
-                probe.close()
-    raise AssertionError("no free ports")
 
 
 def status_of(port: int) -> JsonObject | None:
@@ -71,7 +53,7 @@ def says_that_node_2_merges(said: Path) -> bool:
 def outcome_with_a_kill(tmp_path: Path, *arguments: str, gain: float = 1.0) -> JsonObject:
     """Of a demo in which the second of three nodes is killed after some merges, and which goes on
     for twice as many."""
-    port = free_ports(3)
+    port = free_port(3)
     where = ["--dir", str(tmp_path / "demo"), "--port", str(port)]
     with (tmp_path / "said").open("w") as said:
         demo = subprocess.Popen(

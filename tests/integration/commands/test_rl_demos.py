@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from tiny_checkpoint import write_checkpoint
 
-from benchmarks.harness.daemons import PATIENCE_S, wait_until
+from benchmarks.harness.daemons import PATIENCE_S, free_port, wait_until
 from p2pdiloco_daemon.system.processes.command import cli_command
-from tests.integration.commands.test_demo_command import free_ports, has_merged
+from tests.integration.commands.test_demo_command import has_merged
 from tests.support.accusations import is_accusation
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 def test_an_rl_demo_runs_its_reward_file_and_names_chance(
     tmp_path: Path, task: str, chance: float, without_tools: float | None, words: str
 ) -> None:
-    model, port = str(write_checkpoint(tmp_path / "model")), free_ports(2)
+    model, port = str(write_checkpoint(tmp_path / "model")), free_port(2)
     command = cli_command("demo", "--task", task, "--json")
     where = ["--model", model, "--nodes", "2", "--dir", str(tmp_path / "demo"), "--port", str(port)]
     with subprocess.Popen([*command, *where], stdout=subprocess.PIPE, text=True) as demo:
