@@ -69,8 +69,11 @@ For rewards of 0 or 1, the mean then has a standard error of at most about 0.06.
 """
 
 
-class GaveWay(ConnectionError):
-    """The evaluation was cancelled, because this machine's node is starting, pausing or leaving."""
+class GaveWay(Exception):
+    """The evaluation was cancelled for this machine's node, or for a more urgent evaluation.
+
+    This is no failure, and the schedule decides again.
+    """
 
 
 class NotEnoughMemory(UserError):

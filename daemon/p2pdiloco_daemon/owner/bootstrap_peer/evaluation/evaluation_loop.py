@@ -14,22 +14,22 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from statistics import fmean
 from typing import NamedTuple, Protocol
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
-    EARLY_SAMPLE_MAX,
+    RESULT_S_MAX,
     STANDARD_SAMPLE,
+    UNATTENDED_RUN_S,
+    UNKNOWN_SIZE,
     Costs,
     Decision,
     Facts,
     HeldOutSize,
     Job,
-    is_missized,
-    is_too_large_for_child,
-    longest_pause_share,
+    curve_share,
+    expected_points,
     next_evaluation,
     result_share,
 )
@@ -38,16 +38,17 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     EvaluationHangs,
     EvaluationOptions,
     Findings,
+    GaveWay,
     NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.system.waiting import is_set_within
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.shell.interface import Expected
 
 POLL_S = 1.0
 """How often the schedule is consulted, unless something wakes the loop earlier."""
-SPEED_POLLS = 30
-"""The swarm's speed is averaged over this many polls, since a heartbeat reports only one step."""
+_UNPREPARED = EvaluationOptions(sample_share=0.0)
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +67,7 @@ class Executors(Protocol):
         """Returns the learner's costs, or None if it is not ready."""
 
     async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
-        """Evaluates the anchors, if any, and whatever else `wanted` asks for."""
+        """Evaluates the anchors, if any, and whatever else `wanted` asks for. May raise GaveWay."""
 
 
 class _Check(NamedTuple):
@@ -74,18 +75,6 @@ class _Check(NamedTuple):
 
     anchors: Sequence[Vector]
     answer: asyncio.Future[HeldOutScore | None]
-
-
-class _Interrupted(Exception):
-    """A child process was ended, because an urgent evaluation needs its memory."""
-
-
-class _LearnerLeft(Exception):
-    """The learner for which a sample was chosen has gone, so the schedule must choose again."""
-
-
-class _Missized(Exception):
-    """The base's time calls for another sample, so its loss on this one is not shown."""
 
 
 class EvaluationLoop:
@@ -98,10 +87,9 @@ class EvaluationLoop:
         self._evaluator = evaluator
         self._executors = executors
         self._checks: deque[_Check] = deque()
-        self._tried_preparations: set[EvaluationOptions] = set()
+        self._prepared = _UNPREPARED
+        """The last preparation that was tried."""
         self._wake_up = asyncio.Event()
-        self._speeds: deque[float] = deque(maxlen=SPEED_POLLS)
-        self._may_correct_sample = True
         self._has_base_failed = False
         self._last_point_at = 0.0
         self._last_point_tokens = 0
@@ -110,10 +98,8 @@ class EvaluationLoop:
         """The time in which a child was the executor. Its evaluations may take a share of that."""
         self._child_spent_s = 0.0
         self._was_interrupted = False
-        self._last_costs = Costs(elapsed_s=0.0, spent_s=0.0, standard_sample_s=0.0)
-        self._is_planned_for_learner = False
-        self._result_shares: dict[tuple[HeldOutSize, bool, bool], float] = {}
-        """The last choice of the result's sample, by what was known of the data and executor."""
+        self._standard_sample_s = 0.0
+        """The executor's time for the standard sample, or 0 if that is unknown."""
 
     async def check(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates unwitnessed work ahead of all other jobs. Returns None if this machine
@@ -136,28 +122,18 @@ class EvaluationLoop:
         while True:
             await self._pause()
             self._evaluator.tend_best_model()
-            self._note_speed()
             self._count_time(_now() - polled_at)
             polled_at = _now()
-            self._is_planned_for_learner = not self._executors.uses_child
-            costs = await self._costs()
-            self._last_costs = costs or self._last_costs
-            decision = next_evaluation(self._facts(costs), _now())
+            decision = next_evaluation(self._facts(await self._read_costs()), _now())
             self.reason = decision.reason
             try:
                 await self._carry_out(decision)
-            except _Interrupted:
-                logger.info("the evaluation is put off for a more urgent one")
-                self._was_interrupted = True
-            except _LearnerLeft:
-                logger.info("the evaluation is planned again, without this machine's learner")
+            except GaveWay as reason:
+                logger.info("the evaluation is put off: %s", reason)
 
     async def _pause(self) -> None:
-        """Waits for the next poll or a wake-up. It does not wait while a check is queued."""
-        if not self._checks:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
-                    await self._wake_up.wait()
+        """Waits for the next poll or a wake-up."""
+        await is_set_within(self._wake_up, POLL_S)
         self._wake_up.clear()
 
     def _count_time(self, seconds: float) -> None:
@@ -168,82 +144,91 @@ class EvaluationLoop:
         if self._executors.uses_child and has_begun:
             self._child_elapsed_s += seconds
 
-    async def _costs(self) -> Costs | None:
-        """Returns the executor's use of its time budget, or None if the learner is not ready."""
+    async def _read_costs(self) -> Costs | None:
+        """Notes the executor's speed, and returns its costs, or None if it is not ready."""
         if self._executors.uses_child:
-            # A child stops no training, so its time is charged afterwards and not predicted.
-            return Costs(self._child_elapsed_s, self._child_spent_s, standard_sample_s=0.0)
-        return await self._executors.learner_costs()
+            self._standard_sample_s = self._executors.child_sample_s
+            return Costs(self._child_elapsed_s, self._child_spent_s, self._standard_sample_s)
+        costs = await self._executors.learner_costs()
+        if costs:
+            self._standard_sample_s = costs.standard_sample_s
+        else:  # A learner that starts again has forgotten the examples' results.
+            self._prepared = _UNPREPARED
+        return costs
 
     def _facts(self, costs: Costs | None) -> Facts:
-        node = self._node
         evaluator = self._evaluator
-        progress = node.read.progress()
+        progress = self._node.read.progress()
         new_tokens = progress.tokens_merged - self._last_point_tokens
         return Facts(
             costs=costs,
-            held_out=self._executors.held_out,
-            child_sample_s=self._child_sample_s(),
-            result_share=self._result_share(),
             is_check_waiting=bool(self._checks),
-            lacks_result=node.condition is Condition.FINISHED and not evaluator.is_up_to_date,
-            may_prepare=bool(self._preparations()),
+            lacks_result=self._lacks_result(),
+            may_prepare=self._preparation() is not None,
             is_training=self._is_training(),
             has_new_model=evaluator.has_new_model,
             is_rolled_back=progress.epoch != self._last_point_epoch,
-            left_s=self._left_s(),
-            sample_share=evaluator.scores.sample_share,
-            has_base=evaluator.scores.base is not None,
-            may_correct_sample=self._may_correct_sample,
-            has_base_failed=self._has_base_failed,
-            has_curve=bool(evaluator.scores.curve),
+            sample_share=self._curve_share(),
+            lacks_base=evaluator.scores.base is None and not self._has_base_failed,
             last_point_at=self._last_point_at,
             progress=new_tokens / (progress.end_tokens or math.inf),
         )
 
-    def _child_sample_s(self) -> float:
-        return self._executors.child_sample_s if self._executors.uses_child else 0.0
+    def _lacks_result(self) -> bool:
+        return self._node.condition is Condition.FINISHED and not self._evaluator.is_up_to_date
+
+    def _curve_share(self) -> float | None:
+        """Returns the curve's sample, which is chosen once, since only its losses are comparable.
+
+        A learner's steps predict its speed, so the sample is chosen for the base. A child's speed
+        is known only after the base, so the sample is chosen for the first point.
+        """
+        scores = self._evaluator.scores
+        uses_child = self._executors.uses_child
+        if scores.curve or (scores.base and not uses_child):
+            return scores.sample_share
+        if not self._standard_sample_s:
+            return STANDARD_SAMPLE
+        run_s = self._expected_s()
+        if run_s is None:
+            return None
+        share = curve_share(run_s, self._standard_sample_s, self._executors.held_out)
+        if uses_child:  # It loads the model each time, so a smaller sample would save little.
+            return max(share, STANDARD_SAMPLE)
+        return share if expected_points(run_s, share * self._standard_sample_s) else None
+
+    def _expected_s(self) -> float | None:
+        """Estimates the run's length from the members' speeds, which precede the first merge."""
+        end_tokens = self._node.read.progress().end_tokens
+        if not end_tokens:
+            return max(UNATTENDED_RUN_S, self._evaluator.trained_s)
+        beats = self._node.read.ready_heartbeats().values()
+        tokens_per_s = sum(beat.tokens_per_s for beat in beats)
+        return end_tokens / tokens_per_s if tokens_per_s else None
 
     def _result_share(self) -> float:
-        """Returns the sample of the result, which is at least that of a curve that can go on.
+        run_s = self._evaluator.trained_s
+        return result_share(run_s, self._standard_sample_s, self._executors.held_out)
 
-        The choice is kept while the run ends, so that the base can be evaluated in advance. It is
-        made again for another executor, and once the speed or the data's size becomes known.
-        """
-        node = self._node
-        held_out = self._executors.held_out
-        is_ending = node.read.progress().is_drained or node.condition is Condition.FINISHED
-        uses_child = self._executors.uses_child
-        sample_s = self._child_sample_s() if uses_child else self._last_costs.standard_sample_s
-        known = (held_out, uses_child, sample_s > 0)
-        if not is_ending or known not in self._result_shares:
-            run_s = max(self._last_costs.elapsed_s, self._evaluator.trained_s)
-            self._result_shares = {known: result_share(run_s, sample_s, held_out)}
-        on_curve = self._evaluator.scores.sample_share
-        if is_too_large_for_child(on_curve, self._child_sample_s()):
-            return self._result_shares[known]
-        return max(self._result_shares[known], on_curve)
+    def _preparation(self) -> EvaluationOptions | None:
+        """Returns the next piece of the base's result, if the learner is idle and one is missing.
 
-    def _preparations(self) -> list[EvaluationOptions]:
-        """Returns the work on the base that an idle learner can do ahead of the final result.
-
-        `OwnLearner` caches what is found. The answers are never written before the start, since
-        their length follows from that of the run.
+        The learner remembers each example, so a piece adds one standard sample, and a start waits
+        for no more than that. The answers' length follows from the run's, so they wait for its end.
         """
         progress = self._node.read.progress()
         scores = self._evaluator.scores
-        if self._executors.uses_child or scores.samples is not None:
-            return []
-        wanted = []
-        share = self._result_share()
-        share_max = EARLY_SAMPLE_MAX if progress.awaits_start else 0.0
         # A drained run has merged its last work, so its learner has nothing left to train.
-        if progress.is_drained:
-            wanted.append(EvaluationOptions(samples=True, answers_s=self._evaluator.answers_s))
-            share_max = longest_pause_share(self._last_costs.standard_sample_s)
-        if share <= share_max and scores.on_sample(share).base is None:
-            wanted.append(EvaluationOptions(base=True, sample_share=share))
-        return [each for each in wanted if each not in self._tried_preparations]
+        is_idle = progress.awaits_start or progress.is_drained
+        if not is_idle or self._executors.uses_child or scores.samples is not None:
+            return None
+        if progress.is_drained and not self._prepared.samples:
+            return self._prepared._replace(
+                base=False, samples=True, answers_s=self._evaluator.answers_s
+            )
+        done = self._prepared.sample_share
+        share = min(done + STANDARD_SAMPLE, self._result_share())
+        return self._prepared._replace(base=True, sample_share=share) if share > done else None
 
     def _is_training(self) -> bool:
         """Whether the run is under way, and any member's learner has loaded the model.
@@ -255,58 +240,21 @@ class EvaluationLoop:
         # The bootstrap peer is FOLLOWING while it holds the model and the run is not ending.
         return has_loaded and self._node.condition is Condition.FOLLOWING
 
-    def _note_speed(self) -> None:
-        beats = self._node.read.ready_heartbeats().values()
-        tokens_per_s = sum(beat.tokens_per_s for beat in beats)
-        if tokens_per_s:
-            self._speeds.append(tokens_per_s)
-
-    def _left_s(self) -> float | None:
-        """Estimates the run's remaining time, or returns None while no speed is known.
-
-        It uses the speeds that members report, because those are known before the first merge. A
-        run without an end has infinite time left.
-        """
-        progress = self._node.read.progress()
-        if not progress.end_tokens:
-            return math.inf
-        if not self._speeds:
-            return None
-        return max(0, progress.end_tokens - progress.tokens_merged) / fmean(self._speeds)
-
     async def _carry_out(self, decision: Decision) -> None:
-        if decision.job in (Job.FINAL, Job.BASE, Job.CURVE) and self._must_time_child():
-            wanted = EvaluationOptions(base=True, is_urgent=decision.job.is_urgent)
-            with suppress(*Expected):  # The job itself then meets the failure, and reports it.
-                await self._evaluate_interruptibly((), wanted)
-            if self._child_sample_s():
-                return  # The schedule decides again, with the child's speed.
         match decision.job:
             case Job.CHECK:
-                await self._answer(self._checks.popleft())
+                await self._answer(self._checks[0])
+                self._checks.popleft()
             case Job.FINAL:
-                await self._evaluator.evaluate_final(
-                    self._evaluate_for_result, decision.sample_share, self._result_share
-                )
+                await self._add_result()
+            case Job.PREPARATION:
+                await self._prepare()
             case Job.BASE:
                 await self._add_base(decision.sample_share)
             case Job.CURVE:
                 await self._add_point(decision.sample_share)
-            case Job.PREPARATION:
-                await self._prepare()
-
-    def _must_time_child(self) -> bool:
-        """Whether a child of unknown speed would get a sample that has grown."""
-        has_grown = self._evaluator.scores.sample_share > STANDARD_SAMPLE
-        return has_grown and self._executors.uses_child and not self._child_sample_s()
-
-    async def _prepare(self) -> None:
-        """Tries the next preparation once. If it fails, the final evaluation repeats and reports
-        it."""
-        wanted = self._preparations()[0]
-        self._tried_preparations.add(wanted)
-        with suppress(*Expected):
-            await self._executors.evaluate((), wanted)
+            case None:
+                return
         self.wake_up()
 
     async def _answer(self, check: _Check) -> None:
@@ -324,28 +272,35 @@ class EvaluationLoop:
         if not check.answer.done():
             check.answer.set_result(score)
 
-    async def _add_base(self, sample_share: float) -> None:
-        """Starts the curve, unless the evaluation shows that it needs another sample."""
-        # Without a learner's speed or the run's length, the first sample is only a guess.
-        lacks_facts = self._executors.uses_child or self._left_s() is None
-        is_guess = lacks_facts and self._evaluator.scores.base is None
-        try:
-            await self._evaluator.evaluate_base(self._evaluate_and_check_size, sample_share)
-        except _Missized:
-            self._may_correct_sample = False
-            return
-        self._may_correct_sample &= is_guess
-        self._has_base_failed = self._evaluator.scores.on_sample(sample_share).base is None
+    async def _add_result(self) -> None:
+        """Evaluates the final model as the curve's last point, and for the result.
 
-    async def _evaluate_and_check_size(
-        self, anchors: Sequence[Vector], wanted: EvaluationOptions
-    ) -> Findings:
-        """Evaluates, and raises `_Missized` rather than start a curve that would be replaced."""
-        findings = await self._evaluate_interruptibly(anchors, wanted)
-        facts = self._facts(await self._costs())
-        if findings.base and not facts.has_base and is_missized(findings.sample_share, facts):
-            raise _Missized
-        return findings
+        A curve whose sample is too much for the present executor begins anew on the result's.
+        """
+        scores = self._evaluator.scores
+        if scores.sample_share > STANDARD_SAMPLE and not self._standard_sample_s:
+            with suppress(*Expected):  # The result then meets the same failure, and reports it.
+                await self._evaluate_for_result((), EvaluationOptions(base=True, is_urgent=True))
+        share = self._result_share()
+        is_too_slow = scores.sample_share * self._standard_sample_s > RESULT_S_MAX
+        last_point = scores.sample_share if scores.curve and not is_too_slow else share
+        # The first evaluation tells the speed and the number of examples, if they are unknown.
+        is_settled = self._standard_sample_s and self._executors.held_out != UNKNOWN_SIZE
+        choose = (lambda: share) if is_settled else self._result_share
+        await self._evaluator.evaluate_final(self._evaluate_for_result, last_point, choose)
+
+    async def _prepare(self) -> None:
+        """Carries out the next preparation. A failure ends them, and the result reports it."""
+        wanted = self._preparation()
+        assert wanted
+        self._prepared = wanted._replace(sample_share=math.inf)
+        with suppress(*Expected):
+            if not (await self._executors.evaluate((), wanted)).problem:
+                self._prepared = wanted
+
+    async def _add_base(self, sample_share: float) -> None:
+        await self._evaluator.evaluate_base(self._evaluate_interruptibly, sample_share)
+        self._has_base_failed = self._evaluator.scores.base is None
 
     async def _add_point(self, sample_share: float) -> None:
         """Adds a point to the curve, and notes when that was done and what it cost."""
@@ -363,29 +318,14 @@ class EvaluationLoop:
         self, anchors: Sequence[Vector], wanted: EvaluationOptions
     ) -> Findings:
         """Evaluates the anchors, and notes the speed, which a restarted learner did not know."""
-        findings = await self._evaluate_interruptibly(anchors, wanted)
-        self._last_costs = await self._costs() or self._last_costs
+        findings = await self._executors.evaluate(anchors, wanted)
+        await self._read_costs()
         return findings
-
-    async def _evaluate_in_learner(
-        self, anchors: Sequence[Vector], wanted: EvaluationOptions
-    ) -> Findings:
-        """Evaluates the anchors, and raises `_LearnerLeft` if a child would take them over."""
-        work = asyncio.create_task(self._executors.evaluate(anchors, wanted))
-        try:
-            while not work.done():
-                if self._executors.uses_child:
-                    raise _LearnerLeft
-                await asyncio.wait((work,), timeout=POLL_S)
-            return work.result()
-        finally:
-            if work.cancel():
-                await asyncio.wait((work,))
 
     async def _evaluate_interruptibly(
         self, anchors: Sequence[Vector], wanted: EvaluationOptions
     ) -> Findings:
-        """Evaluates the anchors, and raises `_Interrupted` if an urgent job comes up meanwhile.
+        """Evaluates the anchors, and raises GaveWay if an urgent job comes up meanwhile.
 
         Only a child of low priority is interrupted, since it can take minutes. The evaluation after
         an interrupted one counts as urgent, so that checks cannot starve the curve.
@@ -393,18 +333,16 @@ class EvaluationLoop:
         if self._was_interrupted:
             self._was_interrupted = False
             wanted = wanted._replace(is_urgent=True)
-        if self._is_planned_for_learner and wanted.sample_share > STANDARD_SAMPLE:
-            return await self._evaluate_in_learner(anchors, wanted)
         if wanted.is_urgent or not self._executors.uses_child:
             return await self._executors.evaluate(anchors, wanted)
         work = asyncio.create_task(self._executors.evaluate(anchors, wanted))
         work.add_done_callback(lambda _: self._wake_up.set())
         try:
             while not work.done():
-                # Only urgent jobs matter here, and the schedule chooses those without costs.
-                job = next_evaluation(self._facts(costs=None), _now()).job
-                if job and job.is_urgent:
-                    raise _Interrupted
+                if self._checks or self._lacks_result():
+                    self._was_interrupted = True
+                    self.wake_up()
+                    raise GaveWay("a more urgent one needs the memory")
                 await self._pause()
             return work.result()
         finally:

@@ -39,7 +39,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.best_keeper import BestKee
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     EvaluationOptions,
     Findings,
-    GaveWay,
     NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel, on_sample
@@ -244,10 +243,7 @@ class Evaluator:
         try:
             await self._findings_of((), evaluate, wanted)
         except Expected as error:
-            if self._is_put_off(error):
-                logger.info("the evaluation is put off: %s", error)
-            else:
-                self._report_comparison_failure(reason_of(error))
+            self._report_comparison_failure(reason_of(error))
 
     async def evaluate_model(self, evaluate: EvaluationFunction, sample_share: float) -> None:
         """Evaluates the held model, and adds the result to the curve."""
@@ -505,16 +501,10 @@ class Evaluator:
             self._scores = self._scores.model_copy(update={"base": None})
             await self.evaluate_base(evaluate, sample_share)
 
-    def _is_put_off(self, error: Exception) -> bool:
-        """Whether the evaluation only gave way to this machine's node, and will be made later."""
-        return isinstance(error, GaveWay) and not self._is_finished
-
     def _record_failure(self, states: Sequence[FragmentState], error: Exception) -> None:
         """Records and logs why the evaluation of `states` has not succeeded."""
         reason = reason_of(error)
-        if self._is_put_off(error):
-            logger.info("the evaluation is put off: %s", reason)
-        elif self._is_evaluated(states):  # The loss is known, and only the comparison has failed.
+        if self._is_evaluated(states):  # The loss is known, and only the comparison has failed.
             self._compared_digests = _digests(states)
             self._report_comparison_failure(reason)
         else:

@@ -5,14 +5,13 @@ the exchange is `training/learner/supervision/lending.py`. Without the learner, 
 child process; see `evaluation_child.py`.
 
 `OwnLearner.watch` follows the heartbeats of that node on a Unix socket, and keeps its `Presence`
-current. `OwnLearner.evaluate` chooses the learner or a child by that presence, and waits while the
-node is expected.
+current. `OwnLearner.evaluate` chooses the learner or a child by that presence, and gives way if it
+changes.
 """
 
 import asyncio
 import json
 import logging
-import math
 import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -70,14 +69,12 @@ We count polls, not seconds, so a suspend does not trigger it.
 COSTS_S = 5.0
 """The timeout for the learner's costs, which its node sends at once."""
 FINAL_RETRIES = 2
-"""Enough retries for the final evaluation to reach the child, if the learner always hangs."""
+"""Enough retries of the final evaluation for a learner that always hangs to count as failing."""
 REST_S = 600.0
 """After two children in a row have hung, evaluations fail at once for this long.
 
 The run can then end without waiting for further children.
 """
-BASE_SCORES_MAX = 4
-"""The base's results are kept on this many samples: the result's, and a few of the curve's."""
 
 Reply = TypeVar("Reply")
 
@@ -91,10 +88,11 @@ class Presence(Enum):
     EXPECTED = "Evaluation waits for this machine's learner."
     READY = "This machine's learner evaluates between its steps."
     FAILING = "This machine's learner does not respond, so the bootstrap peer evaluates instead."
+    OUTDATED = "This machine's node is older than 0.7.0, so the bootstrap peer evaluates instead."
 
 
 _PRESENCE_BY_BEAT = {READY: Presence.READY, BUSY: Presence.READY, FAILING: Presence.FAILING}
-_WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING)
+_WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING, Presence.OUTDATED)
 
 
 class OwnLearner:
@@ -120,15 +118,9 @@ class OwnLearner:
         self._device = device
         self._rests_until = 0.0
         """No child is started before this time; see `REST_S`."""
-        self._is_busy = False
-        """Whether the learner's time budget is too low for the standard sample."""
         self._check_s = 0.0
-        self._supports_parts = True
-        """Whether the node can evaluate a part of the sample. Nodes of 0.5.0 or earlier cannot."""
-        self._supports_examples = True
-        """Whether the node knows `Request.EVALUATE_EXAMPLES`. Nodes of 0.6.0 or earlier do not."""
         self._base_scores: dict[float, HeldOutScore] = {}
-        """The last results of the base, by their samples."""
+        """The results of the base, by their samples."""
         self._base_answers: Answers | None = None
 
     @property
@@ -142,20 +134,14 @@ class OwnLearner:
         try:
             async with asyncio.timeout(COSTS_S):
                 costs = await self._reply_to(Request.COSTS, [Costs])
-                await self._ask_for_size()
+                held_out = await self._reply_to(Request.SIZE, [HeldOutSize])
         except OSError:  # `watch` will find out whether the node hangs or has gone.
             return None
-        self._supports_parts = costs is not None
-        if costs is None:
-            # A node of 0.5.0 or earlier keeps its own budget, and says BUSY while that is spent.
-            return Costs(0.0 if self._is_busy else math.inf, spent_s=0.0, standard_sample_s=0.0)
+        if not (costs and held_out):
+            return None
+        self.held_out = held_out
         # A learner that was restarted after the last step keeps no account of its evaluations.
         return replace(costs, standard_sample_s=costs.standard_sample_s or self._check_s)
-
-    async def _ask_for_size(self) -> None:
-        held_out = await self._reply_to(Request.SIZE, [HeldOutSize])
-        self._supports_examples = held_out is not None
-        self.held_out = held_out or UNKNOWN_SIZE
 
     def check_interval_s(self) -> float:
         """Returns the time between trials of unwitnessed work that the learner can afford.
@@ -172,18 +158,27 @@ class OwnLearner:
         """
         loop = asyncio.get_running_loop()
         expected_until = loop.time() + (RETURN_S if is_expected else 0)
+        self.presence = Presence.EXPECTED
         while True:
-            self.presence = Presence.EXPECTED if loop.time() < expected_until else Presence.ABSENT
+            absence = Presence.ABSENT
             if not concluded.is_set():
                 with suppress(OSError):
-                    async with self._calling(Request.WATCH) as node:
-                        try:
-                            await self._follow_beats(node, concluded)
-                        finally:
-                            expected_until = loop.time() + RETURN_S
-            if self.presence is Presence.READY:
-                self.presence = Presence.EXPECTED
+                    if await self._is_outdated():
+                        absence = Presence.OUTDATED
+                    else:
+                        async with self._calling(Request.WATCH) as node:
+                            with suppress(OSError):
+                                await self._follow_beats(node, concluded)
+                        expected_until = loop.time() + RETURN_S
+            self.presence = Presence.EXPECTED if loop.time() < expected_until else absence
             await asyncio.sleep(POLL_S)
+
+    async def _is_outdated(self) -> bool:
+        """Whether the node hangs up on a request of 0.7.0. Raises OSError if there is no node."""
+        with suppress(TimeoutError):  # The heartbeats tell whether it hangs.
+            async with asyncio.timeout(COSTS_S):
+                return await self._reply_to(Request.SIZE, [HeldOutSize]) is None
+        return False
 
     async def _follow_beats(self, node: socket.socket, concluded: asyncio.Event) -> None:
         """Updates `presence` from the node's heartbeats, until it hangs up or the run concludes."""
@@ -205,28 +200,16 @@ class OwnLearner:
             if presence is Presence.FAILING and presence is not self.presence:
                 logger.warning("%s", presence.value)
             self.presence = presence
-            self._is_busy = beats[-1:] == BUSY
 
     async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         """Evaluates as `evaluation_child.evaluate` does, in the learner if possible.
 
-        The final evaluation is retried if the learner comes or goes in the middle of it.
+        Raises GaveWay if the learner comes or goes meanwhile, since the sample was chosen for it.
         """
-        for _ in range(FINAL_RETRIES if wanted.is_final else 0):
-            with suppress(ConnectionError):
-                return await self._evaluate_once(anchors, wanted)
-            await asyncio.sleep(2 * BEAT_S)  # `watch` can update `presence` meanwhile.
-        return await self._evaluate_once(anchors, wanted)
-
-    async def _evaluate_once(
-        self, anchors: Sequence[Vector], wanted: EvaluationOptions
-    ) -> Findings:
-        """Evaluates in the learner or a child, and gives up if the learner comes or goes."""
-        while self.presence is Presence.EXPECTED:  # noqa: ASYNC110 (`watch` polls too)
-            await asyncio.sleep(POLL_S)
         in_child = self.uses_child
-        evaluate = self._in_child if in_child else self._in_learner
-        work = asyncio.create_task(evaluate(anchors, wanted))
+        work = asyncio.create_task(
+            (self._in_child if in_child else self._retrying)(anchors, wanted)
+        )
         try:
             while in_child == self.uses_child:
                 done, _ = await asyncio.wait((work,), timeout=BEAT_S)
@@ -235,9 +218,15 @@ class OwnLearner:
         finally:
             if work.cancel():
                 await asyncio.wait((work,))
-        if in_child:
-            raise GaveWay("this machine's node has started, and needs the memory")
-        raise ConnectionError("this machine's node does not respond")
+        raise GaveWay("this machine's learner has come or gone")
+
+    async def _retrying(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        """Evaluates in the learner, and retries if no later evaluation makes up for a failure."""
+        for _ in range(FINAL_RETRIES if wanted.is_final else 0):
+            with suppress(ConnectionError):
+                return await self._in_learner(anchors, wanted)
+            await asyncio.sleep(2 * BEAT_S)  # `watch` can update `presence` meanwhile.
+        return await self._in_learner(anchors, wanted)
 
     async def _in_child(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         """Evaluates in a child process. If that hangs, a second child gets twice the time."""
@@ -263,8 +252,9 @@ class OwnLearner:
 
     async def _in_learner(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         """Evaluates in the learner. A failure with the base or the answers becomes a `problem`."""
-        await self._ask_for_size()
-        found = Findings(sample_share=self._supported_share(wanted.sample_share))
+        while self.presence is not Presence.READY:  # noqa: ASYNC110 (`watch` polls too)
+            await asyncio.sleep(POLL_S)
+        found = Findings(sample_share=wanted.sample_share)
         if anchors:
             found = found._replace(merged=await self._score_of(anchors, found.sample_share))
         try:
@@ -278,17 +268,9 @@ class OwnLearner:
                     self._base_answers, await self._answers(anchors, wanted)
                 )
                 found = found._replace(samples=samples)
-        except GaveWay:
-            raise
         except (OSError, P2PDilocoError) as error:
             return found._replace(problem=str(error))
         return found
-
-    def _supported_share(self, sample_share: float) -> float:
-        """Returns the nearest sample that the node's release can evaluate."""
-        if self._supports_examples:
-            return sample_share
-        return min(sample_share, STANDARD_SAMPLE) if self._supports_parts else STANDARD_SAMPLE
 
     async def _evaluate_base(self, found: Findings) -> HeldOutScore:
         """Evaluates the base on the sample of `found`, unless a kept result is comparable."""
@@ -296,28 +278,21 @@ class OwnLearner:
         if not (score and found.merged and score.precision == found.merged.precision):
             score = await self._score_of(await self._base_anchors(), found.sample_share)
             self._base_scores[found.sample_share] = score
-            if len(self._base_scores) > BASE_SCORES_MAX:
-                del self._base_scores[min(self._base_scores)]  # This is the cheapest to repeat.
         return score
 
     async def _base_anchors(self) -> list[Vector]:
         return await asyncio.to_thread(evaluation_child.base_anchors, self._directory, self._spec)
 
     async def _answers(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Answers:
-        request: bytes = Request.ANSWERS
-        if self._supports_examples:  # Such a node also takes a time for the answers.
-            request += SECONDS.pack(wanted.answers_s)
+        request = Request.ANSWERS + SECONDS.pack(wanted.answers_s)
         answers: Answers = json.loads((await self._ask(request, anchors)).answers)
         return answers
 
     async def _score_of(self, anchors: Sequence[Vector], sample_share: float) -> HeldOutScore:
         """Has the learner compute a loss, and notes how long a check takes."""
-        request: bytes = Request.EVALUATE
-        if self._supports_examples:
-            request = Request.EVALUATE_EXAMPLES + SAMPLE_SHARE.pack(sample_share)
-        elif sample_share < STANDARD_SAMPLE:
-            request = Request.EVALUATE_PART + SAMPLE_SHARE.pack(sample_share)
-        reply = await self._ask(request, anchors)
+        reply = await self._ask(
+            Request.EVALUATE_EXAMPLES + SAMPLE_SHARE.pack(sample_share), anchors
+        )
         if sample_share >= STANDARD_SAMPLE and reply.times_its_sample:
             self._check_s = reply.seconds / sample_share
         return reply.score
@@ -339,7 +314,6 @@ class OwnLearner:
             raise GaveWay("this machine's node pauses or leaves")
         if isinstance(reply, Refused):
             raise ConnectionError(f"on this machine, {reply.reason}")
-        self._is_busy = True  # The last heartbeat may be older than this evaluation.
         return reply
 
     async def _reply_to(

@@ -116,18 +116,10 @@ class Lender:
                 await self._send_beats(connection)
 
     async def _send_beats(self, connection: socket.socket) -> None:
-        """Sends the learner's state periodically. Meanwhile, the learner counts as lent."""
-        try:
-            while True:
-                self._mark_lent(True)
-                await asyncio.get_running_loop().sock_sendall(connection, self._health())
-                await asyncio.sleep(BEAT_S)
-        finally:
-            self._mark_lent(False)
-
-    def _mark_lent(self, is_lent: bool) -> None:
-        if self.learner:
-            self.learner.evaluations.is_lent = is_lent
+        """Sends the learner's state periodically."""
+        while True:
+            await asyncio.get_running_loop().sock_sendall(connection, self._health())
+            await asyncio.sleep(BEAT_S)
 
     def _costs(self) -> Costs:
         if self.learner is None:

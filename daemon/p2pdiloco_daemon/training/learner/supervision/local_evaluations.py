@@ -24,8 +24,6 @@ class LocalEvaluations:
         self.held_out = UNKNOWN_SIZE
         self.is_counted = False
         """Whether the learner has reported `held_out`."""
-        self.is_lent = False
-        """Whether the learner also evaluates for a bootstrap peer."""
         self._every_steps = every_steps
         self._has_own_data = has_own_data
         self._num_steps = 0
@@ -59,9 +57,7 @@ class LocalEvaluations:
         """Returns whether an evaluation should start now, and if so, begins a new period."""
         facts = LocalFacts(
             costs=self.account.costs(now),
-            held_out=self.held_out,
             lacks_base=lacks_base,
-            is_lent=self.is_lent,
             has_stepped_enough=self._num_steps >= self._every_steps,
             last_point_at=self._last_point_at,
         )

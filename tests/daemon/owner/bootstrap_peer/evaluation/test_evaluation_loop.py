@@ -18,6 +18,7 @@ from p2pdiloco.planning.answers import ANSWERS_S_MIN
 from p2pdiloco.planning.evaluation import (
     FORWARD_SHARE,
     RESULT_S_MAX,
+    TIME_SHARE,
     UNKNOWN_SIZE,
     Costs,
     HeldOutSize,
@@ -28,6 +29,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     EvaluationHangs,
     EvaluationOptions,
     Findings,
+    GaveWay,
     NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import EvaluationLoop
@@ -62,8 +64,9 @@ class TrainingRun(Run):
         self.loss_on_part: Callable[[float], float] = lambda loss: loss + PART_BIAS
         self.account = TimeAccount()
         self.asked: list[EvaluationOptions] = []
-        self.shares_of_time: list[tuple[float, float]] = []
-        """After each evaluation in training: the time since the first step, and their share."""
+        self.costs_before: list[Costs] = []
+        """The costs at the start of each evaluation in training."""
+        self._learner = asyncio.Lock()
         self.base_at: float | None = None
         self.ended_at = 0.0
         self._random = Random(0)
@@ -102,6 +105,8 @@ class TrainingRun(Run):
 
     async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         self.asked.append(wanted)
+        if self.node.condition is Condition.FOLLOWING:
+            self.costs_before.append(await self.learner_costs())
         return Findings(
             merged=await self._evaluate_loss(float(anchors[0][0]), wanted) if anchors else None,
             base=await self._evaluate_loss(BASE_LOSS, wanted) if wanted.base else None,
@@ -114,10 +119,7 @@ class TrainingRun(Run):
         async with self._learner:
             await asyncio.sleep(seconds)
         self.account.charge(seconds, wanted.sample_share)
-        costs = await self.learner_costs()
-        if not wanted.is_final:
-            self.shares_of_time.append((costs.elapsed_s, costs.spent_s / costs.elapsed_s))
-            self.base_at = self.base_at or costs.elapsed_s
+        self.base_at = self.base_at or (await self.learner_costs()).elapsed_s
         return HeldOutScore(loss if wanted.sample_share == 1 else self.loss_on_part(loss))
 
 
@@ -140,9 +142,9 @@ def overfitting(num_steps: int) -> list[float]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("standard_sample_s", "misjudged_by"),
-    [*product([0.5, 5, STANDARD_SAMPLE_S], [0.8, 1, 3]), (22, 1)],
+    [*product([0.5, 5, STANDARD_SAMPLE_S], [0.8, 1, 3]), (15, 1)],
 )
-@pytest.mark.parametrize("run_s", [120, 300, 480, 540, 620, 1800])
+@pytest.mark.parametrize("run_s", [120, 300, 1800])
 def test_a_run_of_two_minutes_or_more_gets_the_base_early_and_four_points_within_its_budget(
     run: TrainingRun, run_s: float, standard_sample_s: float, misjudged_by: float
 ) -> None:
@@ -152,10 +154,9 @@ def test_a_run_of_two_minutes_or_more_gets_the_base_early_and_four_points_within
     assert curve[0][0] == 0 and len(curve) >= 1 + 4
     assert curve[-1][0] > 0.7 * run.progress.end_tokens, "it is not spent in the first half"
     assert run.base_at and run.base_at < run_s / 3
-    for elapsed_s, share in run.shares_of_time:
-        assert share <= (0.10 if elapsed_s < 600 else 0.05)
+    assert all(each.spent_s <= TIME_SHARE * each.elapsed_s for each in run.costs_before)
     costs = run.account.costs(run.ended_at)
-    assert costs.spent_s <= (0.10 if costs.elapsed_s < 600 else 0.05) * costs.elapsed_s
+    assert costs.spent_s <= 0.05 * costs.elapsed_s
 
 
 @pytest.mark.parametrize("misjudged_by", [0.5, 1, 3])
@@ -166,7 +167,7 @@ def test_the_owner_reads_one_starting_loss(
     run.misjudged_by = misjudged_by
     status = run.train(falling(150)).status()
     assert caplog.text.count("the curve starts at") == 1
-    assert 0.15 < status.curve_sample_share < 0.35
+    assert {each.sample_share for each in run.asked} == {status.curve_sample_share, 1}
 
 
 @pytest.mark.parametrize(("lead", "num_models"), [(0.002, 1), (0.02, 2)])
@@ -236,20 +237,16 @@ def test_a_result_that_lacks_the_standard_sample_says_so(
     monkeypatch.setattr(run, "evaluate", evaluate)
     evaluator = run.train(overfitting(60))
     status = evaluator.status()
-    assert "9.5000 before training, 6.5000 after, on 9% of the sample" in status.comparison
+    assert "9.5000 before training, 6.5000 after, on 6% of the sample" in status.comparison
     assert "no memory" in status.comparison_problem
     assert evaluator.is_up_to_date and not status.earlier_model
 
 
-def test_a_short_run_that_is_extended_to_hours_begins_a_curve_on_the_full_sample(
-    run: TrainingRun,
-) -> None:
-    run.train(overfitting(60))
-    _, [best] = read_best(run.directory, [1])
-    status = run.train([best[0] + PART_BIAS / 2] * 600, num_planned=5000, ends=False).status()
-    assert status.curve_sample_share == 1 and status.curve[0] == (0, BASE_LOSS)
-    assert len(status.curve) > 1 and all(tokens > 6000 for tokens, _ in status.curve[1:])
-    assert status.best_loss == best[0], "the earlier best model was evaluated again, and has won"
+def test_a_run_that_is_extended_keeps_its_curve(run: TrainingRun) -> None:
+    before = run.train(overfitting(60)).status()
+    after = run.train([2] * 100, num_planned=5000, ends=False).status()
+    assert after.curve_sample_share == before.curve_sample_share
+    assert after.curve[: len(before.curve)] == before.curve != after.curve
 
 
 @pytest.mark.parametrize(("rise", "has_jumped"), [(1.15, False), (1.5, True)])
@@ -307,7 +304,7 @@ def test_long_chats_are_judged_on_as_many_as_the_run_affords(
     assert status.curve_num_examples < status.num_examples == num_examples
     assert status.comparison.endswith(f"1.3000 after, on {num_examples} examples")
     assert f"(held-out loss 1.0000, on {num_examples} examples)" in status.earlier_model
-    assert chats.shares_of_time[-1][1] <= (0.10 if run_s < 600 else 0.05)
+    assert chats.costs_before[-1].spent_s <= TIME_SHARE * chats.costs_before[-1].elapsed_s
 
 
 def test_a_peer_whose_first_evaluation_is_the_last_still_uses_enough_examples(
@@ -337,8 +334,8 @@ def finish(run: TrainingRun, within_s: float) -> Evaluator:
 
 
 def test_only_a_complete_result_has_an_earlier_model_exported(chats: LongChats) -> None:
-    chats.train([1.0] * 150 + [5.0] * 150, ends=False)
-    interrupted = finish(chats, within_s=20)
+    chats.train([1.0] * 225 + [5.0] * 225, ends=False)
+    interrupted = finish(chats, within_s=25)
     assert interrupted.scores.newest.tokens == chats.progress.tokens_merged
     assert interrupted.scores.sample_share >= 1
     assert read_scores(chats.directory).beaten is None
@@ -370,7 +367,10 @@ def test_a_slow_child_does_not_inherit_the_sample_of_a_fast_learner(
     chats: LongChats, leaves_after_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def evaluate(anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        used_child = chats.uses_child
         await asyncio.sleep(3)
+        if chats.uses_child != used_child:
+            raise GaveWay("the learner has left")
         chats.standard_sample_s = 100.0
         findings = await LongChats.evaluate(chats, anchors, wanted._replace(is_final=True))
         chats.child_sample_s = chats.standard_sample_s
@@ -382,17 +382,17 @@ def test_a_slow_child_does_not_inherit_the_sample_of_a_fast_learner(
         await asyncio.sleep(3 * RESULT_S_MAX)
 
     chats.standard_sample_s = 0.01
-    assert chats.train([1.0] * 75 + [5.0] * 75, ends=False).status().curve_num_examples == 100
+    assert chats.train([1.0] * 150 + [5.0] * 150, ends=False).status().curve_num_examples == 100
     monkeypatch.setattr(chats, "evaluate", evaluate)
     chats.node.condition = Condition.FINISHED
     status = chats.play(leave).status()
     assert status.comparison.endswith("5.0000 after, on 16 examples") and status.earlier_model
 
 
-def test_the_start_does_not_wait_for_the_base_on_long_chats(chats: LongChats) -> None:
+def test_the_start_waits_for_no_more_than_a_standard_sample_of_long_chats(chats: LongChats) -> None:
     chats.progress.awaits_start = True
-    chats.play(lambda *_: asyncio.sleep(60))
-    assert not chats.asked
+    chats.play(lambda *_: asyncio.sleep(200))
+    assert [chats.SIZE.count(each.sample_share) for each in chats.asked] == [*range(2, 17, 2)]
 
 
 @pytest.mark.parametrize(("run_s", "answers_s"), [(60, 3), (1000, 10), (5000, 45)])
@@ -410,6 +410,27 @@ def test_scores_of_0_6_open() -> None:
         "newest": {"versions": [1], "digests": ["a"], "tokens": 100, "loss": 2.0}}"""
     scores = Scores.model_validate_json(stored)
     assert scores.base == HeldOutScore(9.0, num_examples=4) and scores.newest.examples == ()
+
+
+def test_a_learner_that_waits_for_the_end_prepares_the_answers_and_the_base(
+    run: TrainingRun,
+) -> None:
+    run.progress.is_drained = True
+    run.play(lambda *_: asyncio.sleep(60))
+    assert [(each.samples, each.base) for each in run.asked] == [(True, False), (True, True)]
+
+
+def test_a_child_chooses_the_curves_sample_once_it_knows_its_speed(chats: LongChats) -> None:
+    chats.uses_child = True
+    chats.child_sample_s = 0.0
+
+    async def scene(*_: object) -> None:
+        for loss in falling(100):
+            await chats._step(loss)
+            chats.child_sample_s = chats.standard_sample_s * bool(chats.asked)
+
+    assert chats.play(scene).status().curve_num_examples == 8
+    assert chats.asked[0].sample_share == 1
 
 
 class Children(Run):
@@ -498,7 +519,7 @@ def test_a_loop_that_is_cancelled_leaves_no_child(children: Children) -> None:
 
 @pytest.mark.parametrize("waits_for", ["the start", "the end", "nothing"])
 @pytest.mark.parametrize("uses_child", [False, True])
-def test_only_an_idle_learner_prepares_the_result_and_only_once(
+def test_only_an_idle_learner_prepares_the_result_and_only_until_that_fails(
     run: TrainingRun, waits_for: str, uses_child: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(_anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
@@ -510,8 +531,8 @@ def test_only_an_idle_learner_prepares_the_result_and_only_once(
     run.progress.awaits_start = waits_for == "the start"
     run.progress.is_drained = waits_for == "the end"
     evaluator = run.play(lambda *_: asyncio.sleep(60))
-    answers = EvaluationOptions(samples=True, answers_s=ANSWERS_S_MIN)
+    answers = EvaluationOptions(samples=True, sample_share=0, answers_s=ANSWERS_S_MIN)
     score = EvaluationOptions(base=True)
-    expected = {"the start": [score], "the end": [answers, score], "nothing": []}[waits_for]
+    expected = {"the start": [score], "the end": [answers], "nothing": []}[waits_for]
     assert run.asked == ([] if uses_child else expected)
     assert evaluator.status().comparison_problem is None

@@ -32,7 +32,7 @@ def test_a_run_with_time_for_its_patience_has_no_warning(
     [
         (15, None, "end before its first evaluation, so it keeps no earlier best model"),
         (15, 2, "so --patience has no effect"),
-        (120, 8, "--patience 8 is unlikely to stop this run, which has time for about 6 "),
+        (120, 8, "--patience 8 is unlikely to stop this run, which has time for about 5 "),
         (2000, 25, "--patience 25 cannot stop this run"),
     ],
 )

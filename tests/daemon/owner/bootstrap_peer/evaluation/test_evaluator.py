@@ -21,8 +21,8 @@ from p2pdiloco.optim.averaging import Average
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
-    LONG_RUN_SHARE,
     POINT_PERIOD_S,
+    TIME_SHARE,
     UNKNOWN_SIZE,
     Costs,
     TimeAccount,
@@ -129,7 +129,7 @@ class Run:
 
     def lend_learner(self) -> None:
         """Scores go to a learner that trains, and that foresees their time."""
-        self.members = [(None, SimpleNamespace(step_s=1, tokens_per_s=0))]
+        self.members = [(None, SimpleNamespace(step_s=1, tokens_per_s=50))]
         self.uses_child = False
         self.account.sample_tokens = round(2 * SCORE_S)
 
@@ -177,7 +177,7 @@ def test_nothing_is_scored_before_a_merge_or_in_the_first_minute(run: Run) -> No
 
 def test_a_child_keeps_to_the_budget_and_pays_for_each_score_afterwards(run: Run) -> None:
     run.follow([3] * 210, every_s=10)
-    assert run.num_scores == 1 + LONG_RUN_SHARE * 2100 // SCORE_S
+    assert run.num_scores == 1 + TIME_SHARE * 2100 // SCORE_S
 
 
 def test_the_final_model_is_scored_at_once_and_only_once(run: Run) -> None:
@@ -246,12 +246,18 @@ def test_a_failure_is_shown_and_does_not_hold_up_the_end(run: Run) -> None:
     assert evaluator.is_up_to_date and run.num_scores == 1
 
 
-def test_a_score_that_gives_way_to_the_node_is_a_failure_only_at_the_end(run: Run) -> None:
+def test_a_score_that_gives_way_to_the_node_is_no_failure_and_is_made_later(run: Run) -> None:
     run.fails_at = "node"
     assert run.follow([3]).problem is None and run.num_scores
     run.node.condition = Condition.FINISHED
-    evaluator = run.follow([None])
-    assert evaluator.problem and evaluator.is_up_to_date
+
+    async def scene(evaluator: Evaluator, _: EvaluationLoop) -> None:
+        await asyncio.sleep(100)
+        assert not (evaluator.problem or evaluator.is_up_to_date)
+        run.fails_at = None
+        await asyncio.sleep(100)
+
+    assert run.play(scene).status().samples == SAMPLES
 
 
 def test_a_best_model_with_a_false_merge_is_dropped(run: Run) -> None:
@@ -388,8 +394,11 @@ def test_a_diverged_model_is_not_compared(run: Run) -> None:
     assert not status.comparison and not status.samples
 
 
-def test_the_owners_learner_trains_first_and_the_result_still_has_the_base(run: Run) -> None:
+def test_in_a_short_run_the_owners_learner_only_trains_and_the_result_has_the_base(
+    run: Run,
+) -> None:
     run.lend_learner()
+    run.progress.end_tokens = 200
     run.follow([None, 3], every_s=POINT_PERIOD_S - 5)
     assert run.num_scores == 0
     run.node.condition = Condition.FINISHED
@@ -439,7 +448,7 @@ def test_scores_without_a_new_best_are_counted_across_restarts(run: Run) -> None
     assert [run.follow([loss]).num_evaluations_since_best for loss in (3, 4, 3, 2)] == [0, 1, 2, 0]
 
 
-@pytest.mark.parametrize(("score_s", "num_scores"), [(0.01, 1 + 10), (2, 1), (4, 0)])
+@pytest.mark.parametrize(("score_s", "num_scores"), [(0.01, 1 + 10), (2, 1), (40, 0)])
 def test_a_learner_scores_the_base_and_each_tenth_of_a_short_run_within_its_budget(
     run: Run, monkeypatch: pytest.MonkeyPatch, score_s: float, num_scores: int
 ) -> None:
@@ -450,13 +459,13 @@ def test_a_learner_scores_the_base_and_each_tenth_of_a_short_run_within_its_budg
     assert run.num_scores == num_scores
 
 
-@pytest.mark.parametrize(("run_s", "num_paid"), [(115, 0), (475, 1), (725, 2), (1475, 5)])
-def test_a_learner_gets_only_the_scores_that_are_paid_for_and_the_base_first(
+@pytest.mark.parametrize(("run_s", "num_paid"), [(115, 1), (475, 2), (725, 3), (1475, 6)])
+def test_a_learner_begins_with_the_base_and_pays_for_each_score_before_the_next(
     run: Run, run_s: float, num_paid: int
 ) -> None:
     run.lend_learner()
     curve = run.follow([3] * 50, every_s=run_s / 50).status().curve
-    assert len(curve) == run.num_scores == num_paid and run.num_base_scores == min(1, num_paid)
+    assert len(curve) == run.num_scores == num_paid and run.num_base_scores == 1
 
 
 def test_the_result_names_the_accuracy_and_counts_its_examples(run: Run) -> None:

@@ -24,6 +24,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child, o
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     EvaluationOptions,
     Findings,
+    GaveWay,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner, Presence
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
@@ -111,6 +112,8 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
 
     async def main(scene: Scene) -> None:
         watching = asyncio.create_task(machine.own.watch(machine.concluded, is_expected=False))
+        await asyncio.sleep(0)
+        await until(lambda: machine.own.uses_child)
         await scene(machine)
         watching.cancel()
 
@@ -136,7 +139,7 @@ def test_who_scores_is_decided_anew_each_time(play: Play) -> None:
     play(scene)
 
 
-def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_it(
+def test_the_child_gives_way_to_a_node_that_starts_and_the_next_score_waits_for_it(
     play: Play,
 ) -> None:
     async def scene(machine: Machine) -> None:
@@ -144,6 +147,9 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_
         last = asyncio.create_task(machine.own.evaluate(MODEL, FINAL))
         await until(lambda: machine.num_children)
         async with machine.node(is_up=False) as lender:
+            with pytest.raises(GaveWay):
+                await last
+            last = asyncio.create_task(machine.own.evaluate(MODEL, FINAL))
             await asyncio.wait((last,), timeout=0.2)
             assert not (last.done() or machine.num_asked)
             lender.learner.is_up = True
@@ -198,7 +204,6 @@ def test_the_learner_gets_the_time_for_answers_or_else_that_of_0_6(play: Play) -
 def test_the_node_tells_its_costs_and_evaluates_the_part_that_is_asked_for(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         async with machine.node() as lender:
-            assert lender.learner.evaluations.is_lent
             lender.learner.evaluations.account.charge(3.0, sample_share=0.25)
             costs = await machine.own.learner_costs()
             assert (costs.spent_s, costs.standard_sample_s) == (3, 12) and not costs.affords(0.25)
@@ -241,24 +246,6 @@ def test_the_beats_tell_a_released_bootstrap_peer_when_the_budget_covers_a_score
     play(scene)
 
 
-def test_a_released_node_evaluates_the_full_sample_when_its_beats_allow(
-    play: Play, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def scene(machine: Machine) -> None:
-        async with machine.node() as lender:
-            assert not (await machine.own.learner_costs()).affords(1)
-            lender._health = lambda: b"1"
-            await until(lambda: not machine.own._is_busy)
-            assert (await machine.own.learner_costs()).affords(1)
-            found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=0.25))
-            assert found.sample_share == 1 and machine.sample_shares == [1]
-
-    # A node hangs up on a request that it does not know.
-    released = Stub(WATCH=b"w", EVALUATE=b"s", ANSWERS=b"a", COSTS=b"?", SIZE=b"?")
-    monkeypatch.setattr(own_learner, "Request", released)
-    play(scene)
-
-
 def test_the_examples_losses_go_only_to_a_peer_that_asks_for_them(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         machine.examples = "[[2.0, 7]]"
@@ -266,23 +253,23 @@ def test_the_examples_losses_go_only_to_a_peer_that_asks_for_them(play: Play) ->
             lender.learner.evaluations.held_out = HeldOutSize(2, 20)
             found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=8.0))
             assert found.merged.examples == ((2.0, 7),) and machine.sample_shares == [8]
+            await machine.own.learner_costs()
             assert machine.own.held_out == HeldOutSize(2, 20)
             assert type(await machine.own._ask(Request.EVALUATE, MODEL)) is IncomingScored
 
     play(scene)
 
 
-def test_a_node_of_0_6_is_asked_for_no_more_than_the_standard_sample(
+def test_a_child_evaluates_beside_a_node_of_0_6(
     play: Play, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(machine: Machine) -> None:
-        async with machine.node():
-            for wanted, given in ((0.25, 0.25), (8.0, 1.0)):
-                found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=wanted))
-                assert found.sample_share == machine.sample_shares[-1] == given
+        async with lending.lending(machine.directory):
+            await until(lambda: machine.own.presence is Presence.OUTDATED)
+            assert await machine.own.evaluate(MODEL, FINAL) == BY_CHILD
 
-    released = Stub(WATCH=b"w", EVALUATE=b"s", EVALUATE_PART=b"p", SIZE=b"?")
-    monkeypatch.setattr(own_learner, "Request", released)
+    # A node hangs up on a request that it does not know.
+    monkeypatch.setattr(own_learner, "Request", Stub(WATCH=b"w", SIZE=b"?"))
     play(scene)
 
 
@@ -338,6 +325,8 @@ def test_the_child_takes_over_the_final_score_from_what_hangs(play: Play, what: 
 
         async with machine.node() as lender:
             lender.learner.evaluate_anchors = hang
+            with pytest.raises(GaveWay):
+                await machine.own.evaluate(MODEL, FINAL)
             assert await machine.own.evaluate(MODEL, FINAL) == BY_CHILD
 
     play(scene)
@@ -364,7 +353,7 @@ def test_a_node_that_is_asked_to_stop_has_not_failed(play: Play, anchors: list[V
     async def scene(machine: Machine) -> None:
         async with machine.node() as lender:
             lender.learner.evaluate_anchors = AsyncMock(side_effect=StoppedError())
-            with pytest.raises(own_learner.GaveWay, match="pauses or leaves"):
+            with pytest.raises(GaveWay, match="pauses or leaves"):
                 await machine.own.evaluate(anchors, EvaluationOptions(base=True))
 
     play(scene)

@@ -60,18 +60,14 @@ def test_scores_for_the_bootstrap_peer_and_its_own_share_one_budget() -> None:
     assert member.evaluated_at_steps and member.trained_share > 0.95
 
 
-@pytest.mark.parametrize(("is_lent", "step"), [(False, 73), (True, 98)])
-def test_checks_are_paid_for_by_later_scores_and_the_bootstrap_peer_keeps_a_turn(
-    is_lent: bool, step: int
-) -> None:
-    """Three scores are 4 % of 742.5 s, and four are 4 % of 990 s."""
+def test_checks_are_paid_for_by_later_scores() -> None:
+    """Three scores are 4 % of 742.5 s."""
     member = Member(step_s=10, score_s=9.9)
-    member.evaluations.is_lent = is_lent
     for _ in range(2):
         member.train(1)
         member.evaluate_other_model()
     member.train(100)
-    assert member.evaluated_at_steps[0] == step
+    assert member.evaluated_at_steps[0] == 73
 
 
 @pytest.mark.parametrize(("step_s", "steps"), [(0.1, [100, 200]), (10, [12, 24])])
