@@ -59,6 +59,7 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import own_budget
 from p2pdiloco_daemon.system.sensors import usable_cores
+from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
@@ -69,8 +70,6 @@ from p2pdiloco_daemon.training.shell.periodic import OBSERVER_ROLE, discover
 
 CURVES_PERIOD_S = 10.0
 """The time between two points of the curves. The event files then grow by at most 2 MB a day."""
-RESULT_POLL_S = 0.1
-"""How often a finished run is polled for its result. It is short, because the owner is waiting."""
 
 logger = logging.getLogger(__name__)
 
@@ -145,6 +144,8 @@ class Observer:
         self._peer = peer
         self._node = node
         self._curves = curves
+        self._told_at_tokens: int | None = None
+        """The merged tokens of the last result that the owner was told."""
         self._tally = Tally(options.directory)
         self._retention = None
         # States are kept only in a run that counts members by invite and checks unwitnessed work.
@@ -230,7 +231,7 @@ class Observer:
         shell = self.shell
         background = self._node.background_tasks() | {
             "curves": self._write_curves(),
-            "the end": self._tell_of_end(),
+            "the end": self._follow_ends(),
             "missing members": self._tell_of_wait(),
         }
         # Only a peer that no other process supervises shows a progress line.
@@ -327,53 +328,55 @@ class Observer:
                 told = progress.end_explanation
                 logger.warning("%s", told)
 
-    async def _tell_of_end(self) -> None:
-        """Prints the result once the final model is evaluated, and keeps `concluded` current.
-
-        If the run continues and ends at another token count, the new result is printed too.
-        """
-        node = self.shell.node
-        evaluator = self._evaluator
-        options = self._peer.options
-        told_at_tokens = None
-        evaluating_at_tokens = None
+    async def _follow_ends(self) -> None:
+        """Concludes each end of the run. If the run continues, its conclusion is abandoned."""
         while True:
-            if self.concluded.is_set():
-                await asyncio.sleep(POLL_S)
-            else:
-                await self.shell.finished.wait()
-                await asyncio.sleep(RESULT_POLL_S)
-            tokens = node.read.progress().tokens_merged
-            is_evaluated = evaluator.is_up_to_date
-            is_finished = self.shell.finished.is_set()
-            # The result waits for the final evaluation, unless this peer evaluates nothing.
-            is_over = is_finished and (is_evaluated or self.why_not_evaluated)
-            if is_finished and not is_over and tokens != evaluating_at_tokens:
-                evaluating_at_tokens = tokens
-                self._evaluations.wake_up()
-                with suppress(OSError):
-                    options.say("the run has ended; evaluating the final model ...")
-            if is_over and tokens != told_at_tokens:
-                await final_model_saved(self.shell)
-                if self.results:
-                    await self.results.wait(options.say)
-                    if not self.shell.finished.is_set():
-                        continue
-                await evaluator.save_choice()
-                tokens = node.read.progress().tokens_merged
-                told_at_tokens = tokens
-                how = node.read.progress().end_explanation
-                width = shutil.get_terminal_size().columns
-                results = self._peer.status.results()
-                words = farewell(options, tokens, how, evaluator.status(), width, results)
-                with suppress(OSError):  # The terminal is gone, but the page shows the result too.
-                    options.say(words)
-                if self._absences:
-                    self._absences.warn_at_end()
-            if is_over:
-                self.concluded.set()
-            else:
-                self.concluded.clear()
+            await self.shell.finished.wait()
+            tokens = self.shell.node.read.progress().tokens_merged
+            await first_of(self._conclude(tokens), self._until_continued(tokens))
+            self.concluded.clear()
+
+    async def _until_continued(self, tokens: int) -> None:
+        shell = self.shell
+        await shell.changes.until(
+            lambda: (
+                not shell.finished.is_set() or shell.node.read.progress().tokens_merged != tokens
+            )
+        )
+
+    async def _conclude(self, tokens: int) -> None:
+        """Takes the steps of the run's end in order, and returns once they are out of date."""
+        if not self._is_evaluated:
+            self._say("the run has ended; evaluating the final model ...")
+            self._evaluations.wake_up()
+            await self._evaluations.changes.until(lambda: self._is_evaluated)
+        if tokens != self._told_at_tokens:
+            await final_model_saved(self.shell)
+            if self.results:
+                await self.results.wait(self._say)
+            await self._evaluator.save_choice()
+            self._tell_result(tokens)
+        self.concluded.set()
+        await self.shell.changes.until(lambda: not self._is_evaluated)
+
+    @property
+    def _is_evaluated(self) -> bool:
+        """Whether the held model needs no further evaluation."""
+        return bool(self.why_not_evaluated) or self._evaluator.is_up_to_date
+
+    def _tell_result(self, tokens: int) -> None:
+        how = self.shell.node.read.progress().end_explanation
+        width = shutil.get_terminal_size().columns
+        results = self._peer.status.results()
+        scores = self._evaluator.status()
+        self._say(farewell(self._peer.options, tokens, how, scores, width, results))
+        self._told_at_tokens = tokens
+        if self._absences:
+            self._absences.warn_at_end()
+
+    def _say(self, words: str) -> None:
+        with suppress(OSError):  # The terminal is gone, but the page shows the result too.
+            self._peer.options.say(words)
 
 
 @asynccontextmanager

@@ -12,6 +12,7 @@ from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco_daemon.owner.bootstrap_peer import observer as observers
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.status.whole_run import Evaluation
+from p2pdiloco_daemon.system.waiting import Changes
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
 
 
@@ -20,12 +21,15 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_not_evaluated: str | None
 ) -> None:
     said, finished = list[str](), asyncio.Event()
-    node = Stub(read=Stub(progress=lambda: Stub(tokens_merged=100, end_explanation="confirmed")))
+    progress = Stub(tokens_merged=100, end_explanation="confirmed")
+    node = Stub(read=Stub(progress=lambda: progress))
     observer = Observer.__new__(Observer)
-    observer.shell = Stub(node=node, finished=finished)
+    changes = Changes()
+    observer.shell = Stub(node=node, finished=finished, changes=changes)
+    observer._told_at_tokens = None
     observer.why_not_evaluated = why_not_evaluated
     observer.concluded, woken = asyncio.Event(), asyncio.Event()
-    observer._evaluations = Stub(wake_up=woken.set)
+    observer._evaluations = Stub(wake_up=woken.set, changes=changes)
     observer.results = None
     observer._absences = None
     options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
@@ -35,12 +39,13 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     )
 
     async def concludes() -> bool:
+        changes.notify()
         await asyncio.sleep(5)
         return observer.concluded.is_set()
 
     async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
-            telling = tasks.create_task(observer._tell_of_end())
+            telling = tasks.create_task(observer._follow_ends())
             assert not await concludes()
             finished.set()
             assert await concludes() == bool(why_not_evaluated)
@@ -51,11 +56,14 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
             assert not await concludes()
             finished.set()
             assert await concludes()
+            assert sum(words.startswith("the run is finished") for words in said) == 1
+            progress.tokens_merged = 200
+            assert await concludes()
+            assert said[-1].startswith("the run is finished after 200 ")
             telling.cancel()
 
     monkeypatch.setattr(observers, "final_model_saved", lambda _: asyncio.sleep(0))
     run_virtual(main())
-    assert sum(words.startswith("the run is finished") for words in said) == 1
 
 
 @pytest.mark.parametrize(

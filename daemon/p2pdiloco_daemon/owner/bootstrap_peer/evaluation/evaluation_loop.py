@@ -42,7 +42,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.system.waiting import is_set_within
+from p2pdiloco_daemon.system.waiting import Changes, is_set_within
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.shell.interface import Expected
 
@@ -83,6 +83,8 @@ class EvaluationLoop:
     def __init__(self, node: Node, evaluator: Evaluator, executors: Executors) -> None:
         self.reason: str | None = None
         """The reason for the schedule's last decision."""
+        self.changes = Changes()
+        """Notified whenever a decision has been carried out."""
         self._node = node
         self._evaluator = evaluator
         self._executors = executors
@@ -130,6 +132,7 @@ class EvaluationLoop:
                 await self._carry_out(decision)
             except GaveWay as reason:
                 logger.info("the evaluation is put off: %s", reason)
+            self.changes.notify()
 
     async def _pause(self) -> None:
         """Waits for the next poll or a wake-up."""

@@ -53,16 +53,17 @@ class MemberResults:
         """Waits for the members that are still evaluating, for at most `WAIT_S`."""
         if not self._awaited():
             return
-        with suppress(OSError):  # The terminal may be gone.
-            say(
-                f"the run has ended; waiting up to {WAIT_S / 60:.0f} min for the results of "
-                f"{', '.join(self._awaited())}. `p2pdiloco export` need not wait"
-            )
+        say(
+            f"the run has ended; waiting up to {WAIT_S / 60:.0f} min for the results of "
+            f"{', '.join(self._awaited())}. `p2pdiloco export` need not wait"
+        )
         self.is_waiting = True
-        with suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_S):
-                await self._registry.changes.until(self._is_wait_over)
-        self.is_waiting = False
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WAIT_S):
+                    await self._registry.changes.until(self._is_wait_over)
+        finally:
+            self.is_waiting = False
 
     def end_wait(self) -> None:
         self.is_waiting = False
