@@ -39,7 +39,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S, EvaluationLoop
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner, Presence
 from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, scalars_of
@@ -70,6 +70,11 @@ from p2pdiloco_daemon.training.shell.periodic import OBSERVER_ROLE, discover
 
 CURVES_PERIOD_S = 10.0
 """The time between two points of the curves. The event files then grow by at most 2 MB a day."""
+_EVALUATING = "the run has ended; evaluating the final model ..."
+_WAITS_FOR_RESUME = (
+    "the run has ended; its evaluation waits while this machine's node is paused. "
+    "`p2pdiloco resume` starts it, and `p2pdiloco export` need not wait"
+)
 
 logger = logging.getLogger(__name__)
 
@@ -168,9 +173,9 @@ class Observer:
         threads = usable_cores() if options.supervisor_fd is None else 1
         spec = options.signed.spec
         self.workload = _choose_workload(peer, shell, curves)
-        # A learner computes only losses, so the reward of an RL run is evaluated in a child.
-        node_directory = options.node_directory if self.workload.evaluates_loss else None
-        self._learner = OwnLearner(spec, options.directory, node_directory, threads, options.device)
+        self._learner = OwnLearner(
+            spec, options.directory, options.node_directory, threads, options.device
+        )
         self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
@@ -250,13 +255,11 @@ class Observer:
             background["absences"] = self._absences.run()
             background["waits"] = self._absences.tell_of_waits()
         background |= self.workload.background_tasks()
-        learner = self._learner
-        if self.workload.evaluates_loss and not self.why_not_evaluated:
-            # `exports` stands for `train`, which is about to start the owner's node.
-            background["own learner"] = learner.watch(
-                self.concluded, self._peer.options.starts_node
-            )
         if not self.why_not_evaluated:
+            # A learner computes only losses, so the reward of an RL run is evaluated in a child.
+            background["own learner"] = self._learner.watch(
+                self.concluded, self._peer.options.starts_node, self.workload.evaluates_loss
+            )
             background["evaluation"] = self._evaluations.run()
             patience = self._peer.options.patience
             if patience:
@@ -347,7 +350,8 @@ class Observer:
     async def _conclude(self, tokens: int) -> None:
         """Takes the steps of the run's end in order, and returns once they are out of date."""
         if not self._is_evaluated:
-            self._say("the run has ended; evaluating the final model ...")
+            is_paused = self._learner.presence is Presence.PAUSED
+            self._say(_WAITS_FOR_RESUME if is_paused else _EVALUATING)
             self._evaluations.wake_up()
             await self._evaluations.changes.until(lambda: self._is_evaluated)
         if tokens != self._told_at_tokens:

@@ -10,15 +10,22 @@ import pytest
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco_daemon.owner.bootstrap_peer import observer as observers
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import Presence
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.system.waiting import Changes
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
 
 
-@pytest.mark.parametrize("why_not_evaluated", [None, "no room"])
+@pytest.mark.parametrize(
+    ("why_not_evaluated", "presence"),
+    [(None, Presence.READY), (None, Presence.PAUSED), ("no room", Presence.ABSENT)],
+)
 def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_not_evaluated: str | None
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    why_not_evaluated: str | None,
+    presence: Presence,
 ) -> None:
     said, finished = list[str](), asyncio.Event()
     progress = Stub(tokens_merged=100, end_explanation="confirmed")
@@ -30,6 +37,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     observer.why_not_evaluated = why_not_evaluated
     observer.concluded, woken = asyncio.Event(), asyncio.Event()
     observer._evaluations = Stub(wake_up=woken.set, changes=changes)
+    observer._learner = Stub(presence=presence)
     observer.results = None
     observer._absences = None
     options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
@@ -50,6 +58,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
             finished.set()
             assert await concludes() == bool(why_not_evaluated)
             assert woken.is_set() != bool(why_not_evaluated), "the final evaluation starts at once"
+            assert ("`p2pdiloco resume`" in said[-1]) == (presence is Presence.PAUSED)
             evaluator.is_up_to_date = True
             assert await concludes() and said[-1].startswith("the run is finished after 100 ")
             finished.clear()

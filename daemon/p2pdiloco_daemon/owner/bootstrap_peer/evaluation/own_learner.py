@@ -6,7 +6,7 @@ child process; see `evaluation_child.py`.
 
 `OwnLearner.watch` follows the heartbeats of that node on a Unix socket, and keeps its `Presence`
 current. `OwnLearner.evaluate` chooses the learner or a child by that presence, and gives way if it
-changes.
+changes. While the node is paused, there is neither, since a pause holds for the whole machine.
 """
 
 import asyncio
@@ -31,6 +31,7 @@ from p2pdiloco.planning.evaluation import (
 )
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
+from p2pdiloco_daemon.limits.probe import LimitsProbe
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     EvaluationHangs,
@@ -86,6 +87,7 @@ class Presence(Enum):
 
     ABSENT = None
     EXPECTED = "Evaluation waits for this machine's learner."
+    PAUSED = "Evaluation waits while this machine's node is paused."
     READY = "This machine's learner evaluates between its steps."
     FAILING = "This machine's learner does not respond, so the bootstrap peer evaluates instead."
     OUTDATED = "This machine's node is older than 0.7.0, so the bootstrap peer evaluates instead."
@@ -115,6 +117,7 @@ class OwnLearner:
         self._directory = directory
         self._threads = threads
         self._node_directory = node_directory
+        self._probe = LimitsProbe(node_directory) if node_directory else None
         self._device = device
         self._rests_until = 0.0
         """No child is started before this time; see `REST_S`."""
@@ -150,18 +153,21 @@ class OwnLearner:
         """
         return learner_check_period_s(self._check_s) if self.presence is Presence.READY else 0.0
 
-    async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
+    async def watch(
+        self, concluded: asyncio.Event, is_expected: bool, can_lend: bool = True
+    ) -> None:
         """Keeps `presence` current, until cancelled.
 
         The open connection also keeps a finished node running until `concluded` is set.
         `is_expected` says that the node is about to start, so that evaluations wait for it.
+        Unless the node `can_lend` its learner in this kind of run, only its pauses matter.
         """
-        loop = asyncio.get_running_loop()
-        expected_until = loop.time() + (RETURN_S if is_expected else 0)
+        now = asyncio.get_running_loop().time
+        expected_until = now() + (RETURN_S if is_expected and can_lend else 0)
         self.presence = Presence.EXPECTED
         while True:
             absence = Presence.ABSENT
-            if not concluded.is_set():
+            if can_lend and not concluded.is_set():
                 with suppress(OSError):
                     if await self._is_outdated():
                         absence = Presence.OUTDATED
@@ -169,8 +175,12 @@ class OwnLearner:
                         async with self._calling(Request.WATCH) as node:
                             with suppress(OSError):
                                 await self._follow_beats(node, concluded)
-                        expected_until = loop.time() + RETURN_S
-            self.presence = Presence.EXPECTED if loop.time() < expected_until else absence
+                        expected_until = now() + RETURN_S
+            if self._probe and await asyncio.to_thread(self._probe.is_paused):
+                self.presence = Presence.PAUSED
+                expected_until = now() + RETURN_S
+            else:
+                self.presence = Presence.EXPECTED if now() < expected_until else absence
             await asyncio.sleep(POLL_S)
 
     async def _is_outdated(self) -> bool:
@@ -231,6 +241,8 @@ class OwnLearner:
     async def _in_child(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         """Evaluates in a child process. If that hangs, a second child gets twice the time."""
         now = asyncio.get_running_loop().time
+        threads_max = self._probe.limits.threads if self._probe else None
+        threads = min(self._threads, threads_max or self._threads)
         if now() >= self._rests_until:
             for patience in (1, 2):
                 with suppress(EvaluationHangs):  # The log has the hang, with the child's stack.
@@ -239,7 +251,7 @@ class OwnLearner:
                         self._directory,
                         anchors,
                         wanted,
-                        self._threads,
+                        threads,
                         patience,
                         self._device,
                     )

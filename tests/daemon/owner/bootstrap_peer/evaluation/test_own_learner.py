@@ -7,6 +7,7 @@ import stat
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace as Stub
 from unittest.mock import AsyncMock
@@ -15,11 +16,14 @@ import numpy as np
 import pytest
 from polling import until
 
+from p2pdiloco.limits.decision import PauseState
+from p2pdiloco.limits.settings import Limits
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
     HeldOutSize,
 )
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
+from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child, own_learner
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     EvaluationOptions,
@@ -27,6 +31,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     GaveWay,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner, Presence
+from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.training.learner.messages import ExamplesScored, HeldOutScore, IncomingScored
 from p2pdiloco_daemon.training.learner.supervision import lending
@@ -157,6 +162,45 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_next_score_waits_for_
             machine.may_end.set()
             assert (await last).merged.loss == 2 and machine.num_children == 1
 
+    play(scene)
+
+
+@pytest.mark.parametrize("can_lend", [True, False], ids=["a loss", "a reward"])
+def test_a_pause_ends_the_child_and_no_other_starts_until_it_is_over(
+    play: Play, can_lend: bool
+) -> None:
+    async def scene(machine: Machine) -> None:
+        own = OwnLearner(Stub(), machine.directory, machine.directory, threads=1)
+        watching = asyncio.create_task(own.watch(machine.concluded, False, can_lend))
+        await asyncio.sleep(0)
+        await until(lambda: own.uses_child)
+        machine.may_end.clear()
+        score = asyncio.create_task(own.evaluate(MODEL, FINAL))
+        await until(lambda: machine.num_children)
+        with lock_directory(machine.directory):
+            save_record(machine.directory, replace(NEW_RECORD, standing=PauseState(is_paused=True)))
+            with pytest.raises(GaveWay):
+                await score
+            assert own.presence is Presence.PAUSED
+            assert not own.uses_child
+            assert await own.learner_costs() is None
+            save_record(machine.directory, NEW_RECORD)
+            await until(lambda: own.uses_child)
+        watching.cancel()
+
+    play(scene)
+
+
+def test_the_child_keeps_to_the_nodes_threads(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(machine: Machine) -> None:
+        machine.own._threads = 8
+        save_record(machine.directory, replace(NEW_RECORD, limits=Limits(threads=2)))
+        await until(lambda: machine.own._probe.limits.threads)
+        await machine.own.evaluate(MODEL, FINAL)
+        assert child.call_args.args[4] == 2
+
+    child = AsyncMock(return_value=BY_CHILD)
+    monkeypatch.setattr(evaluation_child, "evaluate", child)
     play(scene)
 
 
