@@ -100,25 +100,29 @@ def loss_and_accuracy(
     model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
 ) -> tuple[float, float]:
     """Evaluates the examples, and returns the nats per image and the share classified correctly."""
-    losses, accuracy = image_losses(model, processing, examples)
-    return mean_loss(losses), accuracy
+    losses, are_right = zip(
+        *graded_images(model, processing, examples, range(len(examples))), strict=True
+    )
+    return mean_loss(losses), sum(are_right) / len(examples)
 
 
-def image_losses(
-    model: torch.nn.Module, processing: ImageProcessing, examples: Sequence[ImageExample]
-) -> tuple[list[ExampleLoss], float]:
-    """Returns the loss of each image, and the share that is classified correctly."""
+def graded_images(
+    model: torch.nn.Module,
+    processing: ImageProcessing,
+    examples: Sequence[ImageExample],
+    indices: Sequence[int],
+) -> list[tuple[ExampleLoss, bool]]:
+    """Returns the loss of each indexed image, and whether it is classified correctly."""
 
-    def evaluate(piece: slice) -> tuple[list[float], int]:
-        logits, labels = _logits_and_labels(model, processing, examples[piece])
+    def evaluate(piece: slice) -> list[tuple[ExampleLoss, bool]]:
+        images = [examples[index] for index in indices[piece]]
+        logits, labels = _logits_and_labels(model, processing, images)
         nats = cross_entropy(logits, labels, reduction="none").tolist()
-        num_right = int((logits.argmax(1) == labels).sum())
-        return nats, num_right
+        are_right = (logits.argmax(1) == labels).tolist()
+        return list(zip(map(ExampleLoss, nats), are_right, strict=True))
 
     size = max(1, SCORE_PIXELS // (processing.size[0] * processing.size[1]))
-    results = in_pieces(model, evaluate, len(examples), size)
-    nats, num_right = zip(*results, strict=True)
-    return [ExampleLoss(each) for piece in nats for each in piece], sum(num_right) / len(examples)
+    return [each for piece in in_pieces(model, evaluate, len(indices), size) for each in piece]
 
 
 def _logits_and_labels(

@@ -174,6 +174,8 @@ class Facts:
     """Whether the run has finished, and its final model has yet to be evaluated."""
     may_prepare: bool = False
     """Whether the learner waits for the start or the end, and the result is not prepared."""
+    prepared_share: float = 0.0
+    """The sample of the base that the learner has prepared, and so can repeat at no cost."""
     is_training: bool = True
     has_new_model: bool = True
     """Whether the peer holds a whole merged model that has not been evaluated."""
@@ -246,13 +248,16 @@ class TimeAccount:
 
 
 def next_evaluation(facts: Facts, now: float) -> Decision:
-    """Returns what the bootstrap peer evaluates now, by the order of `Job`."""
+    """Returns what the bootstrap peer evaluates now. An idle learner needs no budget."""
     if facts.costs is None:
         return Decision(None, "evaluations wait for this machine's learner")
     if facts.is_check_waiting:
         return Decision(Job.CHECK, "unwitnessed work waits for its check")
     if facts.lacks_result:
         return Decision(Job.FINAL, "the run has ended")
+    share = facts.sample_share
+    if facts.lacks_base and facts.is_training and share and share <= facts.prepared_share:
+        return Decision(Job.BASE, "the base has been prepared", share)
     if facts.may_prepare:
         return Decision(Job.PREPARATION, "the learner is idle, so it prepares the final result")
     return _next_on_curve(facts, facts.costs, now)

@@ -3,7 +3,7 @@
 import math
 from collections import Counter
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from torch import Tensor
@@ -15,7 +15,7 @@ from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, set_classes
 from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model, write_run_adapter
-from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, image_losses
+from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, graded_images
 from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.models.images.image_processing import ImageProcessing
 from p2pdiloco.models.images.vision import rebuild_classifier
@@ -66,9 +66,11 @@ class VisionTask(Task):
         return self._stream.wanted_shard(turns) if self._stream else None
 
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
-        count = self.num_to_score()
-        examples = self.held_out if thorough else self.held_out[:count]
-        losses, accuracy = image_losses(model, self.processing, examples)
+        count = len(self.held_out) if thorough else self.num_to_score()
+        grade = partial(graded_images, model, self.processing, self.held_out)
+        graded = self._evaluation_cache.complete(range(count), grade)
+        losses = [loss for loss, _ in graded]
+        accuracy = sum(is_right for _, is_right in graded) / count
         return Score(mean_loss(losses), math.nan, accuracy, len(losses), losses)
 
     def held_out_size(self) -> HeldOutSize:

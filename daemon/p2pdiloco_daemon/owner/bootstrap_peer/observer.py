@@ -49,6 +49,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.rl import RlBootstrapWorkload
+from p2pdiloco_daemon.owner.preflight.evaluation_forecast import read_forecast
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.status.progress_line import show_progress
@@ -176,7 +177,8 @@ class Observer:
         self._learner = OwnLearner(
             spec, options.directory, options.node_directory, threads, options.device
         )
-        self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
+        forecast = read_forecast(options.directory)
+        self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner, forecast)
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
         self.results = None

@@ -42,6 +42,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 from p2pdiloco_daemon.system.waiting import Changes, is_set_within
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.shell.interface import Expected
@@ -80,7 +81,13 @@ class _Check(NamedTuple):
 class EvaluationLoop:
     """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses."""
 
-    def __init__(self, node: Node, evaluator: Evaluator, executors: Executors) -> None:
+    def __init__(
+        self,
+        node: Node,
+        evaluator: Evaluator,
+        executors: Executors,
+        forecast: EvaluationForecast | None = None,
+    ) -> None:
         self.reason: str | None = None
         """The reason for the schedule's last decision."""
         self.changes = Changes()
@@ -88,6 +95,7 @@ class EvaluationLoop:
         self._node = node
         self._evaluator = evaluator
         self._executors = executors
+        self._forecast = forecast
         self._checks: deque[_Check] = deque()
         self._prepared = _UNPREPARED
         """The last preparation that was tried."""
@@ -153,10 +161,12 @@ class EvaluationLoop:
             self._standard_sample_s = self._executors.child_sample_s
             return Costs(self._child_elapsed_s, self._child_spent_s, self._standard_sample_s)
         costs = await self._executors.learner_costs()
-        if costs:
-            self._standard_sample_s = costs.standard_sample_s
-        else:  # A learner that starts again has forgotten the examples' results.
+        if costs is None:  # A learner that starts again has forgotten the examples' results.
             self._prepared = _UNPREPARED
+        elif self._forecast and self._node.read.progress().awaits_start:
+            self._standard_sample_s = self._forecast.full_sample_s
+        else:
+            self._standard_sample_s = costs.standard_sample_s
         return costs
 
     def _facts(self, costs: Costs | None) -> Facts:
@@ -168,6 +178,7 @@ class EvaluationLoop:
             is_check_waiting=bool(self._checks),
             lacks_result=self._lacks_result(),
             may_prepare=self._preparation() is not None,
+            prepared_share=self._prepared.sample_share,
             is_training=self._is_training(),
             has_new_model=evaluator.has_new_model,
             is_rolled_back=progress.epoch != self._last_point_epoch,
@@ -201,16 +212,25 @@ class EvaluationLoop:
         return share if expected_points(run_s, share * self._standard_sample_s) else None
 
     def _expected_s(self) -> float | None:
-        """Estimates the run's length from the members' speeds, which precede the first merge."""
+        """Estimates the run's length, or returns None while nothing tells it.
+
+        The forecast and the members' speeds may each leave out members, so the shorter one counts.
+        """
         end_tokens = self._node.read.progress().end_tokens
-        if not end_tokens:
-            return max(UNATTENDED_RUN_S, self._evaluator.trained_s)
         beats = self._node.read.ready_heartbeats().values()
         tokens_per_s = sum(beat.tokens_per_s for beat in beats)
-        return end_tokens / tokens_per_s if tokens_per_s else None
+        estimates = [self._forecast.run_s] if self._forecast else []
+        if not end_tokens:
+            estimates = [UNATTENDED_RUN_S]
+        elif tokens_per_s:
+            estimates.append(end_tokens / tokens_per_s)
+        return max(min(estimates), self._evaluator.trained_s) if estimates else None
 
     def _result_share(self) -> float:
+        """Returns the result's sample, which before the start is only the expected one."""
         run_s = self._evaluator.trained_s
+        if self._node.read.progress().awaits_start:
+            run_s = self._expected_s() or run_s
         return result_share(run_s, self._standard_sample_s, self._executors.held_out)
 
     def _preparation(self) -> EvaluationOptions | None:

@@ -1,6 +1,7 @@
 """A short run gets a curve within its budget, and a check of unwitnessed work never waits."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing
 from itertools import product
@@ -37,6 +38,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
+from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 from p2pdiloco_daemon.status.progress_line import losses_of
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from tests.daemon.owner.bootstrap_peer.evaluation.test_evaluator import BASE_LOSS, SAMPLES, Run
@@ -389,10 +391,20 @@ def test_a_slow_child_does_not_inherit_the_sample_of_a_fast_learner(
     assert status.comparison.endswith("5.0000 after, on 16 examples") and status.earlier_model
 
 
-def test_the_start_waits_for_no_more_than_a_standard_sample_of_long_chats(chats: LongChats) -> None:
+@pytest.mark.parametrize(("run_s", "on_curve", "on_result"), [(300, 1, 16), (8 * 3600, 29, 100)])
+def test_the_wait_for_friends_evaluates_the_base_by_one_standard_sample_at_a_time(
+    chats: LongChats, run_s: float, on_curve: int, on_result: int
+) -> None:
+    chats.forecast = EvaluationForecast(run_s=run_s, full_sample_s=chats.standard_sample_s)
     chats.progress.awaits_start = True
-    chats.play(lambda *_: asyncio.sleep(200))
-    assert [chats.SIZE.count(each.sample_share) for each in chats.asked] == [*range(2, 17, 2)]
+    chats.progress.end_tokens = 10**6
+    chats.members = [(None, SimpleNamespace(step_s=0, is_loaded=True, tokens_per_s=0))]
+    chats.standard_sample_s = 0.1  # This learner remembers nothing, so it has to be quick.
+    status = chats.play(lambda *_: asyncio.sleep(200)).status()
+    assert (status.base_loss, status.curve_num_examples) == (BASE_LOSS, on_curve)
+    counts = [chats.SIZE.count(each.sample_share) for each in chats.asked]
+    assert counts.pop(math.ceil(on_curve / 2)) == on_curve, "it is shown as soon as it is known"
+    assert counts == [*range(2, on_result + 1, 2)]
 
 
 @pytest.mark.parametrize(("run_s", "answers_s"), [(60, 3), (1000, 10), (5000, 45)])

@@ -40,6 +40,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
 from p2pdiloco_daemon.owner.bootstrap_peer.files import scores
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, curves_path
+from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 from p2pdiloco_daemon.status.whole_run import Answer, Sample
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
@@ -86,6 +87,7 @@ class Run:
         self.uses_child = True
         self.held_out = UNKNOWN_SIZE
         self.child_sample_s = 0.0
+        self.forecast: EvaluationForecast | None = None
         self.fails_at: str | None = None
         self.precision, self.is_learner_starting = "float32", False
         self.account = TimeAccount()
@@ -119,7 +121,7 @@ class Run:
 
         async def main() -> None:
             async with asyncio.TaskGroup() as tasks:
-                loop = EvaluationLoop(self.node, evaluator, self)
+                loop = EvaluationLoop(self.node, evaluator, self, self.forecast)
                 running = tasks.create_task(loop.run())
                 await scene(evaluator, loop)
                 running.cancel()
@@ -399,7 +401,7 @@ def test_in_a_short_run_the_owners_learner_only_trains_and_the_result_has_the_ba
 ) -> None:
     run.lend_learner()
     run.progress.end_tokens = 200
-    run.follow([None, 3], every_s=POINT_PERIOD_S - 5)
+    run.follow([None, 3], every_s=5)
     assert run.num_scores == 0
     run.node.condition = Condition.FINISHED
     status = run.follow([2]).status()
