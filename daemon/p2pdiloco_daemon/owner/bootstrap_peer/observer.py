@@ -71,11 +71,6 @@ from p2pdiloco_daemon.training.shell.periodic import OBSERVER_ROLE, discover
 
 CURVES_PERIOD_S = 10.0
 """The time between two points of the curves. The event files then grow by at most 2 MB a day."""
-_EVALUATING = "the run has ended; evaluating the final model ..."
-_WAITS_FOR_RESUME = (
-    "the run has ended; its evaluation waits while this machine's node is paused. "
-    "`p2pdiloco resume` starts it, and `p2pdiloco export` need not wait"
-)
 
 logger = logging.getLogger(__name__)
 
@@ -240,6 +235,7 @@ class Observer:
             "curves": self._write_curves(),
             "the end": self._follow_ends(),
             "missing members": self._tell_of_wait(),
+            "paused end": self._tell_of_pause(),
         }
         # Only a peer that no other process supervises shows a progress line.
         if self._peer.options.supervisor_fd is None:
@@ -333,6 +329,22 @@ class Observer:
                 told = progress.end_explanation
                 logger.warning("%s", told)
 
+    async def _tell_of_pause(self) -> None:
+        """Says when the end waits for this machine, to check unwitnessed work or for the result."""
+
+        def is_held_up() -> bool:
+            is_paused = self._learner.presence is Presence.PAUSED
+            is_ending = self.shell.node.read.progress().is_ending
+            return is_paused and is_ending and not self.concluded.is_set()
+
+        while True:
+            await self.shell.changes.until(is_held_up)
+            self._say(
+                "the training is over, but its evaluation waits while this machine's node is "
+                "paused; `p2pdiloco resume` starts it"
+            )
+            await self.shell.changes.until(lambda: not is_held_up())
+
     async def _follow_ends(self) -> None:
         """Concludes each end of the run. If the run continues, its conclusion is abandoned."""
         while True:
@@ -352,8 +364,7 @@ class Observer:
     async def _conclude(self, tokens: int) -> None:
         """Takes the steps of the run's end in order, and returns once they are out of date."""
         if not self._is_evaluated:
-            is_paused = self._learner.presence is Presence.PAUSED
-            self._say(_WAITS_FOR_RESUME if is_paused else _EVALUATING)
+            self._say("the run has ended; evaluating the final model ...")
             self._evaluations.wake_up()
             await self._evaluations.changes.until(lambda: self._is_evaluated)
         if tokens != self._told_at_tokens:

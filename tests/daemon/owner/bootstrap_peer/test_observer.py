@@ -17,15 +17,9 @@ from p2pdiloco_daemon.system.waiting import Changes
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
 
 
-@pytest.mark.parametrize(
-    ("why_not_evaluated", "presence"),
-    [(None, Presence.READY), (None, Presence.PAUSED), ("no room", Presence.ABSENT)],
-)
+@pytest.mark.parametrize("why_not_evaluated", [None, "no room"])
 def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    why_not_evaluated: str | None,
-    presence: Presence,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_not_evaluated: str | None
 ) -> None:
     said, finished = list[str](), asyncio.Event()
     progress = Stub(tokens_merged=100, end_explanation="confirmed")
@@ -37,7 +31,6 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     observer.why_not_evaluated = why_not_evaluated
     observer.concluded, woken = asyncio.Event(), asyncio.Event()
     observer._evaluations = Stub(wake_up=woken.set, changes=changes)
-    observer._learner = Stub(presence=presence)
     observer.results = None
     observer._absences = None
     options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
@@ -58,7 +51,6 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
             finished.set()
             assert await concludes() == bool(why_not_evaluated)
             assert woken.is_set() != bool(why_not_evaluated), "the final evaluation starts at once"
-            assert ("`p2pdiloco resume`" in said[-1]) == (presence is Presence.PAUSED)
             evaluator.is_up_to_date = True
             assert await concludes() and said[-1].startswith("the run is finished after 100 ")
             finished.clear()
@@ -102,3 +94,26 @@ def test_patience_ends_a_running_run_once_and_only_at_a_new_score(
     monkeypatch.setattr(asyncio, "to_thread", lambda call, order: asyncio.sleep(0, call(order)))
     run_virtual(main())
     assert issued == orders
+
+
+def test_the_owner_hears_once_that_the_end_waits_for_a_pause() -> None:
+    said: list[str] = []
+    progress = Stub(is_ending=False)
+    observer = Observer.__new__(Observer)
+    observer.shell = Stub(node=Stub(read=Stub(progress=lambda: progress)), changes=Changes())
+    observer.concluded = asyncio.Event()
+    observer._learner = Stub(presence=Presence.PAUSED)
+    observer._peer = Stub(options=Stub(say=said.append))
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            telling = tasks.create_task(observer._tell_of_pause())
+            for is_ending in (False, True, True):
+                progress.is_ending = is_ending
+                observer.shell.changes.notify()
+                await asyncio.sleep(1)
+                assert len(said) == progress.is_ending
+            telling.cancel()
+
+    run_virtual(main())
+    assert "`p2pdiloco resume`" in said[0]
