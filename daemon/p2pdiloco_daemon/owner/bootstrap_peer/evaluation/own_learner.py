@@ -176,12 +176,15 @@ class OwnLearner:
                             with suppress(OSError):
                                 await self._follow_beats(node, concluded)
                         expected_until = now() + RETURN_S
-            if self._probe and await asyncio.to_thread(self._probe.is_paused):
+            if await self._is_paused():
                 self.presence = Presence.PAUSED
                 expected_until = now() + RETURN_S
             else:
                 self.presence = Presence.EXPECTED if now() < expected_until else absence
             await asyncio.sleep(POLL_S)
+
+    async def _is_paused(self) -> bool:
+        return await asyncio.to_thread(self._probe.is_paused) if self._probe else False
 
     async def _is_outdated(self) -> bool:
         """Whether the node hangs up on a request of 0.7.0. Raises OSError if there is no node."""
