@@ -39,7 +39,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S, EvaluationLoop
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner, Presence
 from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, scalars_of
@@ -49,6 +49,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.rl import RlBootstrapWorkload
+from p2pdiloco_daemon.owner.preflight.evaluation_forecast import read_forecast
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.status.progress_line import show_progress
@@ -59,6 +60,7 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import own_budget
 from p2pdiloco_daemon.system.sensors import usable_cores
+from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
@@ -69,8 +71,6 @@ from p2pdiloco_daemon.training.shell.periodic import OBSERVER_ROLE, discover
 
 CURVES_PERIOD_S = 10.0
 """The time between two points of the curves. The event files then grow by at most 2 MB a day."""
-RESULT_POLL_S = 0.1
-"""How often a finished run is polled for its result. It is short, because the owner is waiting."""
 
 logger = logging.getLogger(__name__)
 
@@ -145,6 +145,8 @@ class Observer:
         self._peer = peer
         self._node = node
         self._curves = curves
+        self._told_at_tokens: int | None = None
+        """The merged tokens of the last result that the owner was told."""
         self._tally = Tally(options.directory)
         self._retention = None
         # States are kept only in a run that counts members by invite and checks unwitnessed work.
@@ -167,10 +169,11 @@ class Observer:
         threads = usable_cores() if options.supervisor_fd is None else 1
         spec = options.signed.spec
         self.workload = _choose_workload(peer, shell, curves)
-        # A learner computes only losses, so the reward of an RL run is evaluated in a child.
-        node_directory = options.node_directory if self.workload.evaluates_loss else None
-        self._learner = OwnLearner(spec, options.directory, node_directory, threads, options.device)
-        self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner)
+        self._learner = OwnLearner(
+            spec, options.directory, options.node_directory, threads, options.device
+        )
+        forecast = read_forecast(options.directory)
+        self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner, forecast)
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
         self.results = None
@@ -230,8 +233,9 @@ class Observer:
         shell = self.shell
         background = self._node.background_tasks() | {
             "curves": self._write_curves(),
-            "the end": self._tell_of_end(),
+            "the end": self._follow_ends(),
             "missing members": self._tell_of_wait(),
+            "paused end": self._tell_of_pause(),
         }
         # Only a peer that no other process supervises shows a progress line.
         if self._peer.options.supervisor_fd is None:
@@ -249,13 +253,11 @@ class Observer:
             background["absences"] = self._absences.run()
             background["waits"] = self._absences.tell_of_waits()
         background |= self.workload.background_tasks()
-        learner = self._learner
-        if self.workload.evaluates_loss and not self.why_not_evaluated:
-            # `exports` stands for `train`, which is about to start the owner's node.
-            background["own learner"] = learner.watch(
-                self.concluded, self._peer.options.starts_node
-            )
         if not self.why_not_evaluated:
+            # A learner computes only losses, so the reward of an RL run is evaluated in a child.
+            background["own learner"] = self._learner.watch(
+                self.concluded, self._peer.options.starts_node, self.workload.evaluates_loss
+            )
             background["evaluation"] = self._evaluations.run()
             patience = self._peer.options.patience
             if patience:
@@ -327,53 +329,71 @@ class Observer:
                 told = progress.end_explanation
                 logger.warning("%s", told)
 
-    async def _tell_of_end(self) -> None:
-        """Prints the result once the final model is evaluated, and keeps `concluded` current.
+    async def _tell_of_pause(self) -> None:
+        """Says when the end waits for this machine, to check unwitnessed work or for the result."""
 
-        If the run continues and ends at another token count, the new result is printed too.
-        """
-        node = self.shell.node
-        evaluator = self._evaluator
-        options = self._peer.options
-        told_at_tokens = None
-        evaluating_at_tokens = None
+        def is_held_up() -> bool:
+            is_paused = self._learner.presence is Presence.PAUSED
+            is_ending = self.shell.node.read.progress().is_ending
+            return is_paused and is_ending and not self.concluded.is_set()
+
         while True:
-            if self.concluded.is_set():
-                await asyncio.sleep(POLL_S)
-            else:
-                await self.shell.finished.wait()
-                await asyncio.sleep(RESULT_POLL_S)
-            tokens = node.read.progress().tokens_merged
-            is_evaluated = evaluator.is_up_to_date
-            is_finished = self.shell.finished.is_set()
-            # The result waits for the final evaluation, unless this peer evaluates nothing.
-            is_over = is_finished and (is_evaluated or self.why_not_evaluated)
-            if is_finished and not is_over and tokens != evaluating_at_tokens:
-                evaluating_at_tokens = tokens
-                self._evaluations.wake_up()
-                with suppress(OSError):
-                    options.say("the run has ended; evaluating the final model ...")
-            if is_over and tokens != told_at_tokens:
-                await final_model_saved(self.shell)
-                if self.results:
-                    await self.results.wait(options.say)
-                    if not self.shell.finished.is_set():
-                        continue
-                await evaluator.save_choice()
-                tokens = node.read.progress().tokens_merged
-                told_at_tokens = tokens
-                how = node.read.progress().end_explanation
-                width = shutil.get_terminal_size().columns
-                results = self._peer.status.results()
-                words = farewell(options, tokens, how, evaluator.status(), width, results)
-                with suppress(OSError):  # The terminal is gone, but the page shows the result too.
-                    options.say(words)
-                if self._absences:
-                    self._absences.warn_at_end()
-            if is_over:
-                self.concluded.set()
-            else:
-                self.concluded.clear()
+            await self.shell.changes.until(is_held_up)
+            self._say(
+                "the training is over, but its evaluation waits while this machine's node is "
+                "paused; `p2pdiloco resume` starts it"
+            )
+            await self.shell.changes.until(lambda: not is_held_up())
+
+    async def _follow_ends(self) -> None:
+        """Concludes each end of the run. If the run continues, its conclusion is abandoned."""
+        while True:
+            await self.shell.finished.wait()
+            tokens = self.shell.node.read.progress().tokens_merged
+            await first_of(self._conclude(tokens), self._until_continued(tokens))
+            self.concluded.clear()
+
+    async def _until_continued(self, tokens: int) -> None:
+        shell = self.shell
+        await shell.changes.until(
+            lambda: (
+                not shell.finished.is_set() or shell.node.read.progress().tokens_merged != tokens
+            )
+        )
+
+    async def _conclude(self, tokens: int) -> None:
+        """Takes the steps of the run's end in order, and returns once they are out of date."""
+        if not self._is_evaluated:
+            self._say("the run has ended; evaluating the final model ...")
+            self._evaluations.wake_up()
+            await self._evaluations.changes.until(lambda: self._is_evaluated)
+        if tokens != self._told_at_tokens:
+            await final_model_saved(self.shell)
+            if self.results:
+                await self.results.wait(self._say)
+            await self._evaluator.save_choice()
+            self._tell_result(tokens)
+        self.concluded.set()
+        await self.shell.changes.until(lambda: not self._is_evaluated)
+
+    @property
+    def _is_evaluated(self) -> bool:
+        """Whether the held model needs no further evaluation."""
+        return bool(self.why_not_evaluated) or self._evaluator.is_up_to_date
+
+    def _tell_result(self, tokens: int) -> None:
+        how = self.shell.node.read.progress().end_explanation
+        width = shutil.get_terminal_size().columns
+        results = self._peer.status.results()
+        scores = self._evaluator.status()
+        self._say(farewell(self._peer.options, tokens, how, scores, width, results))
+        self._told_at_tokens = tokens
+        if self._absences:
+            self._absences.warn_at_end()
+
+    def _say(self, words: str) -> None:
+        with suppress(OSError):  # The terminal is gone, but the page shows the result too.
+            self._peer.options.say(words)
 
 
 @asynccontextmanager

@@ -10,8 +10,10 @@ import pytest
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco_daemon.owner.bootstrap_peer import observer as observers
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import Presence
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.status.whole_run import Evaluation
+from p2pdiloco_daemon.system.waiting import Changes
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
 
 
@@ -20,12 +22,15 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_not_evaluated: str | None
 ) -> None:
     said, finished = list[str](), asyncio.Event()
-    node = Stub(read=Stub(progress=lambda: Stub(tokens_merged=100, end_explanation="confirmed")))
+    progress = Stub(tokens_merged=100, end_explanation="confirmed")
+    node = Stub(read=Stub(progress=lambda: progress))
     observer = Observer.__new__(Observer)
-    observer.shell = Stub(node=node, finished=finished)
+    changes = Changes()
+    observer.shell = Stub(node=node, finished=finished, changes=changes)
+    observer._told_at_tokens = None
     observer.why_not_evaluated = why_not_evaluated
     observer.concluded, woken = asyncio.Event(), asyncio.Event()
-    observer._evaluations = Stub(wake_up=woken.set)
+    observer._evaluations = Stub(wake_up=woken.set, changes=changes)
     observer.results = None
     observer._absences = None
     options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
@@ -35,12 +40,13 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     )
 
     async def concludes() -> bool:
+        changes.notify()
         await asyncio.sleep(5)
         return observer.concluded.is_set()
 
     async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
-            telling = tasks.create_task(observer._tell_of_end())
+            telling = tasks.create_task(observer._follow_ends())
             assert not await concludes()
             finished.set()
             assert await concludes() == bool(why_not_evaluated)
@@ -51,11 +57,14 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
             assert not await concludes()
             finished.set()
             assert await concludes()
+            assert sum(words.startswith("the run is finished") for words in said) == 1
+            progress.tokens_merged = 200
+            assert await concludes()
+            assert said[-1].startswith("the run is finished after 200 ")
             telling.cancel()
 
     monkeypatch.setattr(observers, "final_model_saved", lambda _: asyncio.sleep(0))
     run_virtual(main())
-    assert sum(words.startswith("the run is finished") for words in said) == 1
 
 
 @pytest.mark.parametrize(
@@ -85,3 +94,26 @@ def test_patience_ends_a_running_run_once_and_only_at_a_new_score(
     monkeypatch.setattr(asyncio, "to_thread", lambda call, order: asyncio.sleep(0, call(order)))
     run_virtual(main())
     assert issued == orders
+
+
+def test_the_owner_hears_once_that_the_end_waits_for_a_pause() -> None:
+    said: list[str] = []
+    progress = Stub(is_ending=False)
+    observer = Observer.__new__(Observer)
+    observer.shell = Stub(node=Stub(read=Stub(progress=lambda: progress)), changes=Changes())
+    observer.concluded = asyncio.Event()
+    observer._learner = Stub(presence=Presence.PAUSED)
+    observer._peer = Stub(options=Stub(say=said.append))
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            telling = tasks.create_task(observer._tell_of_pause())
+            for is_ending in (False, True, True):
+                progress.is_ending = is_ending
+                observer.shell.changes.notify()
+                await asyncio.sleep(1)
+                assert len(said) == progress.is_ending
+            telling.cancel()
+
+    run_virtual(main())
+    assert "`p2pdiloco resume`" in said[0]

@@ -7,6 +7,7 @@ import stat
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace as Stub
 from unittest.mock import AsyncMock
@@ -15,17 +16,22 @@ import numpy as np
 import pytest
 from polling import until
 
+from p2pdiloco.limits.decision import PauseState
+from p2pdiloco.limits.settings import Limits
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
     HeldOutSize,
 )
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
+from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child, own_learner
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     EvaluationOptions,
     Findings,
+    GaveWay,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner, Presence
+from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.training.learner.messages import ExamplesScored, HeldOutScore, IncomingScored
 from p2pdiloco_daemon.training.learner.supervision import lending
@@ -111,6 +117,8 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
 
     async def main(scene: Scene) -> None:
         watching = asyncio.create_task(machine.own.watch(machine.concluded, is_expected=False))
+        await asyncio.sleep(0)
+        await until(lambda: machine.own.uses_child)
         await scene(machine)
         watching.cancel()
 
@@ -136,7 +144,7 @@ def test_who_scores_is_decided_anew_each_time(play: Play) -> None:
     play(scene)
 
 
-def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_it(
+def test_the_child_gives_way_to_a_node_that_starts_and_the_next_score_waits_for_it(
     play: Play,
 ) -> None:
     async def scene(machine: Machine) -> None:
@@ -144,6 +152,9 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_
         last = asyncio.create_task(machine.own.evaluate(MODEL, FINAL))
         await until(lambda: machine.num_children)
         async with machine.node(is_up=False) as lender:
+            with pytest.raises(GaveWay):
+                await last
+            last = asyncio.create_task(machine.own.evaluate(MODEL, FINAL))
             await asyncio.wait((last,), timeout=0.2)
             assert not (last.done() or machine.num_asked)
             lender.learner.is_up = True
@@ -151,6 +162,45 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_last_score_waits_for_
             machine.may_end.set()
             assert (await last).merged.loss == 2 and machine.num_children == 1
 
+    play(scene)
+
+
+@pytest.mark.parametrize("can_lend", [True, False], ids=["a loss", "a reward"])
+def test_a_pause_ends_the_child_and_no_other_starts_until_it_is_over(
+    play: Play, can_lend: bool
+) -> None:
+    async def scene(machine: Machine) -> None:
+        own = OwnLearner(Stub(), machine.directory, machine.directory, threads=1)
+        watching = asyncio.create_task(own.watch(machine.concluded, False, can_lend))
+        await asyncio.sleep(0)
+        await until(lambda: own.uses_child)
+        machine.may_end.clear()
+        score = asyncio.create_task(own.evaluate(MODEL, FINAL))
+        await until(lambda: machine.num_children)
+        with lock_directory(machine.directory):
+            save_record(machine.directory, replace(NEW_RECORD, standing=PauseState(is_paused=True)))
+            with pytest.raises(GaveWay):
+                await score
+            assert own.presence is Presence.PAUSED
+            assert not own.uses_child
+            assert await own.learner_costs() is None
+            save_record(machine.directory, NEW_RECORD)
+            await until(lambda: own.uses_child)
+        watching.cancel()
+
+    play(scene)
+
+
+def test_the_child_keeps_to_the_nodes_threads(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(machine: Machine) -> None:
+        machine.own._threads = 8
+        save_record(machine.directory, replace(NEW_RECORD, limits=Limits(threads=2)))
+        await until(lambda: machine.own._probe.limits.threads)
+        await machine.own.evaluate(MODEL, FINAL)
+        assert child.call_args.args[4] == 2
+
+    child = AsyncMock(return_value=BY_CHILD)
+    monkeypatch.setattr(evaluation_child, "evaluate", child)
     play(scene)
 
 
@@ -198,7 +248,6 @@ def test_the_learner_gets_the_time_for_answers_or_else_that_of_0_6(play: Play) -
 def test_the_node_tells_its_costs_and_evaluates_the_part_that_is_asked_for(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         async with machine.node() as lender:
-            assert lender.learner.evaluations.is_lent
             lender.learner.evaluations.account.charge(3.0, sample_share=0.25)
             costs = await machine.own.learner_costs()
             assert (costs.spent_s, costs.standard_sample_s) == (3, 12) and not costs.affords(0.25)
@@ -241,24 +290,6 @@ def test_the_beats_tell_a_released_bootstrap_peer_when_the_budget_covers_a_score
     play(scene)
 
 
-def test_a_released_node_evaluates_the_full_sample_when_its_beats_allow(
-    play: Play, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def scene(machine: Machine) -> None:
-        async with machine.node() as lender:
-            assert not (await machine.own.learner_costs()).affords(1)
-            lender._health = lambda: b"1"
-            await until(lambda: not machine.own._is_busy)
-            assert (await machine.own.learner_costs()).affords(1)
-            found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=0.25))
-            assert found.sample_share == 1 and machine.sample_shares == [1]
-
-    # A node hangs up on a request that it does not know.
-    released = Stub(WATCH=b"w", EVALUATE=b"s", ANSWERS=b"a", COSTS=b"?", SIZE=b"?")
-    monkeypatch.setattr(own_learner, "Request", released)
-    play(scene)
-
-
 def test_the_examples_losses_go_only_to_a_peer_that_asks_for_them(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         machine.examples = "[[2.0, 7]]"
@@ -266,23 +297,23 @@ def test_the_examples_losses_go_only_to_a_peer_that_asks_for_them(play: Play) ->
             lender.learner.evaluations.held_out = HeldOutSize(2, 20)
             found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=8.0))
             assert found.merged.examples == ((2.0, 7),) and machine.sample_shares == [8]
+            await machine.own.learner_costs()
             assert machine.own.held_out == HeldOutSize(2, 20)
             assert type(await machine.own._ask(Request.EVALUATE, MODEL)) is IncomingScored
 
     play(scene)
 
 
-def test_a_node_of_0_6_is_asked_for_no_more_than_the_standard_sample(
+def test_a_child_evaluates_beside_a_node_of_0_6(
     play: Play, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(machine: Machine) -> None:
-        async with machine.node():
-            for wanted, given in ((0.25, 0.25), (8.0, 1.0)):
-                found = await machine.own.evaluate(MODEL, EvaluationOptions(sample_share=wanted))
-                assert found.sample_share == machine.sample_shares[-1] == given
+        async with lending.lending(machine.directory):
+            await until(lambda: machine.own.presence is Presence.OUTDATED)
+            assert await machine.own.evaluate(MODEL, FINAL) == BY_CHILD
 
-    released = Stub(WATCH=b"w", EVALUATE=b"s", EVALUATE_PART=b"p", SIZE=b"?")
-    monkeypatch.setattr(own_learner, "Request", released)
+    # A node hangs up on a request that it does not know.
+    monkeypatch.setattr(own_learner, "Request", Stub(WATCH=b"w", SIZE=b"?"))
     play(scene)
 
 
@@ -338,6 +369,8 @@ def test_the_child_takes_over_the_final_score_from_what_hangs(play: Play, what: 
 
         async with machine.node() as lender:
             lender.learner.evaluate_anchors = hang
+            with pytest.raises(GaveWay):
+                await machine.own.evaluate(MODEL, FINAL)
             assert await machine.own.evaluate(MODEL, FINAL) == BY_CHILD
 
     play(scene)
@@ -364,7 +397,7 @@ def test_a_node_that_is_asked_to_stop_has_not_failed(play: Play, anchors: list[V
     async def scene(machine: Machine) -> None:
         async with machine.node() as lender:
             lender.learner.evaluate_anchors = AsyncMock(side_effect=StoppedError())
-            with pytest.raises(own_learner.GaveWay, match="pauses or leaves"):
+            with pytest.raises(GaveWay, match="pauses or leaves"):
                 await machine.own.evaluate(anchors, EvaluationOptions(base=True))
 
     play(scene)
