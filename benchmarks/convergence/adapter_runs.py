@@ -28,8 +28,7 @@ from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
-from p2pdiloco_daemon.owner.preflight.pace import pace_of
-from p2pdiloco_daemon.owner.preflight.prospects import estimate_for
+from p2pdiloco_daemon.owner.preflight import forecast as check
 
 PRETRAINING_BATCH_SIZE = 16
 CACHE = Path(tempfile.gettempdir()) / "p2pdiloco-worth"
@@ -140,13 +139,16 @@ def forecast(cell: AdapterCell, defaults: str) -> float | None:
     mbit_s = [announced_mbit_s(cell, spec, names, name) for name in names]
     work_s = STEP_S * cell.slowness
     overhead_s = cell.overhead * work_s
-    pace = pace_of(spec, work_s + overhead_s, overhead_s, BATCH_SIZE * LENGTH, len(names))
-    run_s = cell.steps * pace.step_s
 
     @cache
     def of(speeds: tuple[float, ...]) -> float:
-        steps_s = [pace.step_s / speed for speed in speeds]
-        return estimate_for(spec, steps_s, mbit_s, run_s, pace.least_steps).speed_up or 0.0
+        group = check.Group(
+            step_tokens=BATCH_SIZE * LENGTH * cell.limit / sum(speeds),  # The run keeps its time.
+            step_s=work_s + overhead_s,
+            overhead_s=overhead_s,
+            members=tuple(map(check.Member, speeds, mbit_s)),
+        )
+        return check.forecast(spec, group).gain.speed_up or 0.0
 
     with merges_of(cell):
         return statistics.mean(of(cell.speeds_at((n + 0.5) / 100)) for n in range(100))

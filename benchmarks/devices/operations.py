@@ -44,16 +44,15 @@ from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS
-from p2pdiloco.spec import AdapterSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, EndSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.owner.drafting.drafts import data_of, pretrained_draft
 from p2pdiloco_daemon.owner.preflight.build import build_run
+from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS, forecast, pace_of
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS, merge_costs
-from p2pdiloco_daemon.owner.preflight.pace import pace_of
-from p2pdiloco_daemon.owner.preflight.prospects import card_overhead_s, card_step_s
+from p2pdiloco_daemon.owner.preflight.outlook import gaming_gpus
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
@@ -77,14 +76,16 @@ def batch_factors(spec: RunSpec, data: DataFacts) -> dict[str, int]:
     assert spec.genesis and spec.footprint
     size = spec.genesis.num_parameters + spec.footprint.num_frozen_parameters
     steps_per_epoch = data.num_examples / spec.inner.batch_size
-    overhead_s = card_overhead_s(spec)
-    step_s = card_step_s(size, round(data.num_tokens / steps_per_epoch), overhead_s)
-    pace = pace_of(spec, step_s, overhead_s, data.num_targets / steps_per_epoch, MEMBERS)
-    epoch_s = steps_per_epoch * pace.step_s / MEMBERS
-    runs_s = {f"{FINE_TUNING_EPOCHS} epochs": FINE_TUNING_EPOCHS * epoch_s, "an hour": 3600.0}
+    step_tokens = data.num_targets / steps_per_epoch
+    gpus = gaming_gpus(spec, size, data.num_tokens / steps_per_epoch, step_tokens)
+    group = gpus.of(MEMBERS, UPLINK_MBIT)
+    lengths = {
+        f"{FINE_TUNING_EPOCHS} epochs": FINE_TUNING_EPOCHS * data.num_targets,
+        "an hour": round(MEMBERS * step_tokens * 3600 / pace_of(spec, group).step_s),
+    }
     costs = {
-        name: merge_costs(spec, pace.step_s, run_s, [UPLINK_MBIT], pace.least_steps)[0]
-        for name, run_s in runs_s.items()
+        name: forecast(spec.model_copy(update={"end": EndSpec(tokens=tokens)}), group).cost
+        for name, tokens in lengths.items()
     }
     return {name: max(1, c.batch_factor // spec.inner.batch_steps) for name, c in costs.items()}
 

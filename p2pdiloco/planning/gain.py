@@ -9,6 +9,17 @@ fitted to that benchmark.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
+
+
+class SpeedUpFit(NamedTuple):
+    """The two numbers of the forecast that depend on the kind of rounds."""
+
+    members_exponent: float
+    """On unlimited links, n members learn about n to this power times as fast as one."""
+    turnovers_half: float
+    """A run that merges each value this often gets halfway from the least speed-up to the most."""
+
 
 BITS_PER_PARAMETER_MIN = 100
 """The bits per trained parameter that an uplink must be able to carry during the run."""
@@ -19,27 +30,19 @@ DOMINANT_SHARE = 0.5
 
 Both limits then rise in proportion to that member's share, to at most twice their value.
 """
-MEMBERS_EXPONENT = 2 / 3
-"""On unlimited links, n members learn about n to this power times as fast as one."""
-MEMBERS_EXPONENT_DIVIDED = 0.9
-"""Replaces `MEMBERS_EXPONENT` if the batch is divided."""
-FEW_MEMBERS = 4.0
-FURTHER_EXPONENT_DIVIDED = 0.4
-"""Beyond `FEW_MEMBERS`, a divided batch gains only by this power, as fitted to eight members."""
-WORTH_MIN_DIVIDED = 0.6
-"""The speed-up of a divided batch on the slowest links. With whole batches it is 1."""
-TURNOVERS_HALF = 12.0
-"""A run that merges each value this many times gets halfway from the least speed-up to the most."""
-END_PERIODS = 2.0
+FAST_FIT = SpeedUpFit(members_exponent=0.95, turnovers_half=6.0)
+"""The fit for a divided batch in rounds that keep the fast learners' pace."""
+SLOW_FIT = SpeedUpFit(members_exponent=0.8, turnovers_half=12.0)
+"""The fit for whole batches, and for rounds that wait for slow learners."""
+WORTH_MIN = 0.6
+"""The speed-up on the slowest links."""
+END_PERIODS = 1.5
 """The end of a run takes this many periods."""
-FAST_MEMBERS_EXPONENT = 0.95
-FAST_TURNOVERS_HALF = 6.0
-FAST_END_PERIODS = 1.5
-"""For a divided batch under the rules of 0.6, the `FAST_` constants replace the plain ones."""
+FEW_MEMBERS = 4.0
 CROWDING_EXPONENT = 0.42
-"""In that fit, the gain falls by this power of the effective members beyond `FEW_MEMBERS`."""
+"""The gain falls by this power of the effective members beyond `FEW_MEMBERS`."""
 EVENNESS_EXPONENT = 0.15
-"""In that fit, the gain also falls by this power of the members' unevenness.
+"""The gain also falls by this power of the members' unevenness.
 
 The unevenness is the effective members over the summed speed, and is 1 for equal members. A slow
 member's work is older when it is merged, and so adds less than its tokens suggest.
@@ -73,7 +76,7 @@ class GainEstimate:
     """The share of the values that a merge carries, in a run for which the forecast holds."""
     divides_batch: bool = False
     keeps_fast_pace: bool = False
-    """Whether the run has the rules of 0.6, which have a fit of their own."""
+    """The run's feature of that name."""
     effective_members: float = 1.0
     """The result of `effective_members_of` for the members' speeds."""
 
@@ -83,19 +86,14 @@ class GainEstimate:
         if not (self.merge_density and self.num_merges):
             return None
         turnovers = self.num_merges * self.merge_density
-        least = WORTH_MIN_DIVIDED if self.divides_batch else 1.0
-        turnovers_half = TURNOVERS_HALF
-        end_periods = END_PERIODS
-        if self._has_fast_fit:
-            least = min(1.0, least + self.merge_density)  # A dense mean is as good as one member.
-            turnovers_half = FAST_TURNOVERS_HALF
-            end_periods = FAST_END_PERIODS
-        worth = least + (1 + self._gain_max - least) * turnovers / (turnovers + turnovers_half)
-        return worth / (1 + end_periods / max(1.0, self.num_merges))
+        least = min(1.0, WORTH_MIN + self.merge_density)  # A dense mean is as good as one member.
+        reached = turnovers / (turnovers + self._fit.turnovers_half)
+        worth = least + (1 + self._gain_max - least) * reached
+        return worth / (1 + END_PERIODS / max(1.0, self.num_merges))
 
     @property
-    def _has_fast_fit(self) -> bool:
-        return self.keeps_fast_pace and self.divides_batch
+    def _fit(self) -> SpeedUpFit:
+        return FAST_FIT if self.keeps_fast_pace and self.divides_batch else SLOW_FIT
 
     @property
     def is_dominated(self) -> bool:
@@ -106,15 +104,9 @@ class GainEstimate:
     def _gain_max(self) -> float:
         """The gain over the fastest member on unlimited links, where 0 is no gain."""
         members = 1 / self.fastest_share
-        if self._has_fast_fit:
-            crowding = math.pow(max(1.0, self.effective_members / FEW_MEMBERS), CROWDING_EXPONENT)
-            unevenness = math.pow(max(1.0, self.effective_members / members), EVENNESS_EXPONENT)
-            return math.pow(members, FAST_MEMBERS_EXPONENT) / (crowding * unevenness) - 1
-        if not self.divides_batch:
-            return math.pow(members, MEMBERS_EXPONENT) - 1
-        few = min(members, FEW_MEMBERS)
-        further = math.pow(members / few, FURTHER_EXPONENT_DIVIDED)
-        return math.pow(few, MEMBERS_EXPONENT_DIVIDED) * further - 1
+        crowding = math.pow(max(1.0, self.effective_members / FEW_MEMBERS), CROWDING_EXPONENT)
+        unevenness = math.pow(max(1.0, self.effective_members / members), EVENNESS_EXPONENT)
+        return math.pow(members, self._fit.members_exponent) / (crowding * unevenness) - 1
 
     @property
     def bits_per_parameter(self) -> float | None:

@@ -32,8 +32,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
 from p2pdiloco_daemon.owner.peer_port import free_port
+from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE, Hardware
-from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.signing import (
     AnyReport,

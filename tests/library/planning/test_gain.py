@@ -4,7 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from p2pdiloco.planning.gain import STEADY_S, GainEstimate, GainWarning, remedies
+from p2pdiloco.planning.gain import (
+    STEADY_S,
+    GainEstimate,
+    GainWarning,
+    effective_members_of,
+    remedies,
+)
 
 
 def estimate(bits: float | None, merges: float, fastest_share: float = 0.25) -> GainEstimate:
@@ -66,7 +72,8 @@ def test_a_run_that_ends_before_anybody_could_react_is_not_warned() -> None:
 
 @pytest.mark.parametrize(("share", "is_dominated"), [(0.5, False), (0.8, False), (0.88, True)])
 def test_an_adapter_is_told_to_run_longer_only_if_that_can_help(share, is_dominated) -> None:
-    short, endless = (replace(estimate(None, n, share), merge_density=0.5) for n in (3, 10**6))
+    pair = {"merge_density": 0.5, "effective_members": effective_members_of([share, 1 - share])}
+    short, endless = (replace(estimate(None, n, share), **pair) for n in (3, 10**6))
     assert short.is_poor and endless.is_poor == short.is_dominated == is_dominated
     advice = remedies(could_use_adapter=False, is_dominated=short.is_dominated)
     assert ("longer" in advice) != is_dominated and "1.1 times" not in short.reason

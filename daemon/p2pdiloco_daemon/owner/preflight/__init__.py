@@ -2,5 +2,6 @@
 
 `signing.py` turns a draft into a run. It has `launch.py` start a child process, in which
 `draft_check.py` calls `build.py` to write the run's files, and then takes a test step.
-`assessment.py` turns the results into the report that `report.py` defines.
+`assessment.py` turns the results into the report that `report.py` defines. Its figures for a group
+of members all come from `forecast.py`.
 """

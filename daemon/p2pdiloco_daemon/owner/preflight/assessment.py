@@ -12,11 +12,10 @@ from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning
 from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed, training_shards
-from p2pdiloco_daemon.owner.preflight import prospects, report
+from p2pdiloco_daemon.owner.preflight import outlook, report
+from p2pdiloco_daemon.owner.preflight.forecast import Group
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.machines import who_can_join
-from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS, merge_costs, relayed_cost
-from p2pdiloco_daemon.owner.preflight.pace import pace_of
 from p2pdiloco_daemon.owner.preflight.run_writing import Built
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.owner.preflight.timing import Timings
@@ -52,18 +51,12 @@ def assess(
     step = tried.step if tried else None
     model_facts = _model_facts(spec, built, inputs, tried)
     needs = _needs(spec, step.precision if step else "float32")
-    step_tokens = step_tokens_of(spec, built)
-    step_times = _step_times(spec, built, model_facts, step)
-    first_kind = next(iter(step_times))
-    step_s, overhead_s = step_times[first_kind]
-    pace = pace_of(spec, step_s, overhead_s, step_tokens, MEMBERS)
+    groups = _groups(spec, built, model_facts, step)
+    first_group = next(iter(groups.values()))
     warnings = _warnings(spec, built, inputs, tried)
-    outlook = []
+    prospects = []
     if has_foreseeable_end(spec):
-        outlook = [
-            prospects.prospect_of(spec, kind, whole_s, step_tokens, overhead_s=fixed_s)
-            for kind, (whole_s, fixed_s) in step_times.items()
-        ]
+        prospects = [outlook.prospect_of(spec, kind, group) for kind, group in groups.items()]
     return report.Report(
         name=spec.name,
         task=spec.task_name,
@@ -77,12 +70,12 @@ def assess(
         node=needs,
         machines=who_can_join(spec, needs.download_bytes),
         inner_steps=spec.sync.inner_steps,
-        merges=merge_costs(spec, pace.step_s, pace.run_s, least_steps=pace.least_steps),
-        relayed_merge=relayed_cost(spec, pace.step_s, pace.run_s, pace.least_steps),
+        merges=outlook.merge_costs(spec, first_group),
+        relayed_merge=outlook.relayed_cost(spec, first_group),
         method=report.method_of(spec),
         end=report.end_of(spec),
         time=time,
-        outlook=outlook,
+        outlook=prospects,
         gguf=gguf,
         warnings=[warning for warning in warnings if warning],
     )
@@ -113,26 +106,26 @@ def step_tokens_of(spec: RunSpec, built: Built) -> float:
     return spec.inner.batch_steps * spec.step_tokens_max
 
 
-def _step_times(
+def _groups(
     spec: RunSpec, built: Built, model: report.ModelFacts, step: report.StepFacts | None
-) -> dict[str, tuple[float, float]]:
-    """Returns the time of a step and its fixed overhead for each kind of member.
+) -> dict[str, Group]:
+    """Returns a group for each kind of member.
 
     The first kind is this machine, if it took a test step. The last is an assumed gaming GPU.
     """
-    input_tokens = step_tokens_of(spec, built)
+    step_tokens = step_tokens_of(spec, built)
+    input_tokens = step_tokens
     if built.images:
-        input_tokens *= built.images.height * built.images.width / prospects.PIXELS_PER_TOKEN
+        input_tokens *= built.images.height * built.images.width / outlook.PIXELS_PER_TOKEN
     elif built.data:
         input_tokens *= built.data.num_tokens / built.data.num_targets
     num_parameters = model.num_trained_parameters + model.num_frozen_parameters
-    overhead_s = prospects.card_overhead_s(spec)
-    gpu_step_s = prospects.card_step_s(num_parameters, input_tokens, overhead_s)
-    gaming_gpus = {"gaming cards": (gpu_step_s, overhead_s)}
+    gpus = {"gaming cards": outlook.gaming_gpus(spec, num_parameters, input_tokens, step_tokens)}
     if step is None:
-        return gaming_gpus
+        return gpus
     kind = "CPU threads" if step.device == "cpu" else "GPUs"
-    return {f"{kind} like this one": (step.step_s, step.overhead_s)} | gaming_gpus
+    measured = Group(step_tokens=step_tokens, step_s=step.step_s, overhead_s=step.overhead_s)
+    return {f"{kind} like this one": measured} | gpus
 
 
 def _model_facts(

@@ -7,9 +7,8 @@ from p2pdiloco.planning.link_budget import DENSITY_MAX
 from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.owner.preflight.merge_costs import UPLINKS_MBIT
-from p2pdiloco_daemon.owner.preflight.pace import pace_of
-from p2pdiloco_daemon.owner.preflight.prospects import estimate_for, prospect_of
+from p2pdiloco_daemon.owner.preflight.forecast import Group, forecast
+from p2pdiloco_daemon.owner.preflight.outlook import least_uplink_mbit
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.owner.preflight.timing import Timings
@@ -28,16 +27,18 @@ def time_forecast(
 ) -> TimeForecast:
     """Forecasts the run on this machine alone, and with `num_members` like it."""
     spec = task.spec
-    step_s, overhead_s = timings.batch
-    shares_cores = (timings.num_threads or 0) >= usable_cores()
+    group = Group(
+        step_tokens=step_tokens,
+        step_s=timings.batch.step_s,
+        overhead_s=timings.batch.overhead_s,
+        shares_cores=(timings.num_threads or 0) >= usable_cores(),
+    )
     evaluates = is_evaluated(spec)
     targets_per_token = data.num_targets / data.num_tokens if data else 1.0
 
     def duration_with(size: int) -> Duration:
-        pace = pace_of(spec, step_s, overhead_s, step_tokens, size)
-        steps_s = [pace.step_s] * size
-        mbit = max(UPLINKS_MBIT)
-        merging = estimate_for(spec, steps_s, mbit, pace.run_s, pace.least_steps, shares_cores)
+        expected = forecast(spec, group.of(size))
+        pace = expected.pace
         target_s = FORWARD_SHARE * pace.step_s / step_tokens
         reading_s = target_s * targets_per_token
         work = Work(
@@ -45,8 +46,8 @@ def time_forecast(
             load_s=timings.load_s,
             warm_up_s=timings.warm_up_s,
             steps_s=pace.run_s,
-            period_s=merging.period_s,
-            merge_s=MergeWork(merging.num_values, DENSITY_MAX, size).owner_s,
+            period_s=expected.gain.period_s,
+            merge_s=MergeWork(expected.gain.num_values, DENSITY_MAX, size).owner_s,
             answers_s=_answers_s(task, pace.run_s, reading_s, timings.token_s)
             if evaluates
             else 0.0,
@@ -54,16 +55,15 @@ def time_forecast(
             held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
             num_members=size,
             waits_for_members=size > 1 and spec.sync.wait_for > 1,
-            shares_cores=shares_cores,
+            shares_cores=group.shares_cores,
         )
         return forecast_duration(work)
 
-    group = prospect_of(spec, "members", step_s, step_tokens, num_members, overhead_s)
     return TimeForecast(
         alone=duration_with(1),
         together=duration_with(num_members),
         num_threads=timings.num_threads,
-        uplink_mbit_min=group.uplink_mbit_min,
+        uplink_mbit_min=least_uplink_mbit(spec, group.of(num_members)),
     )
 
 

@@ -18,7 +18,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.fit import Precision, Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
-from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS
+from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.report import Checked, GgufFacts
 from p2pdiloco_daemon.system.gguf_converter import START_S
 from p2pdiloco_daemon.system.output import queuing_children

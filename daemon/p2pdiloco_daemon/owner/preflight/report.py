@@ -23,9 +23,14 @@ from p2pdiloco.planning.gain import GAIN_MIN, rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco.strategies.gossip.settings import blocking_mix
+from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS, MergeCost, adapts
 from p2pdiloco_daemon.owner.preflight.machines import Admission
-from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS, RELAY_MBIT, MergeCost, adapts
-from p2pdiloco_daemon.owner.preflight.prospects import UPLINKS_TRIED_MBIT, Forecast, Prospect
+from p2pdiloco_daemon.owner.preflight.outlook import (
+    RELAY_MBIT,
+    UPLINKS_TRIED_MBIT,
+    Prospect,
+    SpeedUps,
+)
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
@@ -488,7 +493,7 @@ def _outlook_lines(prospects: list[Prospect]) -> list[str]:
     return [head, *lines] if lines else []
 
 
-def _forecast_line(forecast: Forecast) -> str:
+def _forecast_line(forecast: SpeedUps) -> str:
     """Renders the speed-ups of one group size by uplink, and where training alone is better."""
     factors = forecast.speed_ups
     listing = ", ".join(f"{rounded_down(factor)} at {mbit}" for mbit, factor in factors.items())

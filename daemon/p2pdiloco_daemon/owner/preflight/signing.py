@@ -15,13 +15,13 @@ from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
+from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.launch import (
     ANY_HARDWARE,
     CheckRequest,
     Hardware,
     check_draft,
 )
-from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.files import write_whole

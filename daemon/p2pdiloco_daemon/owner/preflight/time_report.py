@@ -5,7 +5,7 @@ from pydantic import BaseModel
 from p2pdiloco.display import estimated_duration
 from p2pdiloco.planning.duration import Duration
 from p2pdiloco.planning.gain import WARNED_RUN_MIN_S
-from p2pdiloco_daemon.owner.preflight.merge_costs import UPLINKS_MBIT
+from p2pdiloco_daemon.owner.preflight.forecast import UPLINKS_MBIT
 from p2pdiloco_daemon.status.figures import plural
 
 _LEFT_OUT = "plus any wait for friends or slow links"

@@ -22,7 +22,7 @@ from p2pdiloco.planning.adaptive import STEP_MIN_S
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.text import TextTask
-from p2pdiloco_daemon.owner.preflight.pace import pace_of
+from p2pdiloco_daemon.owner.preflight.forecast import Group, pace_of
 
 CHECK_NODE = "check"
 """The node key of the test step, which seeds the order of its examples."""
@@ -103,7 +103,8 @@ def time_updates(
     spent_s = 0.0
     num_timed = 0
     for num_updates in range(1, TIMED_UPDATES_MAX + 1):
-        pace = pace_of(spec, step_s, overhead_s, step_tokens, num_members)
+        group = Group(step_tokens=step_tokens, step_s=step_s, overhead_s=overhead_s)
+        pace = pace_of(spec, group.of(num_members))
         wanted = (
             pace.least_steps * inner.step_examples if inner.critical_steps else inner.batch_size
         )

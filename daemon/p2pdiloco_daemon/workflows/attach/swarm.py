@@ -32,7 +32,7 @@ from p2pdiloco.models.attached.module_state import unwrapped
 from p2pdiloco.models.hardware.sharding import reshard
 from p2pdiloco.spec import WAIT_FOR_MAX
 from p2pdiloco_bootstrap.membership.invite import find_invite
-from p2pdiloco_daemon.owner.preflight.merge_costs import adapts
+from p2pdiloco_daemon.owner.preflight.forecast import adapts
 from p2pdiloco_daemon.workflows.attach.group import Group
 from p2pdiloco_daemon.workflows.attach.joining import AttachRequest, Membership
 from p2pdiloco_daemon.workflows.attach.optimizer_steps import OptimizerSteps, optimizers_in

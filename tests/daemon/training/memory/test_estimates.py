@@ -16,7 +16,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SyncSpec, TensorLayout
-from p2pdiloco_daemon.owner.preflight.merge_costs import merge_costs
+from p2pdiloco_daemon.owner.preflight.forecast import Group
+from p2pdiloco_daemon.owner.preflight.outlook import merge_costs
 from p2pdiloco_daemon.owner.preflight.report import writes_of
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED
 from p2pdiloco_daemon.system.memory import count_oom_kills, free_host_bytes
@@ -157,8 +158,9 @@ def test_only_memory_that_is_free_and_within_the_limit_spares_the_disk(
 
 def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
     fixed = SPEC.model_copy(update={"sync": SyncSpec(wire="sparse")})
-    assert all(0.03 < cost.payload_bytes / NUM < 0.04 for cost in merge_costs(fixed, 1.0))
-    slow, _, fast = merge_costs(with_defaults(SPEC), 1.0)
+    group = Group(step_tokens=4096, step_s=1.0)
+    assert all(0.03 < cost.payload_bytes / NUM < 0.04 for cost in merge_costs(fixed, group))
+    slow, _, fast = merge_costs(with_defaults(SPEC), group)
     assert slow.payload_bytes < fast.payload_bytes
     assert slow.inner_steps_min > fast.inner_steps_min >= with_defaults(SPEC).sync.inner_steps
 

@@ -1,5 +1,7 @@
 """Before a run is signed, its length and the members' speed say which uplinks it needs."""
 
+from dataclasses import replace
+
 import pytest
 
 from p2pdiloco.recipes import with_defaults
@@ -10,14 +12,17 @@ from p2pdiloco.spec import (
     GenesisSpec,
     ModelSpec,
     RunSpec,
+    SyncSpec,
     TensorLayout,
 )
-from p2pdiloco_daemon.owner.preflight.merge_costs import merge_costs
-from p2pdiloco_daemon.owner.preflight.pace import pace_of
-from p2pdiloco_daemon.owner.preflight.prospects import card_step_s, prospect_of
+from p2pdiloco.spec.section import AWAITS_RECIPE
+from p2pdiloco_daemon.owner.preflight.forecast import Group, forecast
+from p2pdiloco_daemon.owner.preflight.outlook import gaming_gpus, merge_costs, prospect_of
 
 NUM, STEP_TOKENS = 135_000_000, 4096
-CARD_S = card_step_s(NUM, STEP_TOKENS)
+CARDS = gaming_gpus(RunSpec(name="a"), NUM, STEP_TOKENS, STEP_TOKENS)
+CARD_S = CARDS.step_s
+SLOW_CARDS = Group(step_tokens=STEP_TOKENS, step_s=1.0)
 
 
 def run_of(tokens: int) -> RunSpec:
@@ -28,7 +33,7 @@ def run_of(tokens: int) -> RunSpec:
 
 def test_shorter_runs_and_faster_members_need_faster_links() -> None:
     def least(tokens: int, step_s: float) -> int | None:
-        return prospect_of(run_of(tokens), "cards", step_s, STEP_TOKENS).uplink_mbit_min
+        return prospect_of(run_of(tokens), "cards", replace(CARDS, step_s=step_s)).uplink_mbit_min
 
     assert [least(tokens, CARD_S) for tokens in (20 * NUM, NUM, 10**6)] == [2, 50, None]
     assert least(NUM, 100 * CARD_S) == 1
@@ -36,29 +41,29 @@ def test_shorter_runs_and_faster_members_need_faster_links() -> None:
 
 def test_only_a_short_run_falls_short_on_a_typical_uplink() -> None:
     long, short = (
-        prospect_of(run, "cards", CARD_S, STEP_TOKENS).shortfall
-        for run in (run_of(20 * NUM), run_of(NUM))
+        prospect_of(run, "cards", CARDS).shortfall for run in (run_of(20 * NUM), run_of(NUM))
     )
     assert long is None and short and "17 bits" in short
 
 
 def test_a_prospect_can_be_of_any_group() -> None:
-    pair = prospect_of(run_of(NUM), "cards", CARD_S, STEP_TOKENS, num_members=2)
+    pair = prospect_of(run_of(NUM), "cards", CARDS.of(2))
     assert pair.run_s == pair.alone_s / 2
 
 
 def test_the_costs_are_those_of_a_plan_that_fills_the_link_and_scales_the_batch() -> None:
-    for cost in merge_costs(run_of(20 * NUM), CARD_S, run_s=9000):
+    for cost in merge_costs(run_of(20 * NUM), CARDS):
         share = 8 * cost.payload_bytes / (cost.inner_steps_min * CARD_S * cost.uplink_mbit * 1e6)
         assert 0.1 < share < 0.3
-    assert merge_costs(run_of(20 * NUM), CARD_S, run_s=9000)[0].batch_factor > 1
+    assert merge_costs(run_of(20 * NUM), CARDS)[0].batch_factor > 1
 
 
-def adapter_run(steps: int, defaults: str = DEFAULTS) -> RunSpec:
+def adapter_run(steps: int, defaults: str = DEFAULTS, **sync: object) -> RunSpec:
     """Rank 8 on a model of 8 B, for so many steps of each of four members."""
     model, end = ModelSpec(checkpoint="base"), EndSpec(tokens=4 * steps * STEP_TOKENS)
     draft = RunSpec(name="a", defaults=defaults, model=model, adapter=AdapterSpec(), end=end)
-    spec = with_defaults(draft)
+    given = SyncSpec.model_validate(sync, context=AWAITS_RECIPE)
+    spec = with_defaults(draft.model_copy(update={"sync": given}))
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1_750_000,)) for i in range(12))
     digests = ("0" * 64,) * spec.sync.num_fragments
     return spec.with_genesis(
@@ -67,7 +72,7 @@ def adapter_run(steps: int, defaults: str = DEFAULTS) -> RunSpec:
 
 
 def test_the_forecast_grows_with_members_and_uplinks_and_stays_below_their_number() -> None:
-    prospect = prospect_of(adapter_run(600), "cards", 1.0, STEP_TOKENS)
+    prospect = prospect_of(adapter_run(600), "cards", SLOW_CARDS)
     assert prospect.alone_s == 2400 and [f.run_s for f in prospect.forecasts] == [1200, 600, 300]
     for each in prospect.forecasts:
         assert 1 < each.speed_ups[5] < each.speed_ups[20] <= each.speed_ups[100] < each.num_members
@@ -76,23 +81,36 @@ def test_the_forecast_grows_with_members_and_uplinks_and_stays_below_their_numbe
 
 
 def test_the_forecast_takes_the_batch_that_the_overhead_calls_for() -> None:
-    run, step_s, overhead_s = adapter_run(600), 1.0, 0.9
-    prospect = prospect_of(run, "cards", step_s, STEP_TOKENS, overhead_s=overhead_s)
+    run, group = adapter_run(600), replace(SLOW_CARDS, overhead_s=0.9)
+    prospect = prospect_of(run, "cards", group)
     assert prospect.alone_s == pytest.approx(2400 * (0.1 + 0.9 * 4 / 32))
-    pace = pace_of(run, step_s, overhead_s, STEP_TOKENS, num_members=4)
-    [cost] = merge_costs(run, pace.step_s, pace.run_s, [100], pace.least_steps)
-    assert cost.batch_factor == 16 and prospect.run_s == pace.run_s > prospect.alone_s / 4
-    earlier = prospect_of(adapter_run(600, "0.5"), "cards", 1.0, STEP_TOKENS, overhead_s=overhead_s)
+    expected = forecast(run, group)
+    assert expected.cost.batch_factor == 16
+    assert prospect.run_s == expected.pace.run_s > prospect.alone_s / 4
+    earlier = prospect_of(adapter_run(600, "0.5"), "cards", group)
     assert earlier.alone_s == 2400
 
 
 def test_a_run_that_is_too_short_for_slow_links_names_faster_ones() -> None:
     run = adapter_run(40)
-    prospect = prospect_of(run, "cards", 1.0, STEP_TOKENS)
+    prospect = prospect_of(run, "cards", SLOW_CARDS)
     assert "0.8 times the fastest machine's speed" in str(prospect.shortfall)
     assert prospect.uplink_mbit_min and prospect.uplink_mbit_min > 5
 
 
 def test_other_runs_get_no_forecast_that_was_not_fitted_to_them() -> None:
     for run in (run_of(20 * NUM), adapter_run(600, "0.3")):
-        assert prospect_of(run, "cards", 1.0, STEP_TOKENS).forecasts == []
+        assert prospect_of(run, "cards", SLOW_CARDS).forecasts == []
+
+
+def test_gossip_is_forecast_with_the_batch_that_its_nodes_would_take() -> None:
+    fast = replace(SLOW_CARDS, step_s=0.1).of(4, uplink_mbit=5)
+    short, long = (forecast(adapter_run(n, strategy="gossip"), fast) for n in (100, 60_000))
+    assert long.cost.batch_factor > short.cost.batch_factor == 1
+
+
+@pytest.mark.parametrize("strategy", ["quorum", "diloco", "gossip"])
+def test_a_pair_is_forecast_by_its_own_merges(strategy: str) -> None:
+    run = adapter_run(600, strategy=strategy, adaptive=False)
+    pair, eight = (forecast(run, SLOW_CARDS.of(size, uplink_mbit=1)) for size in (2, 8))
+    assert pair.cost.merge_s < pair.gain.period_s + 1e-6 < eight.gain.period_s

@@ -1,0 +1,230 @@
+"""Forecasts how a group of members would train a run: its pace, its merges and its gain.
+
+`forecast` gives the nodes' own planners what a node of that group would measure. Every figure of
+the check that depends on a group comes from its result; see `outlook.py` and `durations.py`.
+"""
+
+import math
+import statistics
+from dataclasses import dataclass, replace
+from typing import NamedTuple, Self
+
+from pydantic import BaseModel
+
+from p2pdiloco.compress.codec import expected_bytes
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.replica import DENSE_WIRE
+from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
+from p2pdiloco.planning.batch import BatchRule, UpdateCost
+from p2pdiloco.planning.gain import GainEstimate, effective_members_of
+from p2pdiloco.planning.gossip import DENSITY_USUAL, plan_mixes
+from p2pdiloco.planning.link_budget import DENSE, merge_density
+from p2pdiloco.planning.merge_work import MergeWork
+from p2pdiloco.planning.rollouts import plan_waits
+from p2pdiloco.protocol.config import NodeConfig
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.strategies.gossip.settings import follows_links
+from p2pdiloco.strategies.settings import config_from_spec
+
+MEMBERS = 4
+"""The size of a group, unless the owner expects another."""
+UPLINKS_MBIT = (5, 20, 100)
+"""Typical uplinks of homes."""
+ROUND_TRIPS_S = 0.2
+"""The assumed duration of an adaptive round without its uploads and its arithmetic."""
+
+
+class Member(NamedTuple):
+    speed: float
+    """The member's speed, as a multiple of that which the group's `step_s` describes."""
+    uplink_mbit: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Group:
+    """The members for whom a run is forecast."""
+
+    step_tokens: float
+    """The tokens of the spec's batch that count towards the run's end."""
+    step_s: float
+    """The time of an update on that batch."""
+    overhead_s: float = 0.0
+    """The part of `step_s` that does not depend on the size of the batch."""
+    shares_cores: bool = False
+    """Whether the learners compute on all cores, so that merges hold them up."""
+    members: tuple[Member, ...] = (Member(1.0, max(UPLINKS_MBIT)),) * MEMBERS
+
+    def of(self, num_members: int, uplink_mbit: float = max(UPLINKS_MBIT)) -> Self:
+        """Returns a group of this many identical members."""
+        return replace(self, members=(Member(1.0, uplink_mbit),) * num_members)
+
+
+class Pace(NamedTuple):
+    """The pace of a member of speed 1, with the batch that it chooses in its group."""
+
+    step_s: float
+    """The time that the member takes for as many examples as the spec's batch has."""
+    run_s: float
+    """The duration of the run's steps, or 0 if it has no end."""
+    least_steps: int = 1
+    """The number of inner steps that one update of the optimizer covers."""
+
+
+class MergeCost(BaseModel):
+    """The cost of merging every fragment once."""
+
+    uplink_mbit: int
+    payload_bytes: int
+    merge_s: float
+    inner_steps_min: int
+    """The fewest inner steps that take as long as the merges, at the measured time of a step. With
+    adaptive rounds, it is the number of inner steps that the plan would choose."""
+    batch_factor: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """How a group would train a run. `gain` also has the period between two merges."""
+
+    pace: Pace
+    cost: MergeCost
+    gain: GainEstimate
+
+
+def forecast(spec: RunSpec, group: Group) -> Forecast:
+    """Forecasts a built run by the plan of the fastest member, if that had the median uplink."""
+    assert spec.genesis
+    config = config_from_spec(spec, run_id="", me=PeerId(""))
+    pace = pace_of(spec, group)
+    measured = _measurements(config, group, pace)
+    plan, payload_bytes, merge_s = _rounds(spec, config, measured)
+    step_s = min(measured.steps_s)
+    steps = plan.times.inner_steps if plan else math.ceil(merge_s / step_s)
+    period_s = plan.period_s if plan else max(config.times.inner_steps, steps) * step_s
+    cost = MergeCost(
+        uplink_mbit=round(8e-6 * measured.own_uplink),
+        payload_bytes=payload_bytes,
+        merge_s=merge_s,
+        inner_steps_min=steps,
+        batch_factor=plan.batch_factor if plan else 1,
+    )
+    speeds = [member.speed for member in group.members]
+    density = plan.density if plan and spec.rounds.has_forecast else None
+    gain = GainEstimate(
+        period_s=period_s,
+        num_merges=pace.run_s / period_s if spec.end_tokens else None,
+        num_values=spec.genesis.num_parameters,
+        uplink=measured.own_uplink,
+        fastest_share=max(speeds) / sum(speeds),
+        merge_density=density and merge_density(density, len(speeds)),
+        divides_batch=config.divides_batch,
+        keeps_fast_pace=config.features.keeps_fast_pace,
+        effective_members=effective_members_of(speeds),
+    )
+    return Forecast(pace, cost, gain)
+
+
+def pace_of(spec: RunSpec, group: Group) -> Pace:
+    """Returns the part of the forecast that does not depend on the links."""
+    throughput = sum(member.speed for member in group.members)
+    num_batches = (spec.end_tokens or 0) / (throughput * group.step_tokens)
+    batch_steps = spec.inner.batch_steps
+    if not spec.inner.critical_steps:
+        return Pace(group.step_s, num_batches * group.step_s)
+    cost = UpdateCost(group.overhead_s, (group.step_s - group.overhead_s) / batch_steps)
+    rule = BatchRule(batch_steps, spec.inner.critical_steps)
+    run_steps = num_batches * batch_steps if spec.end_tokens else math.inf
+    steps = rule.least_steps(cost, len(group.members), run_steps)
+    paced_s = batch_steps * cost.mean_step_s(steps)
+    return Pace(paced_s, num_batches * paced_s, steps)
+
+
+def adapts(spec: RunSpec) -> bool:
+    """Returns whether `sync.adaptive` is set and has an effect."""
+    return spec.rounds.are_planned or follows_links(spec)
+
+
+class _Rounds(NamedTuple):
+    plan: RoundPlan | None
+    """None if the rounds are fixed."""
+    payload_bytes: int
+    merge_s: float
+
+
+def _measurements(config: NodeConfig, group: Group, pace: Pace) -> Measurements:
+    """Returns what the planning member has measured in the middle of the run."""
+    steps_s = [pace.step_s / config.batch_steps / member.speed for member in group.members]
+    uplinks = [member.uplink_mbit * 1e6 / 8 for member in group.members]
+    scale = Scale(
+        num_members=len(steps_s),
+        effective_members=len(steps_s),
+        has_spreader=False,
+        own_step_s=min(steps_s),
+        run_s=pace.run_s,
+        steers=config.autoscales,
+        batch_steps=config.batch_steps,
+        own_least_steps=pace.least_steps,
+        pace_least_steps=pace.least_steps,
+        weighting=config.weighting,
+    )
+    return Measurements(
+        steps_s=steps_s,
+        uplinks=uplinks,
+        own_uplink=statistics.median_high(uplinks),
+        sync_s=ROUND_TRIPS_S,
+        scale=scale if config.fills_links else None,
+        serving_uplinks=uplinks if config.features.streams_merges else (),
+        crowded_steps_s=steps_s if group.shares_cores else (),
+        alone_s=pace.run_s / 2 if len(steps_s) == 1 else 0.0,
+    )
+
+
+def _rounds(spec: RunSpec, config: NodeConfig, measured: Measurements) -> _Rounds:
+    """Returns the rounds that the planner of the run's strategy chooses."""
+    num_members = len(measured.steps_s)
+    if config.gossip and config.gossip.sizes:
+        sizes = config.gossip.sizes
+        mixes = plan_mixes(config.times, sizes, measured, num_members)
+        num_bytes = sizes.mix1_bytes(num_members, mixes.density or DENSITY_USUAL)
+        return _Rounds(mixes, round(num_bytes), mixes.sync_s)
+    if not config.adaptive:
+        return _at_density(spec, measured, plan=None)
+    if config.rolls_out:
+        # The time of the rollouts is unknown here. It would only leave more time for the merges.
+        work_s = config.times.inner_steps * max(measured.steps_s)
+        waits = plan_waits(config.times, config.adaptive, measured, num_members, work_s)
+        return _at_density(spec, measured, waits)
+    return _planned_rounds(spec, config, config.adaptive, measured)
+
+
+def _planned_rounds(
+    spec: RunSpec, config: NodeConfig, payloads: Payloads, measured: Measurements
+) -> _Rounds:
+    """Plans twice, as a node does: before its first merge, and after it has timed that."""
+    first = plan_rounds(config.times, payloads, measured)
+    fragment_values = payloads.largest_share * payloads.num_values
+    work = MergeWork(fragment_values, first.density or DENSE, len(measured.steps_s))
+    sync_s = ROUND_TRIPS_S + work.delay_s
+    if not (config.fills_links and first.density):  # A plan that fills links allows for uploads.
+        sync_s += _at_density(spec, measured, first).merge_s / config.times.num_fragments
+    second = plan_rounds(config.times, payloads, replace(measured, sync_s=sync_s))
+    return _at_density(spec, measured, second)
+
+
+def _at_density(spec: RunSpec, measured: Measurements, plan: RoundPlan | None) -> _Rounds:
+    """Sizes the merges at the plan's density, or else at the spec's.
+
+    A merge takes one upload to the synchronizer, and one from it to each other member.
+    """
+    num_members = len(measured.steps_s)
+    density = (plan.density if plan else None) or spec.sync.density
+    payload_bytes = _payload_bytes(spec, density)
+    merge_bytes = _payload_bytes(spec, max(density, merge_density(density, num_members)))
+    merge_s = (payload_bytes + (num_members - 1) * merge_bytes) / measured.own_uplink
+    return _Rounds(plan, payload_bytes, merge_s)
+
+
+def _payload_bytes(spec: RunSpec, density: float) -> int:
+    wire = DENSE_WIRE if density == DENSE else spec.sync.wire
+    return sum(expected_bytes(p.size, wire, density) for p in fragments_of(spec))
