@@ -22,7 +22,7 @@ from p2pdiloco.models.frozen_base.streaming import streaming_layers
 from p2pdiloco.models.memory.fit import MASKED_TOKENS_MAX, Fit
 from p2pdiloco.models.pass_memory import measure_passes
 from p2pdiloco.models.presets import config_table, num_parameters, parameter_shapes
-from p2pdiloco.models.probes import _footprint
+from p2pdiloco.models.probes import weights_footprint
 from p2pdiloco.models.skeleton import load_skeleton
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.recipes import fine_tuning, with_defaults
@@ -54,7 +54,7 @@ def run_of(base: Path, length: int) -> RunSpec:
         "passes": measure_passes(model, length, packs=True),
         "num_expert_parameters": num_packable_values(model),
     }
-    footprint = _footprint(model, 1, 1, length).model_copy(update=measured)
+    footprint = weights_footprint(model, length).model_copy(update=measured)
     genesis = GenesisSpec(
         num_parameters=num_parameters(model),
         tensors=tuple(TensorLayout(name=n, shape=s) for n, s in parameter_shapes(model).items()),

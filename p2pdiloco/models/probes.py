@@ -150,6 +150,11 @@ def measure_footprint(
     return _footprint(model, layers + head, checkpointed + head, example_tokens_max)
 
 
+def weights_footprint(model: PreTrainedModel, example_tokens_max: int) -> Footprint:
+    """Returns a footprint without activations, which takes no pass. It needs `passes` added."""
+    return _footprint(model, 1, 1, example_tokens_max)
+
+
 def measure_image_footprint(model: PreTrainedModel, size: tuple[int, int]) -> Footprint:
     """Measures a classifier's footprint. An image counts as a token, and checkpointing saves
     nothing."""

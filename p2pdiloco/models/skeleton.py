@@ -48,8 +48,7 @@ def load_skeleton(
     folder = checkpoint.download(source)
     is_packed = is_4bit(config)
     if is_packed:
-        for table in (config, config.get_text_config()):
-            vars(table).pop("quantization_config", None)
+        _unquantize(config)
     with checkpoint.loading(source), without_values():
         stored = _Stored(folder)
         template = meta_model(config, genesis)
@@ -83,6 +82,16 @@ def load_skeleton(
     return model.train()
 
 
+def config_skeleton(source: str) -> PreTrainedModel:
+    """Returns a skeleton from the checkpoint's config alone, with its towers and no download."""
+    config = checkpoint.load_config(source)
+    _unquantize(config)
+    with checkpoint.loading(source):
+        model = meta_model(config).float()
+    _fill(model)
+    return model.train()
+
+
 class _Stored:
     """The shapes of a checkpoint's tensors, and access to their values.
 
@@ -108,6 +117,11 @@ class _Stored:
         with safe_open(self._paths[name], "pt", backend="pread") as file:
             tensor: Tensor = file.get_tensor(name)
             return tensor
+
+
+def _unquantize(config: PretrainedConfig) -> None:
+    for table in (config, config.get_text_config()):
+        vars(table).pop("quantization_config", None)
 
 
 def _ignore_packed_weights(loading_info: dict[str, Any]) -> None:

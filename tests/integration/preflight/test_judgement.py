@@ -11,14 +11,17 @@ import pytest
 from command_lines import train_options
 from costly_cases import exhaustive
 from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
-from transformers import AutoTokenizer
+from transformers import AutoConfig, AutoTokenizer
 
+from benchmarks.harness.devices.real_sizes import CHANGES, SHAPE
 from p2pdiloco.data.task_reader import TaskReader
 from p2pdiloco.errors import UserError
+from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -78,7 +81,7 @@ def test_a_small_loss_is_not() -> None:
     assert warnings_of() == ""
 
 
-@pytest.mark.parametrize(("size", "length"), [exhaustive(100, 1024), (1500, 2048), (9000, 4096)])
+@pytest.mark.parametrize(("size", "length"), [exhaustive(100, 1024), (1500, 2048), (9000, 8192)])
 def test_new_chooses_a_length_that_fits_within_a_limit(
     size: int, length: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -88,16 +91,44 @@ def test_new_chooses_a_length_that_fits_within_a_limit(
     assert ("cuts some chats" in capsys.readouterr().out) == (size > length)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "least", "most"), [("Qwen3-8B", 4097, 5800), exhaustive("Qwen3-14B", 4096, 4096)]
+)
+def test_new_stops_before_a_small_gpu_would_stream_and_says_what_that_costs(
+    name: str, least: int, most: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("base/model.safetensors").unlink()  # The choice needs no weights.
+    AutoConfig.for_model(**SHAPE | CHANGES[name], dtype="bfloat16").save_pretrained("base")
+    write([SHORT | {"answer": "z" * 8000}] * 5)
+    length = new().data.sequence_length
+    assert least <= length <= most
+    [line] = [each for each in capsys.readouterr().out.splitlines() if "sequence_length" in each]
+    [percent] = re.findall(r"(\d+)% of the text", line)
+    assert int(percent) == pytest.approx(100 * (1 - length / 8000), abs=2)
+    assert "--max-length 8192" in line and "GPUs of 8 GB" in line
+
+
+@pytest.mark.exhaustive
+def test_a_run_that_was_described_with_a_shorter_length_keeps_it() -> None:
+    write([SHORT | {"answer": "z" * 5000}] * 5)
+    options = train_options(["train", "--model", "base", "--data", "chats.jsonl"])
+    file = spec_file_for(options)
+    assert read_spec_file(file).data.sequence_length == 8192
+    set_sequence_length(file, 4096)
+    assert spec_file_for(options) == file and read_spec_file(file).data.sequence_length == 4096
+
+
 @pytest.mark.parametrize("num_short", [0, exhaustive(5)])
 def test_the_check_names_the_length_of_prompts_that_leave_no_room_for_an_answer(
     num_short: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write([SHORT] * num_short + [SHORT | {"question": "z" * 5000}] * 5)
     draft = new()
-    assert draft.data.sequence_length == 4096
-    assert "--max-length" not in capsys.readouterr().out, "only the check knows what fits"
+    assert draft.data.sequence_length == 8192
+    assert "so that the chats fit" in capsys.readouterr().out
     try:
-        said = warnings_of(draft)
+        said = warnings_of(with_length(draft, 4096))
     except UserError as error:
         said = str(error)
     assert "--max-length 8192" in said

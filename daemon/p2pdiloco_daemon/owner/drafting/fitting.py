@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import EndSpec, RunSpec
-from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest, with_targets
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
@@ -44,13 +44,10 @@ def fitted(
     data = data.model_copy(update={"sequence_length": found.sequence_length})
     if found.class_names:
         data = data.model_copy(update={"class_names": True})
-    adapter = draft.adapter
-    if adapter and found.targets:
-        adapter = adapter.model_copy(update={"targets": found.targets})
     end = EndSpec(epochs=found.epochs)
-    changes = {"data": data, "adapter": adapter, "end": end, "task": found.task}
+    changes = {"data": data, "end": end, "task": found.task}
     notes = [*found.notes, *map(Detail, found.reading)]  # `train` has them in its summary.
-    return draft.model_copy(update=changes), notes
+    return with_targets(draft, found.targets).model_copy(update=changes), notes
 
 
 def has_config(checkpoint: str, base: Path) -> bool:

@@ -6,17 +6,20 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import one_line
 from p2pdiloco.features import features_of
-from p2pdiloco.models import probes
+from p2pdiloco.models import presets, probes
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.checkpoint import load_config
+from p2pdiloco.models.frozen_base.four_bit import is_4bit
 from p2pdiloco.models.frozen_base.frozen_experts import num_packable_values
 from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS
 from p2pdiloco.models.pass_memory import bytes_per_token, measure_passes
 from p2pdiloco.registry import TaskName
-from p2pdiloco.spec import Footprint, GenesisSpec, Manifest
+from p2pdiloco.spec import Footprint, GenesisSpec, Manifest, RunSpec, TensorLayout
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco.spec.versions import protocol_to_sign
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel
+from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel, VisionLanguageModel
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +34,18 @@ class FootprintProbe:
 
     def measure(self, task: TaskName, example_tokens_max: int) -> Footprint:
         """Measures the figures from which each member plans its memory."""
+        keeps_logits = self.inputs.workload.has_examples
+        counted = probes.measure_footprint(
+            self.model, example_tokens_max, keeps_logits=keeps_logits
+        )
+        return self.completed(counted, task)
+
+    def completed(self, footprint: Footprint, task: TaskName) -> Footprint:
+        """Adds the figures that later releases know, such as the memory of whole passes."""
         inputs = self.inputs
         draft = inputs.draft
         model = self.model
         is_rl = not inputs.workload.has_examples
-        footprint = probes.measure_footprint(model, example_tokens_max, keeps_logits=not is_rl)
         base_is_4bit = self.is_checkpoint_4bit and bool(draft.adapter)
         footprint = footprint.model_copy(update={"base_is_4bit": base_is_4bit})
 
@@ -57,11 +67,39 @@ class FootprintProbe:
         """
         longer = Inputs(with_length(self.inputs.draft, length), self.inputs.base)
         num_tokens = length * task_traits(task).num_sequences
-        footprint = replace(self, inputs=longer).measure(task, num_tokens)
+        probe = replace(self, inputs=longer)
+        run = probe.run_with(probe.measure(task, num_tokens), task)
+        return self.inputs.machine.length_max(run, length)
+
+    def run_with(self, footprint: Footprint, task: TaskName) -> RunSpec:
+        """Returns the run without its files, which is enough to estimate a member's memory."""
         manifest = Manifest(task=task, files=(), footprint=footprint, versions={})
         genesis = self.genesis.model_copy(update={"manifest": manifest})
-        run = longer.draft.model_copy(update={"genesis": genesis})
-        return self.inputs.machine.length_max(run, length)
+        return self.inputs.draft.model_copy(update={"genesis": genesis})
+
+
+def sketch_run(inputs: Inputs, task: TaskName) -> RunSpec | None:
+    """Returns a fine-tuning run for estimates of memory, without fetching the model's weights.
+
+    Its examples have the draft's full length. It is None if passes cannot be measured.
+    """
+    draft = inputs.draft
+    kind = VisionLanguageModel() if draft.traits.takes_pictures else LanguageModel()
+    model = kind.sketch(inputs)
+    if draft.adapter:
+        add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
+    shapes = presets.parameter_shapes(model)
+    genesis = GenesisSpec(
+        num_parameters=presets.num_parameters(model),
+        tensors=tuple(TensorLayout(name=name, shape=shape) for name, shape in shapes.items()),
+        config=presets.config_table(model),
+        state_digests=(),
+    )
+    is_checkpoint_4bit = is_4bit(load_config(str(inputs.model.checkpoint)))
+    probe = FootprintProbe(inputs, kind, model, is_checkpoint_4bit, genesis)
+    num_tokens = draft.data.sequence_length * task_traits(task).num_sequences
+    footprint = probe.completed(probes.weights_footprint(model, num_tokens), task)
+    return probe.run_with(footprint, task) if footprint.passes else None
 
 
 def _misleads_short_probe(model: PreTrainedModel) -> bool:

@@ -123,6 +123,14 @@ class Survey(BaseModel):
     """The first example as it is read and learnt, if the reader has interpreted the rows."""
 
 
+def with_targets(draft: RunSpec, targets: tuple[str, ...]) -> RunSpec:
+    """Returns the draft with the `targets` of a survey."""
+    if not (draft.adapter and targets):
+        return draft
+    adapter = draft.adapter.model_copy(update={"targets": targets})
+    return draft.model_copy(update={"adapter": adapter})
+
+
 SURVEY = ChildFunction("p2pdiloco_daemon.owner.preflight.survey", SurveyRequest, NoneType, Survey)
 
 GGUF_CHECK = ChildFunction("p2pdiloco_daemon.owner.preflight.gguf_check", Path, NoneType, GgufFacts)

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 
 from pydantic import BaseModel
 from rich.filesize import decimal
@@ -21,6 +22,9 @@ CARDS_GIB = (8, 12, 16, 24)
 MACS_GIB = (16, 32)
 CARD_TAKEN_BYTES = 1_000_000_000
 """The VRAM that the desktop and a learner's CUDA context are assumed to take."""
+SMALLEST_CARD_FREE_BYTES = 7_440_000_000
+"""The free VRAM of an RTX 4060, which is a little below that of the listed card of 8 GB. That gap
+is worth a thousand tokens of a model of 8 B, so a length is chosen for the real card."""
 
 
 class Admission(BaseModel):
@@ -85,6 +89,21 @@ def gpus_that_join(machines: Sequence[Admission]) -> str:
         elif card.precision and card.num_streamed_layers:
             parts.append(f"{size} GB would stream layers, with {decimal(card.host_bytes)} of RAM")
     return "; ".join(parts)
+
+
+def smallest_card_length(spec: RunSpec) -> int | None:
+    """Returns the longest length, up to the run's, that the smallest GPU trains without streaming.
+
+    A GPU that streams layers can join, but is far slower on every pass, however short.
+    """
+    card = _capacity("cuda", SMALLEST_CARD_FREE_BYTES)
+
+    def without_streaming(spec: RunSpec, traits: DeviceTraits) -> MemoryEstimate:
+        estimate = card.estimate(spec, traits)
+        resident = (each for each in estimate.offloading if not each.num_streamed_layers)
+        return replace(estimate, offloading=tuple(resident))
+
+    return replace(card, estimate=without_streaming).length_max(spec)
 
 
 def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:

@@ -9,8 +9,8 @@ from p2pdiloco.data.image_chat.reader import DEFAULT_QUESTION
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.images.picture_tower import split_off_tower, tower_of
-from p2pdiloco.models.skeleton import load_skeleton
-from p2pdiloco.models.towers import dropped_towers
+from p2pdiloco.models.skeleton import config_skeleton, load_skeleton
+from p2pdiloco.models.towers import drop_towers, dropped_towers
 from p2pdiloco.spec import Footprint
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -39,6 +39,12 @@ class LanguageModel:
             )
         return model
 
+    def sketch(self, inputs: Inputs) -> PreTrainedModel:
+        """Returns the skeleton of a pretrained model whose weights may not be here yet."""
+        model = config_skeleton(str(inputs.model.checkpoint))
+        drop_towers(model)
+        return model
+
     def column_warnings(self, inputs: Inputs) -> Iterable[str]:
         return unlearnt_labels(inputs.survey)
 
@@ -58,6 +64,11 @@ class VisionLanguageModel(LanguageModel):
         source = str(inputs.model.checkpoint)
         model = load_skeleton(source, warn=inputs.warnings.append, keeps_towers=True)
         split_off_tower(model, processor)
+        return model
+
+    def sketch(self, inputs: Inputs) -> PreTrainedModel:
+        model = config_skeleton(str(inputs.model.checkpoint))
+        split_off_tower(model, inputs.processor)
         return model
 
     def column_warnings(self, inputs: Inputs) -> Iterable[str]:

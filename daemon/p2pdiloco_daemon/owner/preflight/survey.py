@@ -3,8 +3,9 @@
 import math
 from contextlib import suppress
 from itertools import islice, repeat
+from pathlib import Path
 
-from transformers import GenerationConfig, PretrainedConfig
+from transformers import GenerationConfig, PretrainedConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.chat.row_defaults import defaults_of_rows, with_run_defaults
@@ -17,6 +18,7 @@ from p2pdiloco.data.tokenizing.examples import choose_encoder, nonempty, num_cha
 from p2pdiloco.data.tokenizing.record_sample import sampled_records
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
+from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.models.untrained_tokens import (
     embedding_target,
@@ -28,18 +30,20 @@ from p2pdiloco.models.untrained_tokens import (
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
 from p2pdiloco.registry import DataFormat
-from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco_daemon.owner.preflight.footprint import sketch_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest, with_targets
+from p2pdiloco_daemon.owner.preflight.machines import CARDS_GIB, smallest_card_length
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.training.preview import Preview
 from p2pdiloco_daemon.training.reading import is_interpreted, reading_rows
 
-SEQUENCE_LENGTH_MAX = 4096
-"""The longest sequence that the survey chooses. Every member needs memory for the longest example,
-so going beyond this is the owner's decision."""
+USUAL_LENGTH = 4096
+"""The survey chooses up to this length for any model. Every member needs memory for the longest
+example, so it goes further only as far as the smallest GPU can follow."""
 
 EXAMPLES_MADE = 200
 """The examples that the survey tokenizes, which takes about a second."""
@@ -57,7 +61,7 @@ def survey(request: SurveyRequest) -> Survey:
     config = load_config(str(inputs.model.checkpoint))
     positions = getattr(config.get_text_config(), "max_position_embeddings", None)
     length = draft.data.sequence_length
-    limit = min(positions or SEQUENCE_LENGTH_MAX, SEQUENCE_LENGTH_MAX)
+    limit = min(positions or USUAL_LENGTH, USUAL_LENGTH)
     # The length is chosen for whole chats, since splitting shortens history and repeats tokens.
     data = with_defaults(draft).data
     data = data.model_copy(update={"sequence_length": limit, "long_rows": "truncate"})
@@ -85,13 +89,16 @@ def survey(request: SurveyRequest) -> Survey:
     encoded = encoder.examples(encoder.pieces(sample))
     examples = list(judge.observed(islice(encoded, EXAMPLES_MADE)))
     longest = _longest_sequence(examples, report, task)
+    targets, target_notes = _choose_targets(request, inputs, config, judge)
     is_fixed = "data.sequence_length" in request.fixed
     if TRAITS[task].marks_answers and longest > length and not is_fixed:
         next_power_of_two = 1 << (longest - 1).bit_length()
-        length = min(next_power_of_two, limit)
+        needed = min(next_power_of_two, positions or next_power_of_two)
+        length = _affordable_length(with_targets(draft, targets), request.base, task, needed)
+        cut = data.model_copy(update={"sequence_length": length})
+        excess = _excess_share(sample, cut, task, tokenizer) if longest > limit else 0.0
         verb = "splits" if TRAITS[task].splits_chats and _num_answers(sample[0]) > 1 else "cuts"
-        notes.append(_length_note(length, longest, limit, positions, verb))
-    targets, target_notes = _choose_targets(request, inputs, config, judge)
+        notes.append(_length_note(length, needed, positions, excess, verb))
     reading = []
     if is_interpreted(report):
         example = next(encoder.examples(encoder.pieces([first])), None)
@@ -117,6 +124,25 @@ def _longest_sequence(examples: list[Example], report: DataReport, task: DataFor
     parts = (each for example in nonempty(iter(examples), report) for each in example.sequences())
     longest = max(len(each.tokens) for each in parts)
     return longest // TRAITS[task].num_sequences
+
+
+def _affordable_length(draft: RunSpec, base: Path, task: DataFormat, needed: int) -> int:
+    """Returns the length that the data needs, or as much of it as the smallest GPU allows."""
+    if needed <= USUAL_LENGTH:
+        return needed
+    run = sketch_run(Inputs(with_length(with_defaults(draft), needed), base), draft.task or task)
+    fitting = smallest_card_length(run) if run else None
+    return max(USUAL_LENGTH, fitting or 0)
+
+
+def _excess_share(
+    sample: list[Record], data: DataSpec, task: DataFormat, tokenizer: PreTrainedTokenizerBase
+) -> float:
+    """Returns the share of the sample's text that lies beyond the sequence length."""
+    report = DataReport()
+    _, encoder, _ = choose_encoder(zip(repeat(0), sample), data, task, tokenizer, report)
+    list(encoder.examples(encoder.pieces(sample)))  # This fills the report.
+    return report.num_characters_lost / report.num_characters if report.lengths else 0.0
 
 
 def _choose_targets(
@@ -192,18 +218,21 @@ def _num_pieces(record: Record, length: int) -> int:
     return max(1, min(num_filled, _num_answers(record)))
 
 
-def _length_note(length: int, longest: int, limit: int, positions: int | None, verb: str) -> str:
-    """Explains the chosen sequence length, given the `longest` chat and the survey's `limit`.
+def _length_note(length: int, needed: int, positions: int | None, excess: float, verb: str) -> str:
+    """Says what the chosen length costs, if the share `excess` of the text lies beyond it.
 
-    `verb` says what the length does to a longer chat.
+    `needed` is the length that the data calls for, and `verb` says what happens to a longer chat.
     """
-    if longest <= limit:
-        outcome = "so that the chats fit"
-    elif limit == positions:
-        outcome = f"which {verb} some chats; the model takes no more"
-    else:
-        outcome = f"which {verb} some chats; more takes much memory"
-    return f"data.sequence_length is {length:,} tokens, {outcome}"
+    chosen = f"data.sequence_length is {length:,} tokens"
+    if not excess:
+        return f"{chosen}, so that the chats fit"
+    cost = f"{chosen}, which {verb} some chats ({max(0.01, excess):.0%} of the text lies beyond it)"
+    if length == positions:
+        return f"{cost}; the model takes no more"
+    if length == needed:  # The length of the longest chats was only estimated.
+        return cost
+    small = f"GPUs of {min(CARDS_GIB)} GB"
+    return f"{cost}; --max-length {needed} keeps more, but may slow down or shut out {small}"
 
 
 def _untrained(

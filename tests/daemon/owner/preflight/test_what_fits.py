@@ -34,7 +34,12 @@ from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.preflight import model_placement, own_machine
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode
-from p2pdiloco_daemon.owner.preflight.machines import CARDS_GIB, gpus_that_join, who_can_join
+from p2pdiloco_daemon.owner.preflight.machines import (
+    CARDS_GIB,
+    gpus_that_join,
+    smallest_card_length,
+    who_can_join,
+)
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
 from p2pdiloco_daemon.training.learner import fitting
 from p2pdiloco_daemon.training.learner.fit_reason import consequences
@@ -204,6 +209,13 @@ def test_the_list_of_machines_names_what_the_learner_moves_to_ram(
     assert listed.num_streamed_layers == fit.num_streamed_layers
     one_row = fit.at_most(1).without_budgets()
     assert listed.host_bytes > offloaded_bytes(spec, one_row, card(gib).traits)
+
+
+def test_the_length_for_the_smallest_card_is_one_at_which_it_does_not_stream(runs: Runs) -> None:
+    spec = with_length(runs("Qwen3-8B"), 8000)
+    length = smallest_card_length(spec)
+    assert length and plan_fit(spec, RTX_4060, Preferences()).num_streamed_layers
+    assert not plan_fit(with_length(spec, length), RTX_4060, Preferences()).num_streamed_layers
 
 
 def test_a_large_card_without_spare_ram_still_joins_in_4_bits(
