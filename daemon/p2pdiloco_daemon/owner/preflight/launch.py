@@ -18,7 +18,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.fit import Precision, Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
-from p2pdiloco_daemon.owner.preflight.merge_costs import MEMBERS
+from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.report import Checked, GgufFacts
 from p2pdiloco_daemon.system.gguf_converter import START_S
 from p2pdiloco_daemon.system.output import queuing_children
@@ -121,6 +121,14 @@ class Survey(BaseModel):
     notes: list[str]
     reading: list[str] = []
     """The first example as it is read and learnt, if the reader has interpreted the rows."""
+
+
+def with_targets(draft: RunSpec, targets: tuple[str, ...]) -> RunSpec:
+    """Returns the draft with the `targets` of a survey."""
+    if not (draft.adapter and targets):
+        return draft
+    adapter = draft.adapter.model_copy(update={"targets": targets})
+    return draft.model_copy(update={"adapter": adapter})
 
 
 SURVEY = ChildFunction("p2pdiloco_daemon.owner.preflight.survey", SurveyRequest, NoneType, Survey)
