@@ -34,6 +34,9 @@ _BATCH_VALUES_MAX = 1 << 17
 _GPU_BATCH_VALUES_MAX = 1 << 24
 """The most values in a batch of matrices on a GPU. Its temporary tensors take up to 0.3 GB."""
 
+_REPORT_PROGRESS = torch.nn.Identity()
+"""A learner's heartbeat watches modules, and a CPU may take minutes for a large model's updates."""
+
 
 def make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:
     """Builds Muon for these matrices, in its sharded form if they are sharded."""
@@ -176,7 +179,8 @@ def _updates(directions_nrc: Tensor) -> Tensor:
     size = directions_nrc.shape[1:].numel()
     is_small = device.type == "cpu" and size < _BF16_VALUES_MIN
     dtype = torch.bfloat16 if not is_small and has_native_bf16(device) else torch.float32
-    return orthogonalize(directions_nrc.to(dtype)).to(directions_nrc.dtype)
+    updates_nrc: Tensor = _REPORT_PROGRESS(orthogonalize(directions_nrc.to(dtype)))
+    return updates_nrc.to(directions_nrc.dtype)
 
 
 def _step_experts(stack_nrc: Tensor, directions_nrc: Tensor, lr: float, decay: float) -> None:

@@ -1,6 +1,6 @@
 """The one place where transformers or peft makes a model, so that it runs installed code only."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,24 @@ def load_model(kind: Any, source: PretrainedConfig | Path | str | None, **option
     if isinstance(source, PretrainedConfig):
         return kind.from_config(source, **BUILT_IN_CODE, **options)
     return kind.from_pretrained(source, use_kernels=False, **BUILT_IN_CODE, **options)
+
+
+@contextmanager
+def counting_tensors(on_count: Callable[[int, int], object]) -> Iterator[None]:
+    """Makes transformers report how many of a checkpoint's tensors it has loaded, and of how many.
+
+    Each load reports 0 first, and then each tensor once it is read, quantized and placed.
+    """
+    usual = original(core_model_loading, "tqdm")
+
+    def tqdm(tensors: Collection[object], **options: object) -> Iterator[object]:
+        on_count(0, len(tensors))
+        for num_loaded, tensor in enumerate(usual(tensors, **options), start=1):
+            yield tensor
+            on_count(num_loaded, len(tensors))
+
+    with patched(core_model_loading, "tqdm", tqdm):
+        yield
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
 from p2pdiloco_daemon.system.processes import watchdog
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess
 from p2pdiloco_daemon.system.processes.watchdog import Usage, Watchdog
-from p2pdiloco_daemon.training.learner.messages import Ready
+from p2pdiloco_daemon.training.learner.messages import Alive, Ready
 from p2pdiloco_daemon.training.learner.supervision.learner import Died, Learner, LearnerOptions
 
 pytestmark = pytest.mark.loopback
@@ -77,3 +77,23 @@ def test_a_hung_learner_is_restarted(
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
     asyncio.run(main())
     assert "in hang_here" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("more_devices", "activity"), [((), "TRAINING"), exhaustive(("cpu",), "TRAINING_UNOBSERVED")]
+)
+def test_a_slow_learner_sends_heartbeats_within_its_steps(
+    more_devices: tuple[str, ...], activity: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with learner_stage.open_stage(tmp_path, SPEC) as stage:
+            stage.install_all(version=0)
+            await stage.steps(3)
+            assert stage.events.count(Alive(activity)) > 1
+
+    options = partial(LearnerOptions, more_devices=more_devices)
+    monkeypatch.setattr(learner_stage, "LearnerOptions", options)
+    monkeypatch.setattr(Learner, "module", "beating_learner")
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    asyncio.run(main())

@@ -20,7 +20,7 @@ from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
-from p2pdiloco_daemon.system.processes.watchdog import DEADLINE_S, Activity, Watchdog
+from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 if TYPE_CHECKING:
@@ -61,20 +61,14 @@ class Supervisor(ABC, Generic[C, M]):
     goodbye: C
     asked_s: float
 
-    def __init__(
-        self,
-        threads: int,
-        memory_fd: int,
-        forkserver: Forkserver | None,
-        deadline_s: float = DEADLINE_S,
-    ) -> None:
+    def __init__(self, threads: int, memory_fd: int, forkserver: Forkserver | None) -> None:
         self._threads = threads
         self._memory_fd = memory_fd
         self._forkserver = forkserver
         self._child: Child[C] | None = None
         self._kill_reason: str | None = None
         """Why the daemon killed the current process."""
-        self._watchdog = Watchdog(deadline_s)
+        self._watchdog = Watchdog()
         self._hung_in: Activity | None = None
         """What the newest process was doing, if it has hung."""
         self._is_delivering = False

@@ -524,10 +524,14 @@ class Routed:
 
 @dataclass(frozen=True, slots=True)
 class Alive:
-    """Tells the watchdog of a new activity, or that a wait or an evaluation continues."""
+    """Tells the watchdog of a new activity, or that the current one makes progress."""
 
     activity: str
     """The name of a `watchdog.Activity`."""
+    num_loaded: int = 0
+    """How many of `num_tensors` are loaded."""
+    num_tensors: int = 0
+    """The number of tensors in the base model while that is loaded, and otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,7 +56,7 @@ def importable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_hung_call_fails_and_logs_its_stack(caplog: pytest.LogCaptureFixture) -> None:
     async def lose_patience(_pid: int) -> None:
-        watchdog._charged_s = math.inf
+        watchdog._stalled_s = math.inf
 
     watchdog = Watchdog()
     with pytest.raises(ChildHung):

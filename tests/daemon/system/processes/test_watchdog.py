@@ -15,6 +15,7 @@ from p2pdiloco_daemon.system.processes.watchdog import Activity, Usage, Watchdog
 FOREVER = 1e6
 STOPPED, ASLEEP, SPINNING = Usage("stopped"), Usage(), Usage("running", 1.0)
 STARVED, DOWNLOADING = Usage("running", 0.01), Usage(disk_bytes=100_000)
+ON_A_SLOW_SHARE = Usage("disk-sleep")
 """What a process uses in a second."""
 
 
@@ -45,17 +46,23 @@ def killed_after(
 
 @pytest.mark.parametrize("activity", Activity)
 def test_every_activity_has_a_deadline(activity: Activity) -> None:
-    is_lengthy = activity.name in ("LOADING", "WARMING_UP_GPU", "FIRST_STEP", "SAVING", "PLAYING")
-    found = [killed_after([(activity, FOREVER)], rate) for rate in (STOPPED, ASLEEP, SPINNING)]
-    assert found == pytest.approx([20, 120, 600] if is_lengthy else [20, 60, 60], rel=0.11)
+    beating = ("WARMING_UP", "TRAINING", "SCORING", "GENERATING", "WAITING")
+    spinning_s = 300 if activity.name in beating else 3900
+    rates = (STOPPED, ASLEEP, SPINNING, DOWNLOADING)
+    found = [killed_after([(activity, FOREVER)], rate) for rate in rates]
+    assert found == pytest.approx([20, 300, spinning_s, 3900], rel=0.11)
 
 
 @pytest.mark.parametrize(
     ("work", "rate"),
     [
         ([(Activity.LOADING, 3600)], DOWNLOADING),
-        ([(Activity.FIRST_STEP, 500), (Activity.TRAINING, 2000)], SPINNING),
-        ([(Activity.TRAINING, 1), (Activity.TRAINING, 500)], STARVED),
+        ([(Activity.LOADING, 3600)], SPINNING),
+        ([(Activity.LOADING, 3600)], ON_A_SLOW_SHARE),
+        ([(Activity.TRAINING, 1), (Activity.COMPILING, 3000)], STARVED),
+        ([(Activity.FIRST_STEP, 500), (Activity.TRAINING_UNOBSERVED, 2000)], SPINNING),
+        ([(Activity.TRAINING, 1), *[(Activity.TRAINING, 250)] * 20], STARVED),
+        ([(Activity.TRAINING, 1), (Activity.TRAINING, 600)], DOWNLOADING),
         ([(Activity.WAITING, watchdog.HEARTBEAT_S)] * 1000, ASLEEP),
     ],
 )
@@ -63,19 +70,11 @@ def test_a_slow_or_waiting_process_is_spared(work: list, rate: Usage) -> None:
     assert killed_after(work, rate) is None
 
 
-@pytest.mark.parametrize("activity", [Activity.LOADING, Activity.FIRST_STEP, Activity.TRAINING])
-@pytest.mark.parametrize("rate", [ASLEEP, SPINNING])
-def test_a_machine_slower_than_the_deadline_gets_through(activity: Activity, rate: Usage) -> None:
+def test_neither_slow_steps_nor_earlier_hangs_lengthen_the_deadline() -> None:
+    work = [(Activity.FIRST_STEP, 400), (Activity.TRAINING, 250), (Activity.TRAINING, FOREVER)]
     dog = Watchdog()
-    lives = [killed_after([(activity, 900)], rate, dog) for _ in range(6)]
-    assert lives[0] and lives[-2:] == [None, None]
-
-
-def test_neither_a_compilation_nor_rare_hangs_lengthen_the_deadline() -> None:
-    work = [(Activity.FIRST_STEP, 400), *[(Activity.TRAINING, 1)] * 900]
-    dog = Watchdog()
-    for _ in range(3):
-        assert killed_after([*work, (Activity.TRAINING, FOREVER)], SPINNING, dog) < 65
+    lives = [killed_after(work, SPINNING, dog) for _ in range(3)]
+    assert lives == pytest.approx([watchdog.DEADLINE_S] * 3, abs=watchdog.POLL_S)
 
 
 def test_a_machine_may_sleep(monkeypatch: pytest.MonkeyPatch) -> None:

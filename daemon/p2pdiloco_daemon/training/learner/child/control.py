@@ -2,12 +2,14 @@
 
 import select
 import socket
+import threading
 from collections import deque
 from time import perf_counter
 from typing import get_args
 
 from p2pdiloco.protocol.spans import joined, packed, unpacked
 from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
+from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner.child.stopwatch import Clock
 from p2pdiloco_daemon.training.learner.messages import Alive, Command, Message, Routed, StepsDone
 
@@ -36,6 +38,21 @@ class LearnerSocket:
         self._reader: MessageReader[Command] = MessageReader(get_args(Command))
         self._waiting: deque[Message] = deque()
         self._unsent = b""
+        self._sending = threading.RLock()
+        """Guards the backlog, because any thread that runs a pass may call `beat`."""
+        self.activity = Activity.LOADING
+        self.loaded_tensors = (0, 0)
+        """The counts that heartbeats carry; see `Alive`."""
+
+    def announce(self, activity: Activity) -> None:
+        """Tells the watchdog the activity, if it has changed."""
+        if activity is not self.activity:
+            self.activity = activity
+            self.beat()
+
+    def beat(self) -> None:
+        """Tells the watchdog that the activity makes progress."""
+        self.post(Alive(self.activity.name, *self.loaded_tensors))
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Blocks until the socket is readable, or writable if there is a backlog."""
@@ -60,20 +77,21 @@ class LearnerSocket:
 
         A `Routed` is dropped instead while the daemon is not reading.
         """
-        last_waiting = self._waiting[-1] if self._waiting else None
-        match message, last_waiting:
-            case Routed(), _ if self._unsent:
-                pass  # The next `Routed` brings newer counts of the tokens that each expert got.
-            case Alive(), Alive():
-                self._waiting[-1] = message
-                self._flush()
-            case StepsDone(), StepsDone() as earlier:
-                self._waiting[-1] = _sum(earlier, message)
-            case StepsDone(), _:
-                self._waiting.append(message)
-            case _:
-                self._waiting.append(message)
-                self._flush()
+        with self._sending:
+            last_waiting = self._waiting[-1] if self._waiting else None
+            match message, last_waiting:
+                case Routed(), _ if self._unsent:
+                    pass  # The next `Routed` brings newer counts.
+                case Alive(), Alive():
+                    self._waiting[-1] = message
+                    self._flush()
+                case StepsDone(), StepsDone() as earlier:
+                    self._waiting[-1] = _sum(earlier, message)
+                case StepsDone(), _:
+                    self._waiting.append(message)
+                case _:
+                    self._waiting.append(message)
+                    self._flush()
 
     def drain(self) -> None:
         """Sends the backlog before exit, if the daemon reads it soon."""
@@ -83,16 +101,17 @@ class LearnerSocket:
     def _flush(self) -> None:
         """Sends as much of the backlog as the socket takes. Raises EOFError if it is closed."""
         self._report_at = self._clock() + REPORT_PERIOD_S
-        while self._unsent or self._waiting:
-            if not self._unsent:
-                self._unsent = pack(self._waiting.popleft())
-            try:
-                num_sent = self._socket.send(self._unsent)
-            except (BlockingIOError, TimeoutError):
-                return
-            except ConnectionError as error:
-                raise EOFError from error
-            self._unsent = self._unsent[num_sent:]
+        with self._sending:
+            while self._unsent or self._waiting:
+                if not self._unsent:
+                    self._unsent = pack(self._waiting.popleft())
+                try:
+                    num_sent = self._socket.send(self._unsent)
+                except (BlockingIOError, TimeoutError):
+                    return
+                except ConnectionError as error:
+                    raise EOFError from error
+                self._unsent = self._unsent[num_sent:]
 
 
 def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:

@@ -1,24 +1,73 @@
-"""Reports progress during an evaluation, so that the watchdog does not take it for a hang."""
+"""Reports the progress of loads and passes, so that the watchdog does not take them for a hang.
 
+The hooks run on the host when work is queued, and so never wait for a GPU. The host cannot run far
+ahead of a GPU that hangs, since the queue is bounded and each step ends by reading its loss.
+"""
+
+import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+import torch
 from torch.nn.modules.module import register_module_forward_hook
 
+from p2pdiloco.models.hardware.sharding import blocks_of
+from p2pdiloco.models.loader import counting_tensors
 from p2pdiloco_daemon.system.processes.watchdog import HEARTBEAT_S
 
 
 @contextmanager
 def heartbeats(beat: Callable[[], None]) -> Iterator[None]:
-    """Calls `beat` every few seconds during the block, as long as forward passes make progress."""
-    due_at = time.monotonic() + HEARTBEAT_S
+    """Calls `beat` every few seconds during the block, as long as loads or passes make progress.
+
+    Enter it once around all compiled passes, because a new hook would have them compiled again.
+    """
+    beat_if_due = _throttled(beat)
+
+    def in_backward(_gradients: object) -> None:
+        beat_if_due()
+
+    def after_module(_module: object, _inputs: object, output: object) -> None:
+        # The compiler would trace the clock, and split the layer's graph there.
+        if torch.compiler.is_compiling() or not beat_if_due():
+            return
+        # The backward pass calls no modules, so it beats where the forward pass has beaten.
+        if isinstance(output, torch.Tensor) and output.grad_fn:
+            output.grad_fn.register_prehook(in_backward)
+
+    with register_module_forward_hook(after_module), counting_tensors(lambda *_: beat_if_due()):
+        yield
+
+
+def beat_after_layers(model: torch.nn.Module, beat: Callable[[], None]) -> None:
+    """Makes the model call `beat` every few seconds, as long as its forward passes make progress.
+
+    This suits generation, whose passes are too short to afford a hook on every module.
+    """
+    beat_if_due = _throttled(beat)
 
     def after_layer(*_: object) -> None:
-        nonlocal due_at
-        if time.monotonic() >= due_at:
-            beat()
-            due_at = time.monotonic() + HEARTBEAT_S
+        beat_if_due()
 
-    with register_module_forward_hook(after_layer):
-        yield
+    for layer in blocks_of(model):
+        layer.register_forward_hook(after_layer)
+
+
+def _throttled(beat: Callable[[], None]) -> Callable[[], bool]:
+    """Returns a function that calls `beat` if that is due, and returns whether it has.
+
+    It never does so in a fork, such as another rank, whose messages would mix with ours.
+    """
+    pid = os.getpid()
+    due_at = time.monotonic() + HEARTBEAT_S
+
+    def beat_if_due() -> bool:
+        nonlocal due_at
+        if time.monotonic() < due_at or os.getpid() != pid:
+            return False
+        beat()
+        due_at = time.monotonic() + HEARTBEAT_S
+        return True
+
+    return beat_if_due

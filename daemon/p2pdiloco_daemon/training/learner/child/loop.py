@@ -45,7 +45,7 @@ class LearnerProcess:
 
     `queued` is a clock of the time that this thread has waited for a core. `configure` applies the
     daemon's `LearnerSettings` to the trainer. `write_limit` is the user's budget for disk writes in
-    bytes per day, if there is one.
+    bytes per day, if there is one. `stepping` is the activity of all steps but the first.
     """
 
     def __init__(
@@ -61,6 +61,7 @@ class LearnerProcess:
         after_step: Callable[[], None] = lambda: None,
         write_limit: int | None = None,
         configure: Callable[[messages.LearnerSettings], None] = lambda _: None,
+        stepping: Activity = Activity.TRAINING,
     ) -> None:
         self._control = control
         self._server = FragmentServer(control, memory, trainer, self._handle, clock)
@@ -72,7 +73,7 @@ class LearnerProcess:
         self._clock = clock
         self._is_idle = False
         self._has_stepped = False
-        self._activity = Activity.LOADING
+        self._stepping = stepping
         self._after_step = after_step
         self._configure = configure
         self._evaluations: list[messages.Evaluate | messages.ScoreIncoming] = []
@@ -110,14 +111,9 @@ class LearnerProcess:
     def _wait(self) -> None:
         """Waits for a command, after telling the watchdog that the learner is alive."""
         self._report_idle()
-        self._announce(Activity.WAITING, again=True)
+        self._control.activity = Activity.WAITING
+        self._control.beat()
         self._control.wait(HEARTBEAT_S)
-
-    def _announce(self, activity: Activity, again: bool = False) -> None:
-        """Tells the watchdog the activity if it has changed, or always with `again`."""
-        if again or activity is not self._activity:
-            self._activity = activity
-            self._control.post(messages.Alive(activity.name))
 
     def _may_step(self) -> bool:
         return self._is_free() and self._feed.has_batch
@@ -140,7 +136,7 @@ class LearnerProcess:
         self._server.answer()
         if self._may_step() and self._clock() >= self._next_checkpoint:
             self._control.post(messages.Saving(True))
-            self._announce(Activity.SAVING)
+            self._control.announce(Activity.SAVING)
             self._save()
             self._control.post(messages.Saving(False))
 
@@ -181,7 +177,7 @@ class LearnerProcess:
             if isinstance(command, messages.Evaluate) and not self._server.has_model:
                 continue
             self._evaluations.remove(command)
-            self._announce(Activity.SCORING)
+            self._control.announce(Activity.SCORING)
             started = self._clock()
             result: messages.Evaluated | messages.IncomingScored | None
             if isinstance(command, messages.Evaluate):
@@ -233,7 +229,7 @@ class LearnerProcess:
     def _step(self) -> None:
         if not self._has_stepped:  # the first period begins with the first step
             self._next_checkpoint = self._clock() + self._checkpoint_period_s
-        self._announce(Activity.TRAINING if self._has_stepped else Activity.FIRST_STEP)
+        self._control.announce(self._stepping if self._has_stepped else Activity.FIRST_STEP)
         self._is_idle = False
         self._has_stepped = True
         with self._steps.running():

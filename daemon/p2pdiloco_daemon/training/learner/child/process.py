@@ -16,7 +16,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -25,9 +25,10 @@ import torch
 
 from p2pdiloco.errors import NotFiniteError, P2PDilocoError, StoreError, one_line
 from p2pdiloco.learn.compiled import CompiledLayers
-from p2pdiloco.learn.inner_loop import InnerLoop
+from p2pdiloco.learn.inner_loop import FittedLoop, InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.models.hardware.accelerators import activate, is_out_of_memory
+from p2pdiloco.models.loader import counting_tensors
 from p2pdiloco.models.memory.fit import RL_UNCHECKPOINTED_TOKENS_MAX, Preferences
 from p2pdiloco.models.presets import num_parameters
 from p2pdiloco.models.probes import overflows_fp16
@@ -88,7 +89,7 @@ def main(control_fd: int, memory_fd: int) -> None:
     for fd in (control_fd, memory_fd):
         os.set_inheritable(fd, False)
     control = LearnerSocket(socket.socket(fileno=control_fd))
-    with suppress(EOFError):
+    with suppress(EOFError), heartbeats(control.beat):
         start = receive_start(control)
         run = _run_group if start.more_devices else _run_alone
         run(start, control, memory_fd)
@@ -130,7 +131,8 @@ def _as_memory_error() -> Iterator[None]:
 def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     spec, task = _open(start)
     fit, why_fit = choose_fit(spec, start, task.prefix_tokens(), task.tree_tokens())
-    model = task.fitted_model(fit, start.device)
+    with _counting_load(control):
+        model = task.fitted_model(fit, start.device)
     if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
         # This is raised now, before an evaluation can report NaN.
         raise NotFiniteError("the model overflows fp16")
@@ -142,25 +144,37 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     _lead(start, control, memory_fd, local, trainer, evaluator, partial(configure, trainer))
 
 
+@contextmanager
+def _counting_load(control: LearnerSocket) -> Iterator[None]:
+    """Has the heartbeats carry the count of the tensors that are loaded during the block."""
+
+    def note(num_loaded: int, num_tensors: int) -> None:
+        control.loaded_tensors = (num_loaded, num_tensors)
+        if num_loaded in (0, num_tensors):
+            control.beat()
+
+    with counting_tensors(note):
+        yield
+    control.loaded_tensors = (0, 0)
+    control.beat()
+
+
 def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
     """Tunes the kernels, and returns the fixed cost of an update if the run divides its batch.
 
     In such a run, members may take smaller batches than the spec's, and choose them by that cost.
-    These first passes are short, so the watchdog notices a hang soon.
     """
     is_divided = task.spec.inner.batch_steps > 1
     if not isinstance(trainer, InnerLoop):
         # This trainer's cost cannot be measured. Infinity makes it take whole batches.
         return math.inf if is_divided else 0.0
-    beat = partial(control.post, messages.Alive(Activity.WARMING_UP.name))
-    beat()
+    control.announce(Activity.WARMING_UP)
     overhead_s = 0.0
-    with heartbeats(beat):
-        # CPU time is used, so that the load from other programs does not sway the choice.
-        trainer.tune_kernels(time.process_time)
-        if is_divided:
-            overhead_s = trainer.measure_overhead_s(time.perf_counter, task.prefix_tokens())
-    control.post(messages.Alive(Activity.LOADING.name))
+    # CPU time is used, so that the load from other programs does not sway the choice.
+    trainer.tune_kernels(time.process_time)
+    if is_divided:
+        overhead_s = trainer.measure_overhead_s(time.perf_counter, task.prefix_tokens())
+    control.announce(Activity.LOADING)
     return overhead_s
 
 
@@ -175,9 +189,10 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         spec, task = _open(own)
         join_group(rank, len(devices), own.device, store_fd)
         fit, why_fit = choose_fit(spec, own, task.prefix_tokens(), task.tree_tokens())
-        trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
+        with nullcontext() if rank else _counting_load(control):
+            trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
         local = _prepare(own, spec, task, trainer, why_fit)
-        evaluator = TaskEvaluator(control, task, trainer.model, rank)
+        evaluator = TaskEvaluator(control, task, trainer.model)
         return local, Group(trainer, evaluator)
 
     @_as_memory_error()
@@ -260,6 +275,8 @@ def _lead(
     control.post(messages.SampleCounted(local.task.score_tokens(), held_out))
     changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)
     changes.report()
+    _announce_compilations(control)
+    is_observed = isinstance(trainer, FittedLoop)
     process = LearnerProcess(
         control,
         memory,
@@ -271,10 +288,23 @@ def _lead(
         after_step=changes.report,
         write_limit=start.write_limit,
         configure=on_settings,
+        stepping=Activity.TRAINING if is_observed else Activity.TRAINING_UNOBSERVED,
     )
     # The priority is lowered only now, because everything else waits for the learner's start.
     work_in_background()
     process.run()
+
+
+def _announce_compilations(control: LearnerSocket) -> None:
+    """Tells the watchdog when torch compiles within a step, which any new shape can cause."""
+    from torch._dynamo.callback import on_compile_end, on_compile_start
+
+    def change(before: Activity, after: Activity, *_: object) -> None:
+        if control.activity is before:
+            control.announce(after)
+
+    on_compile_start(partial(change, Activity.TRAINING, Activity.COMPILING))
+    on_compile_end(partial(change, Activity.COMPILING, Activity.TRAINING))
 
 
 def _describe_devices(start: Start) -> str:

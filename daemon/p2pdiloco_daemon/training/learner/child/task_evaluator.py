@@ -9,11 +9,9 @@ import torch
 
 from p2pdiloco.learn.evaluate import is_survivable
 from p2pdiloco.tasks.base import Score, Task
-from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.answers import answers_of
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
-from p2pdiloco_daemon.training.learner.child.heartbeat import heartbeats
 
 T = TypeVar("T")
 
@@ -25,7 +23,6 @@ class TaskEvaluator:
     _control: LearnerSocket
     _task: Task
     _model: torch.nn.Module
-    _rank: int = 0
 
     def score(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
         score = partial(self._task.score_once, sample_share=sample_share, digest=digest)
@@ -40,15 +37,10 @@ class TaskEvaluator:
             return b""
         return self._if_it_fits("comparison of predictions", self._task.predictions) or b""
 
-    def _beat(self) -> None:
-        if self._rank == 0:
-            self._control.post(messages.Alive(Activity.SCORING.name))
-
     def _if_it_fits(self, name: str, evaluate: Callable[[torch.nn.Module], T]) -> T | None:
         """Runs `evaluate` on the model. If memory runs out, it warns and returns None."""
         try:
-            with heartbeats(self._beat):
-                return evaluate(self._model)
+            return evaluate(self._model)
         except (MemoryError, RuntimeError) as error:
             if not is_survivable(error, self._model):
                 raise

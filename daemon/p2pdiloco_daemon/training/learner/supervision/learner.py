@@ -35,12 +35,7 @@ from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE, Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
-from p2pdiloco_daemon.system.processes.watchdog import (
-    DEADLINE_S,
-    LONG_DEADLINE_S,
-    STARTING,
-    Activity,
-)
+from p2pdiloco_daemon.system.processes.watchdog import STARTING, Activity
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.messages import (
     UNLIMITED,
@@ -186,9 +181,7 @@ class Learner(Supervisor[Command, Message]):
     def __init__(
         self, options: LearnerOptions, on_event: OnEvent, executor: Executor, memory_fd: int
     ) -> None:
-        has_uneven_steps = options.preferences.compiles or options.spec.traits.rolls_out
-        deadline_s = LONG_DEADLINE_S if has_uneven_steps else DEADLINE_S
-        super().__init__(options.threads, memory_fd, options.forkserver, deadline_s)
+        super().__init__(options.threads, memory_fd, options.forkserver)
         self._options = options
         self._on_event = on_event
         self.sizes = tuple(fragment.size for fragment in options.fragments)

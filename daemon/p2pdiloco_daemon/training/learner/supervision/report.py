@@ -119,7 +119,10 @@ class LearnerReport(view.Learner):
     saving: bool = False
     """Whether the learner is writing the inner checkpoint."""
     stepped_at: float | None = None
-    """When the learner last took a step, or reported that it is waiting or evaluating."""
+    """When the learner last took a step, or sent a heartbeat."""
+    loaded_tensors: tuple[int, int] | None = None
+    """How many of the base model's tensors the learner has loaded, and how many there are. It is
+    None unless the learner is loading them."""
     steps_taken: int = 0
     """Steps since the daemon started, including those lost in restarts."""
     death: Death | None = None
@@ -146,8 +149,9 @@ class LearnerReport(view.Learner):
                 self.num_parameters = event.num_parameters
             case messages.StepsDone():
                 self._take_steps(event, now)
-            case messages.Alive():
+            case messages.Alive(_, num_loaded, num_tensors):
                 self.stepped_at = now
+                self.loaded_tensors = (num_loaded, num_tensors) if num_tensors else None
             case messages.Idle():
                 self.state = view.LearnerState.IDLE
                 self.death = None
@@ -164,6 +168,7 @@ class LearnerReport(view.Learner):
                 self.last_error = event.reason
                 self.death = event.death or Death(event.reason)
                 self.restarts += 1
+                self.loaded_tensors = None
                 self.saving = False
             case messages.Saving() | messages.CheckpointFailed():
                 self._take_saving(event)

@@ -54,6 +54,7 @@ from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
+from p2pdiloco_daemon.training.learner.child.heartbeat import beat_after_layers, heartbeats
 from p2pdiloco_daemon.training.learner.fitting import KERNEL_BYTES, measure_device
 from p2pdiloco_daemon.training.memory.worker_needs import plan_worker
 from p2pdiloco_daemon.training.rl.user_code.task import OwnTask, code_of
@@ -118,6 +119,10 @@ class WorkerSocket:
             self._socket.sendall(pack(message))
         except ConnectionError as error:
             raise EOFError from error
+
+    def beat(self) -> None:
+        """Tells the daemon's watchdog that the process makes progress, by a note without a text."""
+        self.post(Noted(""))
 
 
 class WallClockRatio:
@@ -378,7 +383,9 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
     fragments = fragments_of(spec)
     # `is_exact` only forbids TF32 here. It applies whether or not the run's verification is exact.
     activate(start.device, is_exact=True)
-    engine = _backend(start, task, control)
+    with heartbeats(control.beat):
+        engine = _backend(start, task, control)
+    beat_after_layers(engine.model, control.beat)
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
     detokenizer = detokenizer_of(task, engine.model.generation_config)
     turns = None
@@ -401,12 +408,12 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
 def _own_task(spec: RunSpec, files: RunFiles, control: WorkerSocket) -> OwnTask:
     """Opens the owner's task. A node starts its worker only after its member has consented to the
     code."""
-
-    # Without a text, the note tells the daemon's watchdog that the process is alive.
-    def note(text: str = "") -> None:
-        control.post(Noted(text))
-
-    return OwnTask(rl_of(spec), code_of(spec, files), tell=note, on_call=note)
+    return OwnTask(
+        rl_of(spec),
+        code_of(spec, files),
+        tell=lambda text: control.post(Noted(text)),
+        on_call=control.beat,
+    )
 
 
 def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector, fill
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
-from p2pdiloco_daemon.system.processes.watchdog import LONG_DEADLINE_S, Activity
+from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner.messages import UNLIMITED
 from p2pdiloco_daemon.training.memory.worker_needs import rollout_device
 from p2pdiloco_daemon.training.rl.worker.interface import RolloutsBusy, RolloutsFull
@@ -157,7 +157,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
     def __init__(
         self, options: RolloutOptions, on_event: OnEvent, executor: Executor, memory_fd: int
     ) -> None:
-        Supervisor.__init__(self, options.threads, memory_fd, options.forkserver, LONG_DEADLINE_S)
+        Supervisor.__init__(self, options.threads, memory_fd, options.forkserver)
         LocalWorker.__init__(self)
         self.chats: bool | None = None
         """Whether the model has a chat template; None until the process is ready."""

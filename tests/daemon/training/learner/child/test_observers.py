@@ -15,7 +15,6 @@ from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.training.learner import messages
-from p2pdiloco_daemon.training.learner.child import heartbeat
 from p2pdiloco_daemon.training.learner.child.change_reporter import ChangeReporter
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket, MessageReader
 from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
@@ -50,8 +49,7 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
-    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", float("inf"))  # or a busy machine adds messages
+def scene(tmp_path: Path) -> Iterator[Scene]:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.setblocking(False)
@@ -88,12 +86,3 @@ def test_each_change_of_the_fit_and_each_remark_is_told_once(scene: Scene) -> No
         (1, "a step ran out of memory"),
         (2, "there is memory for it again"),
     ]
-
-
-def test_a_slow_score_reports_after_its_layers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", 0.0)
-    model, beats = torch.nn.Sequential(torch.nn.ReLU(), torch.nn.ReLU()), []
-    with heartbeat.heartbeats(lambda: beats.append(True)):
-        model(torch.zeros(1))
-    model(torch.zeros(1))
-    assert len(beats) == 3

@@ -17,7 +17,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco_daemon.system.processes import supervisor
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.child import Child
-from p2pdiloco_daemon.system.processes.watchdog import LONG_DEADLINE_S as HUNG_S
+from p2pdiloco_daemon.system.processes.watchdog import DEADLINE_S as HUNG_S
 from p2pdiloco_daemon.system.processes.watchdog import POLL_S
 from p2pdiloco_daemon.training.rl.worker.interface import RolloutsBusy, RolloutsFull
 from p2pdiloco_daemon.training.rl.worker.messages import (
