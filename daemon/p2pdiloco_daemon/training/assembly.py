@@ -83,12 +83,17 @@ class OpenNode:
         self.rediscover = asyncio.Event()
         """Set when members should be looked for at once."""
         self.average = RunningAverage(shell.node, shell.storage) if is_averaged(spec) else None
-        lag = LagMonitor(partial(tell_of_sleep, shell, self.rediscover))
+        lag = LagMonitor(self._after_sleep)
         command = export_command(peer.node_dir.directory)
         self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
         self._peer = peer
         self._spec = spec
         self.limit_writes(shell.storage.disk.write_limit)
+
+    def _after_sleep(self, seconds: float) -> None:
+        if self.reporter.learner:
+            self.reporter.learner.note_sleep(self.reporter.now())
+        tell_of_sleep(self.shell, self.rediscover, seconds)
 
     def limit_writes(self, bytes_per_day: int | None) -> None:
         """Sets the write budget of this process, and shows what a crash can then lose."""

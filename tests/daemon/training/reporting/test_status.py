@@ -463,6 +463,14 @@ def test_who_has_not_begun_or_rests_or_is_started_again_does_not_stand_still() -
     assert not any(report.stands_still(1e6, 1.0) for report in (beginning, resting, dead))
 
 
+def test_the_time_that_a_node_has_slept_is_not_held_against_its_learner() -> None:
+    report = LearnerReport()
+    report.take(STEP, 10.0)
+    report.note_sleep(1000.0)
+    assert not report.stands_still(1000.0 + STILL_S, 1.0)
+    assert report.stands_still(1001.0 + STILL_S, 1.0)
+
+
 def test_a_learner_with_a_share_does_not_wait_for_rollouts() -> None:
     report = LearnerReport()
     for event, state in (

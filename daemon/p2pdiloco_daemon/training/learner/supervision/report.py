@@ -250,6 +250,11 @@ class LearnerReport(view.Learner):
         if counts:
             self.experts = view.Experts.of(counts, event.num_layers, event.step, event.steps)
 
+    def note_sleep(self, now: float) -> None:
+        """Notes that the node has just woken. Its learner could take no step while it slept."""
+        if self.stepped_at is not None:
+            self.stepped_at = now
+
     def stands_still(self, now: float, step_s: float) -> bool:
         """Returns whether the learner should be training, but has been silent for too long."""
         return (
