@@ -3,8 +3,8 @@
     progress = node.read.progress()
 
 Reading changes nothing that the core will do, so its events alone determine its actions. Each
-method returns a view of `views.py` or a plain value. Only `members`, `peers`, `rounds`, `activity`,
-`pause_allowance` and `next_roster` take longer in a larger swarm.
+method returns a view of `views.py` or a plain value. Only `members`, `peers`, `rounds`, `speed`,
+`activity`, `pause_allowance` and `next_roster` take longer in a larger swarm.
 """
 
 from collections.abc import Collection, Iterable
@@ -14,6 +14,7 @@ from p2pdiloco import views
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning.speed import speed_in
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.protocol.membership import SAMPLE_MAX, Member
 from p2pdiloco.protocol.presence.attendance import Attendance
@@ -60,6 +61,28 @@ class CoreReader:
             is_final=state.is_ending and self._ending.is_final,
             awaits_partners=bool(self._ending.awaited),
             end_explanation=self._ending.explanation,
+        )
+
+    def speed(self) -> views.SpeedView:
+        """Returns the sum of the members' speeds, and the time left that follows from it."""
+        state = self._state
+        heard = state.membership.ready(state.now)
+        speeds = [speed_in(heartbeat) for _, heartbeat in heard if not heartbeat.is_ending]
+        if state.speed and state.ready and not state.is_ending:
+            speeds.append(state.speed)
+        scale = 1.0
+        if len(heard) >= SAMPLE_MAX:  # Each member of the sample stands for several.
+            num_others = sum(peer not in state.membership.ignored for peer in state.ready_peers)
+            scale = (num_others + state.ready) / (len(heard) + state.ready)
+        members = tuple(each.tokens_per_s for each in speeds if each.tokens_per_s)
+        measured = sum(each.tokens_per_s for each in speeds if not each.is_rough)
+        is_measured = measured > sum(members) / 2
+        tokens_per_s = scale * sum(members)
+        left_s = None
+        if is_measured and state.end_tokens:
+            left_s = max(0, state.end_tokens - self._strategy.tokens_merged) / tokens_per_s
+        return views.SpeedView(
+            members=members, tokens_per_s=tokens_per_s, is_measured=is_measured, left_s=left_s
         )
 
     def pause_allowance(self) -> PauseAllowance | None:
@@ -118,7 +141,7 @@ class CoreReader:
             is_stalled=state.standstill.is_stalled,
             step_s=state.step_s,
             update_s=state.least_steps * state.step_s,
-            tokens_per_s=state.tokens_per_s,
+            tokens_per_s=state.speed.tokens_per_s if state.speed else 0.0,
             uplink_mb_s=state.uplink_mb_s,
             is_uplink_too_slow=state.cannot_help,
             decay=decay_at(state.learner.run_tokens, state.end_tokens) if decays else None,

@@ -31,6 +31,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning import learner, standstill, steering
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.learning.dealer import Dealer
+from p2pdiloco.protocol.learning.speed import SpeedMeter
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.presence.attendance import Attendance
 from p2pdiloco.protocol.presence.common_start import CommonStart
@@ -102,6 +103,7 @@ class Node:
         self.attendance = Attendance(self.state)
         self.ending = Ending(self.state, self.strategy)
         self.allowance = Allowance(self.state, self.strategy)
+        self.speed_meter = SpeedMeter(self.state)
         self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
         self.read = CoreReader(self.strategy, self.ending, self.attendance)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
@@ -337,6 +339,7 @@ class Node:
         # learner has begun or stopped resting because of it.
         if (is_allowance_due or has_ending_changed) and self.allowance.update():
             heartbeats.deadline = state.now
+        self.speed_meter.update(event)
         self.strategy.after_event(event)
 
     def _poll(self) -> None:

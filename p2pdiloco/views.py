@@ -127,6 +127,7 @@ class TrainingView:
     update_s: float
     """The time of one optimizer update, with the batch that suits this learner."""
     tokens_per_s: float
+    """This node's speed over the last minutes."""
     uplink_mb_s: float
     is_uplink_too_slow: bool
     """Whether this node only follows the merges for that reason."""
@@ -134,6 +135,20 @@ class TrainingView:
     """The factor by which the learning rates have decayed, in a run in which they do."""
     amendment: Amendment
     """The owner's amendment that the learner follows."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpeedView:
+    """The speed of the members who train now, in the tokens that the run counts."""
+
+    members: tuple[float, ...]
+    """The tokens per second of each of them, or of a sample in a large swarm."""
+    tokens_per_s: float
+    """The sum over all of them."""
+    is_measured: bool
+    """Whether most of that sum comes from speeds that are no longer rough."""
+    left_s: float | None
+    """The time until the run's tokens are merged; None unless it has an end and `is_measured`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -43,7 +43,7 @@ from p2pdiloco.protocol.state_parts import (
     Wait,
 )
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
-from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, head_of
+from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, Speed, head_of
 
 ROUNDS_KEPT = 20
 """The number of recent rounds that the status page shows."""
@@ -131,6 +131,9 @@ class CoreState:
     step_s: float = 0.0
     """The time of our learner's inner step, or 0 while it is not stepping."""
     tokens_per_s: float = 0.0
+    """The speed of our learner's last steps, with which rounds are planned."""
+    speed: Speed | None = None
+    """Our learner's speed over the last minutes, or None while it is not stepping."""
     loss: float | None = None
     uplink_mb_s: float = 0.0
     """Our uplink in megabytes per second, or 0 until it is known."""

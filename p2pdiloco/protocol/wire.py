@@ -124,6 +124,14 @@ class Reading(NamedTuple):
     """Some of the blocks that anybody has read."""
 
 
+class Speed(NamedTuple):
+    """A member's speed over the last minutes, as a bare tuple; see `learning/speed.py`."""
+
+    tokens_per_s: Seconds
+    is_rough: bool
+    """Whether it covers too few steps to give a time left."""
+
+
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
     """A node's periodic report of its own state, and of the peers that it has heard of."""
@@ -141,6 +149,7 @@ class Heartbeat:
     step_s: Seconds
     """The time of the sender's inner step, or 0 while its learner is not stepping."""
     tokens_per_s: Seconds
+    """The speed of the sender's last steps, with which rounds are planned. People see `speed`."""
     local_steps: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)]
     """For each fragment, the inner steps since the sender's learner last received it.
 
@@ -207,6 +216,8 @@ class Heartbeat:
         tuple[tuple[Count, Count], ...], Field(max_length=ROSTER_MAX), OMITTED_IF_EMPTY
     ] = ()
     """The tag of each absent member's invite, and the seconds left to wait; see `Attendance`."""
+    speed: Annotated[Speed | None, OMITTED_IF_EMPTY] = None
+    """The sender's speed, while its learner is stepping. Earlier releases ignore it."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -79,6 +79,11 @@ def plural(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
+def speed_words(per_s: float, unit: str) -> str:
+    """Returns a speed with its unit, such as "1,200 tokens/s"."""
+    return f"{_count(per_s)} {unit}s/s"
+
+
 def _count(value: float) -> str:
     """Rounds to a whole number, unless that would show a slow rate as zero."""
     return f"{value:.2f}" if 0 < value < 1 else f"{value:,.0f}"

@@ -20,9 +20,8 @@ from dataclasses import asdict
 
 from p2pdiloco.display import printable, rough_duration, short_id
 from p2pdiloco.protocol.names import DEFAULT_INVITE
-from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.figures import plural, speed_words
 from p2pdiloco_daemon.status.findings import Cause, Finding
-from p2pdiloco_daemon.status.merge_rate import JUMPS_NEEDED
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.view import Member, NodeState, Status
 from p2pdiloco_daemon.system.log_file import write_to_log_file
@@ -195,7 +194,7 @@ def bar_of(status: Status, own_loss: str = "") -> LiveBar:
     return LiveBar(
         label=", ".join(each.label for each in status.findings if each.cause not in _TOLD_ONCE),
         percent=status.completion.percent if status.completion else None,
-        figures=", ".join([*_progress(status), _rate(status)]),
+        figures=", ".join(_progress(status)),
         details=", ".join(filter(None, (own_loss, *losses_of(status), members))),
     )
 
@@ -239,28 +238,18 @@ def _is_at_work(status: Status) -> bool:
 
 
 def _progress(status: Status) -> Iterator[str]:
-    """Yields how far the run is and, if it has an end, how much time is left."""
+    """Yields how far the run is, the time left, and the speed of all members, as far as known."""
     done = status.completion
     if done is None:
         return
+    unit = status.run.unit
     if done.percent is None or not done.end_tokens:
-        yield f"{plural(done.tokens_merged, status.run.unit)} merged"
-        return
-    yield f"{done.percent:g} %"
-    left_s = done.left_s
-    speed = _speed(status)
-    if left_s is None and speed and status.merges_total < JUMPS_NEEDED * len(status.fragments):
-        # There are too few merges for a rate, so the members' speeds stand in.
-        left_s = (done.end_tokens - done.tokens_merged) / speed
-    yield "time left unknown" if left_s is None else f"{rough_duration(left_s)} left"
-
-
-def _rate(status: Status) -> str:
-    """Returns the speed of all members together. It counts prompts too, if their share is known."""
-    processed = sum(each.processed_tokens_per_s or 0.0 for each in status.members if each.alive)
-    if processed:
-        return f"{processed:,.0f} {status.run.unit}s/s"
-    return f"{_speed(status):,.0f} target {status.run.unit}s/s"
+        yield f"{plural(done.tokens_merged, unit)} merged"
+    else:
+        yield f"{done.percent:g} %"
+        yield "time left unknown" if done.left_s is None else f"{rough_duration(done.left_s)} left"
+    if done.tokens_per_s:
+        yield speed_words(done.tokens_per_s, unit)
 
 
 def _members(status: Status) -> str:
@@ -295,8 +284,3 @@ def _name_of(member: Member, status: Status) -> str:
         return printable(member.name)
     invite_name = member.invite_name if status.overview else None
     return printable(invite_name or short_id(member.peer))
-
-
-def _speed(status: Status) -> float:
-    """Returns the live members' target tokens per second. In chats, those are the answers'."""
-    return sum(each.tokens_per_s or 0.0 for each in status.members if each.alive)

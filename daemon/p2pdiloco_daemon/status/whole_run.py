@@ -23,9 +23,10 @@ class Completion:
     end_tokens: Annotated[int | None, Metric("run_end_tokens", "Tokens at which the run ends.")]
     percent: float | None
     tokens_per_s: Annotated[
-        float | None, Metric("run_merged_tokens_per_second", "Recent rate of merged tokens.")
+        float | None, Metric("run_merged_tokens_per_second", "Speed that gives the time left.")
     ]
-    left_s: Annotated[float | None, Metric("run_left_seconds", "Time left at the recent rate.")]
+    """It is the sum of the members' speeds, and None until those are measured."""
+    left_s: Annotated[float | None, Metric("run_left_seconds", "Time left at that speed.")]
     words: str
     """The progress in words for people, with the reason if a number is unknown."""
     export_command: str | None = None
@@ -303,13 +304,13 @@ class Overview:
     processed_tokens_per_s: Annotated[
         float | None,
         Metric("run_processed_tokens_per_second", "Speed of all members, prompts included."),
-        Figure("Tokens per second", "count", "headline", "of all members", optional=True),
+        Figure("Processed per second", note="tokens of all members, with prompts", optional=True),
     ] = None
     """None in an RL run, and if the members bring their own chats."""
     tokens_per_s: Annotated[
         float | None,
         Metric("run_tokens_per_second", "Sum of the speeds that the live members report."),
-        Figure("Target tokens per second", note="of all members"),
+        Figure("Tokens per second", "count", "headline", "of all members"),
     ] = None
     """It covers only the tokens that the run counts, which in chats are the answers."""
     speed_up: Annotated[

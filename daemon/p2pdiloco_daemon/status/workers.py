@@ -76,6 +76,12 @@ class Learner:
     processed_tokens_per_s: Annotated[
         float | None,
         Metric("processed_tokens_per_second", "Tokens processed per second, prompts included."),
+        Figure("Processed per second", note="tokens, with prompts", optional=True),
+    ] = None
+    """It is estimated from `tokens_per_s`. An RL run has none."""
+    tokens_per_s: Annotated[
+        float | None,
+        Metric("tokens_per_second", "Tokens trained on per second."),
         Figure(
             "Tokens per second",
             "count",
@@ -83,12 +89,6 @@ class Learner:
             "on this node, at {step_s:duration} per step",
             unless="learning",
         ),
-    ] = None
-    """It is estimated from `tokens_per_s`. An RL run has none."""
-    tokens_per_s: Annotated[
-        float | None,
-        Metric("tokens_per_second", "Tokens trained on per second."),
-        Figure("Target tokens per second", note="at {step_s:duration} per step", optional=True),
     ] = None
     """It covers only the tokens that the run counts, which in chats are the answers."""
     step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None

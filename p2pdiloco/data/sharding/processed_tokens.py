@@ -1,7 +1,7 @@
 """Converts the tokens that a run counts into all tokens that pass through the model.
 
 A run counts its targets, such as the answers of chats. Other trainers report their speed in all
-tokens, prompts included, so the rates that people read are converted with this module's factor.
+tokens, prompts included, so the status also gives its speeds times this module's factor.
 """
 
 from itertools import chain

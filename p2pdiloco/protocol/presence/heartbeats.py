@@ -132,6 +132,7 @@ class Heartbeats:
             uplink_mb_s=state.uplink_mb_s,
             step_s=state.step_s,
             tokens_per_s=state.tokens_per_s,
+            speed=state.speed,
             local_steps=tuple(state.local_steps(r) for r in state.registers),
             heads=tuple(map(self._head, state.registers)),
             sightings=state.membership.sightings(state.now, state.rng),

@@ -29,7 +29,7 @@ from tests.daemon.status.test_view import status
 from tests.daemon.training.reporting.test_run_status import bootstrap_peer
 
 QUARTER = whole_run.Completion(
-    tokens_merged=1000, end_tokens=4000, percent=25.0, tokens_per_s=10, left_s=300, words=""
+    tokens_merged=1000, end_tokens=4000, percent=25.0, tokens_per_s=500, left_s=300, words=""
 )
 
 
@@ -74,15 +74,15 @@ def test_names_are_text_and_a_crowd_is_counted() -> None:
     assert line_of(member(members=crowd)).endswith("8 members: [red] [2J, a, b, c, d, e and 2 more")
 
 
-def test_a_rate_says_so_if_it_counts_only_the_targets() -> None:
-    members = [named("bob", processed_tokens_per_s=None)]
-    assert ", 50 target tokens/s, " in line_of(member(members=members))
+def test_the_speed_counts_the_same_tokens_as_the_bar() -> None:
+    members = [named("bob", tokens_per_s=500, processed_tokens_per_s=2500)]
+    assert ", 500 tokens/s, " in line_of(member(members=members))
 
 
 def test_the_bootstrap_peer_shows_the_held_out_loss_and_the_speed() -> None:
     line = line_of(bootstrap_peer().reporter.status())
     assert line.startswith("Following: 25 %, ")
-    assert " left, 200 target tokens/s, held-out loss 2.500, 2 members: " in line
+    assert " left, 200 tokens/s, held-out loss 2.500, 2 members: " in line
 
 
 def test_the_line_shows_the_final_result_and_counts_its_examples() -> None:
@@ -100,10 +100,10 @@ def test_the_bootstrap_peer_of_train_shows_the_loss_of_its_own_node_too() -> Non
     assert " tokens/s, training loss 1.500 at step 3, held-out loss 2.500, " in line
 
 
-def test_the_speeds_give_the_time_left_only_until_the_merges_could() -> None:
-    unknown = replace(QUARTER, left_s=None)
-    assert "30 s left" in line_of(member(completion=unknown, merges_total=0))
-    assert "time left unknown" in line_of(member(completion=unknown, merges_total=100))
+def test_the_line_makes_no_estimate_of_its_own() -> None:
+    unknown = replace(QUARTER, left_s=None, tokens_per_s=None)
+    line = line_of(member(completion=unknown, merges_total=0))
+    assert line.startswith("Training: 25 %, time left unknown, training loss")
 
 
 def test_a_run_without_an_end_counts_and_an_rl_run_has_a_reward() -> None:

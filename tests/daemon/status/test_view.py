@@ -215,6 +215,7 @@ def status(name: str = "birch") -> view.Status:
             state=view.LearnerState.TRAINING,
             step=120,
             tokens_per_s=2100.5,
+            processed_tokens_per_s=4201.0,
             step_s=0.24,
             loss=2.5,
             held_out_loss=2.6,

@@ -101,10 +101,9 @@ function drawMembers(status) {
   fill(byId("members"), rows);
 }
 
-// Counts all processed tokens, as other trainers do, wherever the node knows their number.
+// Counts the same tokens as the run's progress bar.
 function speedOf(member, unit) {
-  if (member.processed_tokens_per_s != null) return `${count(member.processed_tokens_per_s)} ${unit}s/s`;
-  return member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} target ${unit}s/s`;
+  return member.tokens_per_s === null ? "" : `${count(member.tokens_per_s)} ${unit}s/s`;
 }
 
 function memberRow(member, invited, isFaulty, unit, path, account) {

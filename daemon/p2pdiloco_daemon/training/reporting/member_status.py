@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from p2pdiloco.display import short_id
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning.speed import speed_in
 from p2pdiloco.protocol.names import DEFAULT_INVITE
 from p2pdiloco.views import MemberView
 from p2pdiloco_daemon.status import view
@@ -112,7 +113,7 @@ class MemberTable:
             behind = sum(max(0, each.newest_seen - head.version) for each, head in heads)
             step_s = heartbeat.step_s or None
             if not heartbeat.is_ending:
-                tokens_per_s = heartbeat.tokens_per_s or None
+                tokens_per_s = speed_in(heartbeat).tokens_per_s or None
         return view.Member(
             peer=member.peer,
             name=self._names.own_name(member),

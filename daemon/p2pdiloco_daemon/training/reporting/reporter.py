@@ -22,7 +22,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.views import FragmentView
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.facts import Facts
-from p2pdiloco_daemon.status.merge_rate import MergeRate
+from p2pdiloco_daemon.status.merge_watch import MergeWatch
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
@@ -41,7 +41,7 @@ from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 MEASURE_EVERY_S = 1.0
 VERSIONS_BEHIND_MAX = 2
 """A node that is more versions behind than this is catching up. Its merges then say nothing about
-the speed of the run."""
+how often the run merges."""
 
 
 class OwnerView(Protocol):
@@ -88,8 +88,7 @@ class Reporter:
         self.storage = self.shell.storage
         self.writes = DayOfWrites()
         """Counts the bytes that are written, in a task that `assembly.py` starts."""
-        self._token_rate = MergeRate()
-        self._version_rate = MergeRate()
+        self._merges = MergeWatch()
         self._gain_warning = GainWarning()
         self._names = MemberNames(self.node, self.storage, self._invite_name_of)
         self._logged_names: dict[str, str] = {}
@@ -105,7 +104,7 @@ class Reporter:
         return self.node.tokens
 
     async def keep_measuring(self) -> None:
-        """Samples the run's progress, so that the first reader already sees the time left."""
+        """Samples the run's progress, so that the first reader already sees its warnings."""
         while True:
             self.measure()
             await asyncio.sleep(MEASURE_EVERY_S)
@@ -115,22 +114,19 @@ class Reporter:
         return with_names(text, self._logged_names)
 
     def measure(self) -> None:
-        """Refreshes the members' names, and samples the run's speed and the swarm's speed-up."""
+        """Refreshes the members' names, and samples the run's merges and the swarm's speed-up."""
         self._logged_names = self._names.by_short_id()
         now = self.now()
         fragments = self.node.read.fragments()
         is_current = all(map(_is_current, fragments))
-        tokens = self.node.read.progress().tokens_merged
         version = min(fragment.version for fragment in fragments)
-        self._token_rate.add(now, tokens if is_current else None)
-        self._version_rate.add(now, version if is_current else None)
+        self._merges.add(now, version if is_current else None)
         estimate = None
         if is_current and not self.spec.traits.rolls_out:  # The estimate does not apply to RL.
             estimate = run_status.estimate_gain(
                 self.node,
                 num_values=sum(fragment.size for fragment in self.storage.replica.fragments),
-                tokens_per_s=self._token_rate.per_s(now),
-                merges_per_s=self._version_rate.per_s(now),
+                period_s=self._period_s(),
                 has_forecast=self.spec.rounds.has_forecast,
             )
         self._gain_warning.add(now, estimate)
@@ -151,8 +147,7 @@ class Reporter:
     def add_sections(self, status: view.Status, started: float) -> view.Status:
         """Returns `status` with the sections of the core, the workload and the learner filled in.
 
-        `started` is the monotonic time at which the node started. `_with_run` comes first, because
-        the owner's section reads its list of members.
+        `started` is the monotonic time at which the node started.
         """
         status = self._with_run(status)
         status = round_status.with_rounds(status, self.shell, started, self.now())
@@ -171,7 +166,7 @@ class Reporter:
         """Adds the facts that the core does not know, and puts names into its messages."""
         learner = self.learner
         save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
-        have_merges_stalled = self._version_rate.is_stalled(self.now())
+        have_merges_stalled = self._merges.is_stalled(self.now())
         return replace(
             facts,
             is_stopping=self.stopping,
@@ -193,7 +188,7 @@ class Reporter:
         return replace(
             status,
             completion=run_status.completion(
-                node, self._token_rate, self.now(), self.export_command, unit, is_saved
+                node, self._merges.is_stalled(self.now()), self.export_command, unit, is_saved
             ),
             members=self._members(),
             orders=run_status.orders(node, self._names.label, unit),
@@ -242,19 +237,14 @@ class Reporter:
         rollouts = owner.own.last_report.rollouts
         return replace(
             status,
-            overview=self._overview(owner, status.members),
+            overview=self._overview(owner),
             rollouts=view.Rollouts(**rollouts) if rollouts else status.rollouts,
         )
 
-    def _overview(self, owner: OwnerView, members: Sequence[view.Member]) -> whole_run.Overview:
-        """Builds the bootstrap peer's overview of the whole run.
-
-        Its speed leaves out the members that the swarm takes to be faulty.
-        """
+    def _overview(self, owner: OwnerView) -> whole_run.Overview:
+        """Builds the bootstrap peer's overview of the whole run."""
         accounts = sorted(owner.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
-        flagged = self.node.read.defences().flagged
-        counted = [m for m in members if m.alive and m.peer not in flagged]
-        tokens_per_s = sum(m.tokens_per_s or 0.0 for m in counted)
+        tokens_per_s = self.node.read.speed().tokens_per_s
         gain = self._gain_warning.newest
         return whole_run.Overview(
             evaluation=owner.evaluation(),
@@ -276,6 +266,10 @@ class Reporter:
             replace(row, processed_tokens_per_s=self._processed_rate(row.tokens_per_s))
             for row in rows
         ]
+
+    def _period_s(self) -> float:
+        """Returns the time between a fragment's recent merges, and before those the planned one."""
+        return self._merges.period_s(self.now()) or self.node.read.rounds().period_s
 
     def _invite_name_of(self, peer: PeerId) -> str | None:
         return self.owner_view.invite_name_of(peer) if self.owner_view else None

@@ -22,9 +22,9 @@ from p2pdiloco.protocol.signed.orders import (
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.views import SpeedView
 from p2pdiloco_daemon.status import view, whole_run
-from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.status.merge_rate import MergeRate
+from p2pdiloco_daemon.status.figures import plural, speed_words
 
 ORDERS_SHOWN = 20
 
@@ -34,8 +34,7 @@ Label = Callable[[PeerId], str]
 
 def completion(
     node: Node,
-    rate: MergeRate,
-    now: float,
+    have_merges_stalled: bool,
     export_command: str,
     unit: str = "token",
     is_saved: bool = True,
@@ -44,7 +43,8 @@ def completion(
     progress = node.read.progress()
     merged = progress.tokens_merged
     end = progress.end_tokens
-    speed = rate.per_s(now)
+    speed = node.read.speed()
+    tokens_per_s = speed.tokens_per_s if speed.is_measured else None
     is_finished = node.is_finished
     percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
     words = f"{merged:,} {unit}s merged"
@@ -56,27 +56,24 @@ def completion(
         words = "not known until the model is here"
     elif progress.is_ending:
         left_s = 0.0 if is_finished else None
-        speed = None
+        tokens_per_s = None
         if percent != 100:
             words += "; ended by the owner"
     elif progress.awaits_start:
         words += "; the run has not started"
     elif node.read.attendance().why_waiting:
         words += "; the run waits for a member"
+        tokens_per_s = None
     elif not end:
         words += "; no end is set"
-    elif speed:
-        left_s = max(0, end - merged) / speed
-        words += f"; about {rough_duration(left_s)} left to train"
-    elif rate.is_stalled(now):
-        words += "; time left is unknown, because merges have stalled"
     else:
-        words += "; time left is unknown until more is merged"
+        left_s = None if have_merges_stalled else speed.left_s
+        words += f"; {_time_left(speed, have_merges_stalled, unit)}"
     return whole_run.Completion(
         tokens_merged=merged,
         end_tokens=end,
         percent=percent,
-        tokens_per_s=speed,
+        tokens_per_s=tokens_per_s,
         left_s=left_s,
         words=words,
         export_command=export_command if is_finished else None,
@@ -147,36 +144,26 @@ def defences(node: Node, label: Label) -> whole_run.Defences | None:
 
 
 def estimate_gain(
-    node: Node,
-    num_values: int,
-    tokens_per_s: float | None,
-    merges_per_s: float | None,
-    has_forecast: bool = False,
+    node: Node, num_values: int, period_s: float, has_forecast: bool = False
 ) -> GainEstimate | None:
-    """Estimates whether the swarm beats its fastest member.
+    """Estimates whether the swarm beats its fastest member, from its speed and its period.
 
-    The two rates are those of recent merges. Until they are known, the members' speeds and the
-    planned period stand in. Returns None if fewer than two members have a speed, or at the end.
+    Returns None until the speed of two members is measured, and at the end.
     """
-    progress = node.read.progress()
     rounds = node.read.rounds()
-    own = node.read.training()
-    members = [(h.tokens_per_s, h.uplink_mb_s) for h in node.read.ready_heartbeats().values()]
-    if own.is_ready:
-        members.append((own.tokens_per_s, own.uplink_mb_s))
-    speeds = [speed for speed, _ in members if speed]
-    period_s = 1 / merges_per_s if merges_per_s else rounds.period_s
-    if len(speeds) < 2 or not period_s or progress.is_ending:
+    speed = node.read.speed()
+    speeds = speed.members
+    if len(speeds) < 2 or not (speed.is_measured and period_s) or node.read.progress().is_ending:
         return None
-    # In a large swarm, `members` is only a sample.
-    throughput = sum(speeds) * max(1.0, rounds.num_ready / len(members))
     num_merges = None
-    if progress.end_tokens:
-        tokens_left = max(0, progress.end_tokens - progress.tokens_merged)
-        left_s = tokens_left / (tokens_per_s or throughput)
-        num_merges = min(each.version for each in node.read.fragments()) + left_s / period_s
+    if speed.left_s is not None:
+        num_merges = min(each.version for each in node.read.fragments()) + speed.left_s / period_s
+    own = node.read.training()
+    uplinks_mb_s = [each.uplink_mb_s for each in node.read.ready_heartbeats().values()]
+    if own.is_ready:
+        uplinks_mb_s.append(own.uplink_mb_s)
     # Members of a run with fixed rounds report what they send, and not what they could.
-    uplinks = [1e6 * mb_s for _, mb_s in members if mb_s and rounds.plan]
+    uplinks = [1e6 * mb_s for mb_s in uplinks_mb_s if mb_s and rounds.plan]
     plan = rounds.plan if has_forecast else None
     density = (plan.usual_density or plan.density) if plan else None
     return GainEstimate(
@@ -184,12 +171,24 @@ def estimate_gain(
         num_merges=num_merges,
         num_values=num_values,
         uplink=statistics.median_high(uplinks) if uplinks else None,
-        fastest_share=max(speeds) / throughput,
+        fastest_share=max(speeds) / speed.tokens_per_s,
         merge_density=density and merge_density(density, len(speeds)),
         divides_batch=node.config.divides_batch,
         keeps_fast_pace=node.config.features.keeps_fast_pace,
-        effective_members=effective_members_of(speeds) * throughput / sum(speeds),
+        effective_members=effective_members_of(speeds) * speed.tokens_per_s / sum(speeds),
     )
+
+
+def _time_left(speed: SpeedView, have_merges_stalled: bool, unit: str) -> str:
+    """Says how much time is left in a run that has an end, or why that is unknown."""
+    if have_merges_stalled:
+        return "time left is unknown, because merges have stalled"
+    if not speed.members:
+        return "time left is unknown until a member trains"
+    if speed.left_s is None:
+        return "time left is unknown until the members' speed is measured"
+    rate = speed_words(speed.tokens_per_s, unit)
+    return f"about {rough_duration(speed.left_s)} left to train, at {rate}"
 
 
 def _flagged(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.NamedMember:

@@ -26,6 +26,7 @@ from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, OrderLog, Revocation
 from p2pdiloco.protocol.suspicion import Suspicion
+from p2pdiloco.protocol.wire import Speed
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.status import summary
 from p2pdiloco_daemon.status import view, whole_run
@@ -33,7 +34,7 @@ from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
-from tests.daemon.status.test_merge_rate import measured
+from tests.daemon.status.test_merge_watch import watched as merged_for
 from tests.daemon.status.test_view import samples
 from tests.daemon.training.reporting.test_status import FakeNetwork, Shown
 
@@ -114,11 +115,16 @@ def test_each_address_has_its_row_beside_the_line_for_newcomers() -> None:
 def test_the_time_left_is_given_only_while_it_is_known() -> None:
     run = Reported(end_tokens=4000)
     assert "25 %, 1,000 of 4,000 tokens merged; time left is unknown until" in run.text()
-    run.reporter._token_rate, run.now = measured(50), 50
-    assert "about 30 s left to train" in run.text() and run.metrics()["run_left_seconds"] == 30
+    run.beat(B, speed=Speed(100.0, is_rough=True))
+    assert "until the members' speed is measured" in run.text()
+    run.reporter._merges, run.now = merged_for(50), 50
+    run.beat(B, speed=Speed(100.0, is_rough=False), tokens_per_s=7.0)
+    assert "about 30 s left to train, at 100 tokens/s" in run.text()
+    assert run.metrics()["run_left_seconds"] == 30
     run.order(Amendment(end_tokens=12_900))
     assert "7.7 %, 1,000 of 12,900 tokens merged; about 2 min left" in run.text()
     run.now = 500
+    run.beat(B)
     assert "merges have stalled" in run.text() and "run_left_seconds" not in run.metrics()
     run.order(Amendment(end_tokens=0))
     assert "1,000 tokens merged; no end is set" in run.text()
@@ -197,6 +203,12 @@ def test_a_short_run_is_told_until_it_is_made_longer(is_observer: bool) -> None:
     assert run.metrics()['cause{cause="little_gain"}'] == 1
     run.order(Amendment(end_tokens=10**6))
     assert "unlikely" not in watched(run, 40, B, C)
+
+
+def test_rough_speeds_give_no_verdict() -> None:
+    run = Reported(end_tokens=13_000)
+    assert "unlikely" not in watched(run, 60, B, C, step_s=4.0, speed=Speed(25.0, is_rough=True))
+    assert "unlikely" in watched(run, 60, B, C, step_s=4.0, speed=Speed(25.0, is_rough=False))
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ def scalars_of(node: Node) -> dict[str, float]:
     scalars: dict[str, float] = {
         "swarm/members": len(learners),
         "swarm/named": len(node.read.defences().flagged),
-        "swarm/tokens_per_s": sum(m.heartbeat.tokens_per_s for m in learners if m.heartbeat),
+        "swarm/tokens_per_s": node.read.speed().tokens_per_s,
         "merges/total": sum(max(0, fragment.version) for fragment in fragments),
     }
     heads = [fragment.head for fragment in fragments if fragment.head]

@@ -109,9 +109,8 @@ class MemberRegistry:
                 contributions_refused=refusals.get(peer, 0),
                 accusation=flagged[peer].reason if peer in flagged else None,
             )
-        ready = node.read.ready_heartbeats(MEMBERS_MAX)
         self.update_run(
-            tokens_per_s=sum(beat.tokens_per_s for beat in ready.values()),
+            tokens_per_s=node.read.speed().tokens_per_s,
             versions=tuple(
                 max(0, each.version, each.newest_seen) for each in node.read.fragments()
             ),
