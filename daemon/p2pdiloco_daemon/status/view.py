@@ -264,13 +264,16 @@ class Checkpoint:
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
         Figure("Daily write budget", "bytes"),
     ] = WRITE_BYTES_PER_DAY_DEFAULT
-    save_period_s: Annotated[
+    at_risk_s: Annotated[
         float | None,
-        Metric("save_period_seconds", "Seconds of training that a crash of all nodes can lose."),
+        Metric("at_risk_seconds", "Seconds of training that a crash of all nodes can lose."),
         Figure("A crash of all nodes can lose", "duration", optional=True),
     ] = None
-    """The longest time between two saves of the model, which grows while saves fail. None if every
-    merge is written."""
+    """It is `save_period_s`, plus the time that the slowest member's work takes to be merged."""
+    save_period_s: Annotated[
+        float | None, Metric("save_period_seconds", "Longest time between two saves of the model.")
+    ] = None
+    """It grows while saves fail. None if every merge is written."""
     why_over_budget: Annotated[str | None, Figure("Budget not kept", "text")] = None
     """Why the node cannot keep to the budget."""
     unsaved_merges: Annotated[

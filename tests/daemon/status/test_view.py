@@ -24,7 +24,7 @@ DOCUMENTED_KEYS = """
 app_version attempt
 checkpoint.budget_bytes_per_day checkpoint.bytes_on_disk checkpoint.error
 checkpoint.last_saved_s_ago checkpoint.unsaved_merges checkpoint.why_over_budget
-checkpoint.save_period_s checkpoint.written_last_day_bytes
+checkpoint.at_risk_s checkpoint.save_period_s checkpoint.written_last_day_bytes
 disagreement.curve[] disagreement.outputs disagreement.parameters disagreement.parameters_share
 events[].seconds_ago events[].text
 dispatching.groups_waiting dispatching.phase dispatching.step dispatching.trajectories.ended

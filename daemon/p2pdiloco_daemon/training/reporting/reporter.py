@@ -209,6 +209,7 @@ class Reporter:
                 self.storage,
                 self.now(),
                 save_period_s=self.save_period_s,
+                unmerged_s=round_status.unmerged_s(self.node, self._period_s()),
                 written_last_day_bytes=self.writes.num_bytes,
                 child_budget_bytes_per_day=self.child_budget_bytes_per_day,
             ),

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from p2pdiloco.node import Node
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.views import FragmentView
 from p2pdiloco_daemon.status import view
@@ -33,6 +34,21 @@ def with_rounds(status: view.Status, shell: NodeShell, started: float, now: floa
         ],
         fragments=[_fragment(each, shell.storage.replica, now) for each in node.read.fragments()],
     )
+
+
+def unmerged_s(node: Node, period_s: float) -> float:
+    """Returns how old any member's work gets before it is merged.
+
+    A step must end first, and then waits for the next merge. That takes a period, or longer if the
+    member has already trained for longer without one.
+    """
+    if node.is_finished:
+        return 0.0
+    own_steps = [each.steps for each in node.read.fragments()]
+    learners = [(node.read.training().step_s, max(own_steps))]
+    learners += [(h.step_s, max(h.local_steps)) for h in node.read.ready_heartbeats().values()]
+    ages_s = [step_s + max(period_s, steps * step_s) for step_s, steps in learners if step_s]
+    return max(ages_s, default=0.0)
 
 
 def _fragment(fragment: FragmentView, replica: Replica, now: float) -> view.Fragment:

@@ -287,3 +287,14 @@ def test_what_a_crash_can_lose_grows_while_saves_fail() -> None:
     assert run.reporter.status().checkpoint.save_period_s == 12
     disk.error = "No space left on device"
     assert run.reporter.status().checkpoint.save_period_s == pytest.approx(612)
+
+
+def test_what_a_crash_can_lose_includes_the_unmerged_work_of_a_slow_member() -> None:
+    run = Reported()
+    run.reporter.save_period_s, run.reporter._merges = 1.0, merged_for(50, period_s=10)
+    run.beat(B)
+    assert run.metrics()["at_risk_seconds"] == 1 + 1 + 10
+    run.beat(C, step_s=60.0, local_steps=(2, 1))
+    assert run.metrics()["at_risk_seconds"] == 1 + 3 * 60
+    assert "a crash of all nodes can lose 3 min" in run.text()
+    assert run.metrics()["save_period_seconds"] == 1
