@@ -51,6 +51,7 @@ class CoreReader:
             tokens_merged=self._strategy.tokens_merged,
             end_tokens=state.end_tokens,
             pauses_learner=state.pauses_learner,
+            running_s=state.running_s,
             epoch=state.epoch,
             rollback_targets=tuple(targets_of(state.rollback)),
             is_rolling_back=bool(state.going_back),

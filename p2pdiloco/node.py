@@ -110,6 +110,7 @@ class Node:
         self._genesis_at: float | None = None
         """From when version 0 may be fetched; None until discovery has first reported."""
         if saved:
+            self.state.running_s = float(saved.get("running_s", 0))
             self._resume_verdicts(saved)
             self._resume_ledger(saved)
             self.strategy.resume(saved)
@@ -120,6 +121,8 @@ class Node:
         """Handles one event, and returns the actions that the caller must carry out, in order."""
         state = self.state
         assert now >= state.now, f"time went back by {state.now - now} s"
+        if not self.is_finished:
+            state.running_s += now - state.now
         state.now = now
         self.history.append((now, event))
         was_ending = state.is_ending
@@ -192,6 +195,7 @@ class Node:
         saved = {"ledger": state.ledger.save(), "installed": [r.installed for r in state.registers]}
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
         optional = {
+            "running_s": round(state.running_s),
             "proofs": proofs,
             "confirmed": state.end.confirmed,
             "tally": [list(count) for count in state.tally.counts.items()],

@@ -32,6 +32,8 @@ class ProgressView:
     end_tokens: int | None
     pauses_learner: bool
     """Whether the run has yet to start, or is at its end."""
+    running_s: float
+    """How long this node has run, over all its starts, while the run was not finished."""
 
     epoch: int
     rollback_targets: tuple[Target, ...]

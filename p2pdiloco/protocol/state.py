@@ -128,6 +128,8 @@ class CoreState:
     rounds: deque[RoundOutcome] = field(default_factory=lambda: deque(maxlen=ROUNDS_KEPT))
     merges: int = 0
     """The number of merges that this node has applied since it started."""
+    running_s: float = 0.0
+    """How long this node has run, over all its starts, while the run was not finished."""
     step_s: float = 0.0
     """The time of our learner's inner step, or 0 while it is not stepping."""
     tokens_per_s: float = 0.0

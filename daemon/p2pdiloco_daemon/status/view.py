@@ -367,17 +367,12 @@ class Status:
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None
-    merges_total: Annotated[
-        int,
-        Metric("merges_total", "Merges applied by this process."),
-        Figure(
-            "Merges",
-            "count",
-            "headline",
-            "across {fragments:fragments}; first after {first_merge_s:duration}",
-            "none yet",
-        ),
-    ] = 0
+    run_merges: Annotated[
+        int | None,
+        Metric("run_merges", "Merges in the whole run, summed over the fragments."),
+        Figure("Merges", "count", "headline", "across {fragments:fragments}"),
+    ] = None
+    merges_total: Annotated[int, Metric("merges_total", "Merges applied by this process.")] = 0
     first_merge_s: Annotated[
         float | None, Metric("first_merge_seconds", "Start to first applied merge.")
     ] = None
@@ -386,11 +381,13 @@ class Status:
     synchronizer: Synchronizer | None = None
     disagreement: Disagreement | None = None
     """None in a run with synchronizers, where all replicas are the same to the last bit."""
-    uptime_s: Annotated[
-        float,
-        Metric("uptime_seconds", "Seconds since the daemon started."),
+    running_s: Annotated[
+        float | None,
+        Metric("running_seconds", "Seconds that this peer has run, over all its starts."),
         Figure("Running for", "duration", "headline", "step {learner[step]:count}"),
-    ]
+    ] = None
+    """It stops growing when the run is finished."""
+    uptime_s: Annotated[float, Metric("uptime_seconds", "Seconds since the daemon started.")]
     rounds: Sequence[Round] = ()
     """Newest first."""
     plan: Plan | None = None

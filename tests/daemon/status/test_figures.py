@@ -94,8 +94,9 @@ def test_the_reward_replaces_the_held_out_loss() -> None:
 
 def test_unknown_values_have_no_text_and_no_sample() -> None:
     early = replace(status(), learner=view.Learner(), first_merge_s=None, rollouts=None)
+    early = replace(early, run_merges=None)
     assert rows(early)["Parameters"]["text"] is None
-    assert rows(early)["Merges"]["note"] == "none yet"
+    assert rows(early)["Merges"]["text"] is None
     assert "first_merge" not in metrics.metrics_text(early)
     assert "rollouts_served" not in metrics.metrics_text(early)
 

@@ -97,7 +97,7 @@ tokens.adds_up tokens.lost.crash tokens.lost_total tokens.merged tokens.pending 
 tokens.rejected.late tokens.rejected_total tokens.unit
 traffic.by_kind.merge.received_bytes traffic.by_kind.merge.sent_bytes
 traffic.received_bytes traffic.relay_limit traffic.sent_bytes traffic.upload_limit_bytes_per_s
-uptime_s
+run_merges running_s uptime_s
 access.addresses[] access.members_only access.refusals.revoked access.words
 access.join_command access.join_audience
 completion.end_tokens completion.export_command completion.is_final completion.left_s
@@ -285,6 +285,8 @@ def status(name: str = "birch") -> view.Status:
             audits={"right": 1},
             words="1 right",
         ),
+        run_merges=112,
+        running_s=661.5,
         merges_total=12,
         first_merge_s=31.0,
         term=3,

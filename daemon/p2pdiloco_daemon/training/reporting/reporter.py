@@ -190,6 +190,7 @@ class Reporter:
             completion=run_status.completion(
                 node, self._merges.is_stalled(self.now()), self.export_command, unit, is_saved
             ),
+            running_s=node.read.progress().running_s,
             members=self._members(),
             orders=run_status.orders(node, self._names.label, unit),
             learning_rates=run_status.learning_rates(node, self.spec, is_script),

@@ -16,12 +16,14 @@ def with_rounds(status: view.Status, shell: NodeShell, started: float, now: floa
     """Returns `status` with these sections. `started` and `now` are monotonic times."""
     node = shell.node
     rounds = node.read.rounds()
+    fragments = node.read.fragments()
     first_merge_at = shell.first_merge_at
     # The status names one synchronizer, which is that of the first fragment.
     peer, term, attempt = node.read.leases()[0]
     is_self = peer == node.config.me
     return replace(
         status,
+        run_merges=sum(max(0, each.version) for each in fragments),
         merges_total=rounds.num_merges,
         first_merge_s=None if first_merge_at is None else first_merge_at - started,
         synchronizer=view.Synchronizer(peer=peer, is_self=is_self) if peer else None,
@@ -32,7 +34,7 @@ def with_rounds(status: view.Status, shell: NodeShell, started: float, now: floa
             view.snapshot(view.Round, each, seconds_ago=now - each.at)
             for each in reversed(rounds.recent)
         ],
-        fragments=[_fragment(each, shell.storage.replica, now) for each in node.read.fragments()],
+        fragments=[_fragment(each, shell.storage.replica, now) for each in fragments],
     )
 
 

@@ -42,12 +42,12 @@ from tests.daemon.training.reporting.test_status import FakeNetwork, Shown
 class Reported(Script):
     """The core of A, at version 5 and 1,000 tokens of a robust run, and its reporter."""
 
-    def __init__(self, **changes: Any) -> None:
+    def __init__(self, saved: Any = None, **changes: Any) -> None:
         config = replace(make_node().state.config, is_robust=True, **changes)
         chains = [make_chain(make_records(5, fragment=p), p) for p in range(2)]
         self.log = OrderLog(RUN, BOOT, FakeSigner(A).verify)
         super().__init__(
-            Node(config, FakeSigner(A), random.Random(1), 0.0, chains, orders=self.log)
+            Node(config, FakeSigner(A), random.Random(1), 0.0, chains, saved, self.log)
         )
         replica = Stub(state=lambda _: None, fragments=[Stub(size=1)] * 2)
         self.network = FakeNetwork(lambda: None)
@@ -161,7 +161,7 @@ def test_the_command_has_a_line_on_pacing_only_in_a_paced_run() -> None:
 def test_a_node_that_only_serves_does_not_claim_that_nothing_was_merged() -> None:
     run = Reported(end_tokens=4000)
     run.order(Finish())
-    assert "\nmerges              0" in run.text()
+    assert "\nmerges              10 " in run.text()
     run.reporter.learner = None
     assert "\nmerges  " not in run.text() and "none yet" not in run.text()
     assert "1,000 of 4,000 tokens merged" in run.text()
@@ -298,3 +298,19 @@ def test_what_a_crash_can_lose_includes_the_unmerged_work_of_a_slow_member() -> 
     assert run.metrics()["at_risk_seconds"] == 1 + 3 * 60
     assert "a crash of all nodes can lose 3 min" in run.text()
     assert run.metrics()["save_period_seconds"] == 1
+
+
+def test_the_time_and_the_merges_count_the_whole_run_after_a_restart() -> None:
+    before = Reported()
+    before.wait(120)
+    run = Reported(saved=before.node.save())
+    run.wait(60)
+    assert "\nrunning for         3 min" in run.text() and "\nmerges              10 " in run.text()
+    assert run.metrics()["merges_total"] == 0
+
+
+def test_the_time_stops_when_the_run_is_finished() -> None:
+    run = Reported(end_tokens=4000)
+    run.order(Finish())
+    run.wait(300)
+    assert run.node.is_finished and 0 < run.metrics()["running_seconds"] < 100
