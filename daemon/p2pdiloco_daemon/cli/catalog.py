@@ -213,7 +213,7 @@ COMMANDS = {
     "status": Command(
         Role.MEMBER,
         "show what the node on this machine is doing",
-        usual={"--json": "print the whole status as JSON", **_RUN},
+        usual={"--all": "print every figure", "--json": "print the whole status as JSON", **_RUN},
         example="",
     ),
     "pause": Command(

@@ -1,8 +1,8 @@
 """`p2pdiloco status`: prints the state of this machine's node and bootstrap peer.
 
 It fetches the JSON document behind each peer's status page, which `status.view.Status` describes,
-and prints a summary as rows of a label and a text. If no peer answers, `saved_status` reads their
-directories instead.
+and prints rows of a label and a text: `brief` by default, and each peer's `summary` with `--all`.
+If no peer answers, `saved_status` reads their directories instead.
 
 Only a bootstrap peer's document has the section "overview", its view of the whole run. The function
 `_overview` is unrelated, and returns the main rows of any peer.
@@ -11,7 +11,7 @@ Only a bootstrap peer's document has the section "overview", its view of the who
 import argparse
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -35,16 +35,19 @@ from p2pdiloco_daemon.storage.ownership import refuse_relay
 
 _MEMBERS_SHOWN = 10
 """The most members that the summary lists."""
+_MEMBERS_IN_BRIEF = 5
+"""With this many members, the brief form fits a terminal of 24 lines."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "status",
         description="Asks the run's node and bootstrap peer on this machine what they do, and "
-        "prints what their status pages show. If neither answers, it tells from their directories "
-        "how far the run is, and exits with 2 unless it is finished.",
+        "prints the main facts of their status pages. If neither answers, it tells from their "
+        "directories how far the run is, and exits with 2 unless it is finished.",
     )
     add_target_options(parser)
+    parser.add_argument("--all", action="store_true", help="print every figure of both pages")
     parser.add_argument("--json", action="store_true", help="print the whole status as JSON")
     parser.set_defaults(run=run)
 
@@ -63,6 +66,8 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         document = main | {"first_peer": bootstrap_peer} if status and bootstrap_peer else main
         print(json.dumps(document))
+    elif not arguments.all:
+        print(*brief(main, bootstrap_peer or main), sep="\n")
     elif status and bootstrap_peer:
         print(*summary(status), "", "The bootstrap peer:", *summary(bootstrap_peer), sep="\n")
     else:
@@ -110,21 +115,69 @@ def _bootstrap_peer_status(local: LocalRun) -> JsonObject | None:
     return None
 
 
+def brief(own: JsonObject, whole: JsonObject) -> list[str]:
+    """Returns one screen of lines: what this machine does, what is wrong, and how the run goes.
+
+    `own` is the status of this machine's node, and `whole` that of its bootstrap peer. If only one
+    of them is there, it serves as both.
+    """
+    rows = [
+        *_advice(own),
+        *_verdicts(whole),
+        ("whole run", None if whole is own else whole["sentence"]),
+        *_advice(whole),
+        _run_row(own),
+        *_accounts(whole, _MEMBERS_IN_BRIEF),
+        ("problem", _unexplained_error(own)),
+        ("problem", (own.get("control") or {}).get("problem")),
+        ("for newcomers", (own.get("access") or {}).get("join_command")),
+        ("page", whole["page_url"]),
+    ]
+    lines = [own["sentence"], *_row_lines(dict.fromkeys(rows))]
+    lines += _card_lines(_cards(whole).get("headline", []))
+    return [*map(printable, lines), "", "`--all` shows the rest."]
+
+
 def summary(status: JsonObject) -> list[str]:
-    """Returns the lines to print: an overview, then each card of the page, the headline first."""
+    """Returns all lines on a peer: an overview, then each card of the page, the headline first."""
     parts = _advice, _verdicts, _control, _overview, _whole_run, _accounts
-    rows = [row for part in parts for row in part(status)]
-    lines = [status["sentence"], *(f"{name:<14}{text}" for name, text in rows if text)]
+    lines = [status["sentence"], *_row_lines(row for part in parts for row in part(status))]
+    for _, card in sorted(_cards(status).items(), key=lambda each: each[0] != "headline"):
+        lines += _card_lines(card)
+    return [printable(line) for line in lines]
+
+
+def _row_lines(rows: Iterable[tuple[str, str | None]]) -> list[str]:
+    return [f"{name:<14}{text}" for name, text in rows if text]
+
+
+def _cards(status: JsonObject) -> dict[str, list[JsonObject]]:
+    """Returns the figures that the peer's page shows, by card."""
     cards = {} if status["state"] == NodeState.PAUSED else figures.render(Status, status)
     if _only_serves(status):
         cards.pop("headline", None)  # Its figures are about training, so the page hides it too.
-    for _, card in sorted(cards.items(), key=lambda each: each[0] != "headline"):
-        lines.append("")
-        for row in card:
-            text = row["text"] or "not known yet"
-            note = f"({row['note']})" if row["note"] and not row["text"] else row["note"]
-            lines.append(f"{row['label'].lower():<19} {text:<13} {note}".rstrip())
-    return [printable(line) for line in lines]
+    return cards
+
+
+def _card_lines(card: list[JsonObject]) -> Iterator[str]:
+    """Yields an empty line and the card's figures, or nothing if it has none."""
+    if card:
+        yield ""
+    for row in card:
+        text = row["text"] or "not known yet"
+        note = f"({row['note']})" if row["note"] and not row["text"] else row["note"]
+        yield f"{row['label'].lower():<19} {text:<13} {note}".rstrip()
+
+
+def _run_row(status: JsonObject) -> tuple[str, str]:
+    return "run", f"{status['run']['name']} ({status['run']['id']})".lstrip()
+
+
+def _unexplained_error(status: JsonObject) -> str | None:
+    """Returns why the learner restarts, for a node of release 0.1.0, which has no findings."""
+    learner = status["learner"] or {}
+    is_unexplained = learner.get("state") == LearnerState.RESTARTING and not status.get("findings")
+    return learner["last_error"] if is_unexplained else None
 
 
 def _only_serves(status: JsonObject) -> bool:
@@ -202,16 +255,16 @@ def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
         yield f"order {order['number']}", order["words"]
 
 
-def _accounts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+def _accounts(status: JsonObject, shown: int = _MEMBERS_SHOWN) -> Iterator[tuple[str, str | None]]:
     """Yields a row for each member. A bootstrap peer's `overview` adds their merged tokens."""
     overview = status.get("overview")
     members = overview["accounts"] if overview else status["members"]
     paths = {each["peer"]: each["words"] for each in status.get("network", {}).get("paths", ())}
-    for member in members[:_MEMBERS_SHOWN]:
+    for member in members[:shown]:
         yield "member", _describe_member(member, status, paths.get(member["peer"]))
     total = overview["num_accounts"] if overview else status["num_members"]
-    if total > _MEMBERS_SHOWN:
-        yield "", f"and {total - _MEMBERS_SHOWN} more"
+    if total > shown:
+        yield "", f"and {total - shown} more"
     if overview:
         yield "problem", overview["evaluation"]["problem"]
         for refusal in overview.get("refused_newcomers", ()):
@@ -248,15 +301,11 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
     unit = figures.unit_of(status)
     sent = decimal(status["traffic"]["sent_bytes"])
     received = decimal(status["traffic"]["received_bytes"])
-    is_unexplained = learner.get("state") == LearnerState.RESTARTING and not status.get("findings")
     ledger = (
         "{processed} processed = {merged} merged + {pending} pending + {rejected_total} rejected "
         "+ {lost_total} lost ({unit})"
     )
-    identity = [
-        ("run", f"{status['run']['name']} ({status['run']['id']})".lstrip()),
-        ("node", f"{status['node_name']} ({status['peer_id']})"),
-    ]
+    identity = [_run_row(status), ("node", f"{status['node_name']} ({status['peer_id']})")]
     ledger_text = ledger.format_map(status["tokens"]) if status["tokens"] else None
     tokens = (f"{unit}s", ledger_text)
     if status["state"] == NodeState.PAUSED:
@@ -274,7 +323,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         tokens,
         ("traffic", f"{sent} sent, {received} received"),
         *(("data", note) for note in files.get("data_notes", ())),
-        ("problem", learner["last_error"] if is_unexplained else None),
+        ("problem", _unexplained_error(status)),
         ("page", status["page_url"]),
     ]
 

@@ -296,7 +296,7 @@ def test_status_prints_what_the_node_tells(capsys: pytest.CaptureFixture[str]) -
         tokens=TokenLedger(processed=9, merged=4, pending=2, rejected={"late": 2}, lost={"x": 1}),
     )
     with answering(200, json.dumps(told.to_json()).encode()) as port:
-        assert main(["status", "--port", str(port)]) == 0
+        assert main(["status", "--port", str(port), "--all"]) == 0
         text = capsys.readouterr().out
         assert main(["status", "--port", str(port), "--json"]) == 0
     assert text.startswith("Training, 2 other nodes.\nrun           kjv (")

@@ -202,7 +202,8 @@ def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
         assert shown().startswith("Following.")
         with lock_directory(node):
             note_page(node, 2)
-            assert shown().startswith("Training.") and "The bootstrap peer:\nFollowing." in shown()
+            assert shown().startswith("Training.") and "whole run     Following." in shown()
+            assert "The bootstrap peer:\nFollowing." in shown("--all")
             assert shown("--dir", str(bootstrap_peer)).startswith("Following.")
             both = json.loads(shown("--json", "--dir", str(node)))
             assert (both["sentence"], both["first_peer"]["sentence"]) == ("Training.", "Following.")

@@ -28,7 +28,7 @@ from p2pdiloco.protocol.signed.orders import Amendment, Finish, OrderLog, Revoca
 from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.protocol.wire import Speed
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli.status import summary
+from p2pdiloco_daemon.cli.status import brief, summary
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.own_training import OwnTraining
@@ -314,3 +314,20 @@ def test_the_time_stops_when_the_run_is_finished() -> None:
     run.order(Finish())
     run.wait(300)
     assert run.node.is_finished and 0 < run.metrics()["running_seconds"] < 100
+
+
+def test_the_owners_status_fits_a_screen_and_says_nothing_twice() -> None:
+    node, peer = Reported(end_tokens=4000), bootstrap_peer()
+    accounts = [whole_run.Account(peer=f"peer{each}", name="friend") for each in range(30)]
+    peer.reporter.owner_view.accounts = lambda: accounts
+    node.beat(B, C)
+    lines = brief(node.reporter.status().to_json(), peer.reporter.status().to_json())
+    assert len(lines) < 24 and lines[0] == node.reporter.status().sentence
+    assert lines[1].startswith("progress      25 %") and "and 25 more" in "\n".join(lines)
+    assert len({*lines} - {""}) == len([line for line in lines if line])
+    assert any(line.startswith("held-out loss       2.500") for line in lines)
+
+
+def test_the_brief_status_controls_no_terminal_either() -> None:
+    status = bootstrap_peer("\x1b[2J\nFAULTY\u202e\ud800").reporter.status().to_json()
+    assert "".join(brief(status, status)).isprintable()
