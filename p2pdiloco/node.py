@@ -31,6 +31,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning import learner, standstill, steering
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.learning.dealer import Dealer
+from p2pdiloco.protocol.learning.speed import SpeedMeter
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.presence.attendance import Attendance
 from p2pdiloco.protocol.presence.common_start import CommonStart
@@ -102,12 +103,14 @@ class Node:
         self.attendance = Attendance(self.state)
         self.ending = Ending(self.state, self.strategy)
         self.allowance = Allowance(self.state, self.strategy)
+        self.speed_meter = SpeedMeter(self.state)
         self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
         self.read = CoreReader(self.strategy, self.ending, self.attendance)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
         """From when version 0 may be fetched; None until discovery has first reported."""
         if saved:
+            self.state.running_s = float(saved.get("running_s", 0))
             self._resume_verdicts(saved)
             self._resume_ledger(saved)
             self.strategy.resume(saved)
@@ -118,6 +121,8 @@ class Node:
         """Handles one event, and returns the actions that the caller must carry out, in order."""
         state = self.state
         assert now >= state.now, f"time went back by {state.now - now} s"
+        if not self.is_finished:
+            state.running_s += now - state.now
         state.now = now
         self.history.append((now, event))
         was_ending = state.is_ending
@@ -190,6 +195,7 @@ class Node:
         saved = {"ledger": state.ledger.save(), "installed": [r.installed for r in state.registers]}
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
         optional = {
+            "running_s": round(state.running_s),
             "proofs": proofs,
             "confirmed": state.end.confirmed,
             "tally": [list(count) for count in state.tally.counts.items()],
@@ -337,6 +343,7 @@ class Node:
         # learner has begun or stopped resting because of it.
         if (is_allowance_due or has_ending_changed) and self.allowance.update():
             heartbeats.deadline = state.now
+        self.speed_meter.update(event)
         self.strategy.after_event(event)
 
     def _poll(self) -> None:

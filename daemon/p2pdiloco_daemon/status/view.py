@@ -264,13 +264,16 @@ class Checkpoint:
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
         Figure("Daily write budget", "bytes"),
     ] = WRITE_BYTES_PER_DAY_DEFAULT
-    save_period_s: Annotated[
+    at_risk_s: Annotated[
         float | None,
-        Metric("save_period_seconds", "Seconds of training that a crash of all nodes can lose."),
+        Metric("at_risk_seconds", "Seconds of training that a crash of all nodes can lose."),
         Figure("A crash of all nodes can lose", "duration", optional=True),
     ] = None
-    """The longest time between two saves of the model, which grows while saves fail. None if every
-    merge is written."""
+    """It is `save_period_s`, plus the time that the slowest member's work takes to be merged."""
+    save_period_s: Annotated[
+        float | None, Metric("save_period_seconds", "Longest time between two saves of the model.")
+    ] = None
+    """It grows while saves fail. None if every merge is written."""
     why_over_budget: Annotated[str | None, Figure("Budget not kept", "text")] = None
     """Why the node cannot keep to the budget."""
     unsaved_merges: Annotated[
@@ -364,17 +367,12 @@ class Status:
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None
-    merges_total: Annotated[
-        int,
-        Metric("merges_total", "Merges applied by this process."),
-        Figure(
-            "Merges",
-            "count",
-            "headline",
-            "across {fragments:fragments}; first after {first_merge_s:duration}",
-            "none yet",
-        ),
-    ] = 0
+    run_merges: Annotated[
+        int | None,
+        Metric("run_merges", "Merges in the whole run, summed over the fragments."),
+        Figure("Merges", "count", "headline", "across {fragments:fragments}"),
+    ] = None
+    merges_total: Annotated[int, Metric("merges_total", "Merges applied by this process.")] = 0
     first_merge_s: Annotated[
         float | None, Metric("first_merge_seconds", "Start to first applied merge.")
     ] = None
@@ -383,11 +381,13 @@ class Status:
     synchronizer: Synchronizer | None = None
     disagreement: Disagreement | None = None
     """None in a run with synchronizers, where all replicas are the same to the last bit."""
-    uptime_s: Annotated[
-        float,
-        Metric("uptime_seconds", "Seconds since the daemon started."),
+    running_s: Annotated[
+        float | None,
+        Metric("running_seconds", "Seconds that this peer has run, over all its starts."),
         Figure("Running for", "duration", "headline", "step {learner[step]:count}"),
-    ]
+    ] = None
+    """It stops growing when the run is finished."""
+    uptime_s: Annotated[float, Metric("uptime_seconds", "Seconds since the daemon started.")]
     rounds: Sequence[Round] = ()
     """Newest first."""
     plan: Plan | None = None

@@ -24,7 +24,7 @@ DOCUMENTED_KEYS = """
 app_version attempt
 checkpoint.budget_bytes_per_day checkpoint.bytes_on_disk checkpoint.error
 checkpoint.last_saved_s_ago checkpoint.unsaved_merges checkpoint.why_over_budget
-checkpoint.save_period_s checkpoint.written_last_day_bytes
+checkpoint.at_risk_s checkpoint.save_period_s checkpoint.written_last_day_bytes
 disagreement.curve[] disagreement.outputs disagreement.parameters disagreement.parameters_share
 events[].seconds_ago events[].text
 dispatching.groups_waiting dispatching.phase dispatching.step dispatching.trajectories.ended
@@ -97,7 +97,7 @@ tokens.adds_up tokens.lost.crash tokens.lost_total tokens.merged tokens.pending 
 tokens.rejected.late tokens.rejected_total tokens.unit
 traffic.by_kind.merge.received_bytes traffic.by_kind.merge.sent_bytes
 traffic.received_bytes traffic.relay_limit traffic.sent_bytes traffic.upload_limit_bytes_per_s
-uptime_s
+run_merges running_s uptime_s
 access.addresses[] access.members_only access.refusals.revoked access.words
 access.join_command access.join_audience
 completion.end_tokens completion.export_command completion.is_final completion.left_s
@@ -215,6 +215,7 @@ def status(name: str = "birch") -> view.Status:
             state=view.LearnerState.TRAINING,
             step=120,
             tokens_per_s=2100.5,
+            processed_tokens_per_s=4201.0,
             step_s=0.24,
             loss=2.5,
             held_out_loss=2.6,
@@ -284,6 +285,8 @@ def status(name: str = "birch") -> view.Status:
             audits={"right": 1},
             words="1 right",
         ),
+        run_merges=112,
+        running_s=661.5,
         merges_total=12,
         first_merge_s=31.0,
         term=3,

@@ -26,14 +26,15 @@ from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, OrderLog, Revocation
 from p2pdiloco.protocol.suspicion import Suspicion
+from p2pdiloco.protocol.wire import Speed
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli.status import summary
+from p2pdiloco_daemon.cli.status import brief, summary
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
-from tests.daemon.status.test_merge_rate import measured
+from tests.daemon.status.test_merge_watch import watched as merged_for
 from tests.daemon.status.test_view import samples
 from tests.daemon.training.reporting.test_status import FakeNetwork, Shown
 
@@ -41,12 +42,12 @@ from tests.daemon.training.reporting.test_status import FakeNetwork, Shown
 class Reported(Script):
     """The core of A, at version 5 and 1,000 tokens of a robust run, and its reporter."""
 
-    def __init__(self, **changes: Any) -> None:
+    def __init__(self, saved: Any = None, **changes: Any) -> None:
         config = replace(make_node().state.config, is_robust=True, **changes)
         chains = [make_chain(make_records(5, fragment=p), p) for p in range(2)]
         self.log = OrderLog(RUN, BOOT, FakeSigner(A).verify)
         super().__init__(
-            Node(config, FakeSigner(A), random.Random(1), 0.0, chains, orders=self.log)
+            Node(config, FakeSigner(A), random.Random(1), 0.0, chains, saved, self.log)
         )
         replica = Stub(state=lambda _: None, fragments=[Stub(size=1)] * 2)
         self.network = FakeNetwork(lambda: None)
@@ -114,11 +115,16 @@ def test_each_address_has_its_row_beside_the_line_for_newcomers() -> None:
 def test_the_time_left_is_given_only_while_it_is_known() -> None:
     run = Reported(end_tokens=4000)
     assert "25 %, 1,000 of 4,000 tokens merged; time left is unknown until" in run.text()
-    run.reporter._token_rate, run.now = measured(50), 50
-    assert "about 30 s left to train" in run.text() and run.metrics()["run_left_seconds"] == 30
+    run.beat(B, speed=Speed(100.0, is_rough=True))
+    assert "until the members' speed is measured" in run.text()
+    run.reporter._merges, run.now = merged_for(50), 50
+    run.beat(B, speed=Speed(100.0, is_rough=False), tokens_per_s=7.0)
+    assert "about 30 s left to train, at 100 tokens/s" in run.text()
+    assert run.metrics()["run_left_seconds"] == 30
     run.order(Amendment(end_tokens=12_900))
     assert "7.7 %, 1,000 of 12,900 tokens merged; about 2 min left" in run.text()
     run.now = 500
+    run.beat(B)
     assert "merges have stalled" in run.text() and "run_left_seconds" not in run.metrics()
     run.order(Amendment(end_tokens=0))
     assert "1,000 tokens merged; no end is set" in run.text()
@@ -155,7 +161,7 @@ def test_the_command_has_a_line_on_pacing_only_in_a_paced_run() -> None:
 def test_a_node_that_only_serves_does_not_claim_that_nothing_was_merged() -> None:
     run = Reported(end_tokens=4000)
     run.order(Finish())
-    assert "\nmerges              0" in run.text()
+    assert "\nmerges              10 " in run.text()
     run.reporter.learner = None
     assert "\nmerges  " not in run.text() and "none yet" not in run.text()
     assert "1,000 of 4,000 tokens merged" in run.text()
@@ -197,6 +203,12 @@ def test_a_short_run_is_told_until_it_is_made_longer(is_observer: bool) -> None:
     assert run.metrics()['cause{cause="little_gain"}'] == 1
     run.order(Amendment(end_tokens=10**6))
     assert "unlikely" not in watched(run, 40, B, C)
+
+
+def test_rough_speeds_give_no_verdict() -> None:
+    run = Reported(end_tokens=13_000)
+    assert "unlikely" not in watched(run, 60, B, C, step_s=4.0, speed=Speed(25.0, is_rough=True))
+    assert "unlikely" in watched(run, 60, B, C, step_s=4.0, speed=Speed(25.0, is_rough=False))
 
 
 @pytest.mark.parametrize(
@@ -275,3 +287,47 @@ def test_what_a_crash_can_lose_grows_while_saves_fail() -> None:
     assert run.reporter.status().checkpoint.save_period_s == 12
     disk.error = "No space left on device"
     assert run.reporter.status().checkpoint.save_period_s == pytest.approx(612)
+
+
+def test_what_a_crash_can_lose_includes_the_unmerged_work_of_a_slow_member() -> None:
+    run = Reported()
+    run.reporter.save_period_s, run.reporter._merges = 1.0, merged_for(50, period_s=10)
+    run.beat(B)
+    assert run.metrics()["at_risk_seconds"] == 1 + 1 + 10
+    run.beat(C, step_s=60.0, local_steps=(2, 1))
+    assert run.metrics()["at_risk_seconds"] == 1 + 3 * 60
+    assert "a crash of all nodes can lose 3 min" in run.text()
+    assert run.metrics()["save_period_seconds"] == 1
+
+
+def test_the_time_and_the_merges_count_the_whole_run_after_a_restart() -> None:
+    before = Reported()
+    before.wait(120)
+    run = Reported(saved=before.node.save())
+    run.wait(60)
+    assert "\nrunning for         3 min" in run.text() and "\nmerges              10 " in run.text()
+    assert run.metrics()["merges_total"] == 0
+
+
+def test_the_time_stops_when_the_run_is_finished() -> None:
+    run = Reported(end_tokens=4000)
+    run.order(Finish())
+    run.wait(300)
+    assert run.node.is_finished and 0 < run.metrics()["running_seconds"] < 100
+
+
+def test_the_owners_status_fits_a_screen_and_says_nothing_twice() -> None:
+    node, peer = Reported(end_tokens=4000), bootstrap_peer()
+    accounts = [whole_run.Account(peer=f"peer{each}", name="friend") for each in range(30)]
+    peer.reporter.owner_view.accounts = lambda: accounts
+    node.beat(B, C)
+    lines = brief(node.reporter.status().to_json(), peer.reporter.status().to_json())
+    assert len(lines) < 24 and lines[0] == node.reporter.status().sentence
+    assert lines[1].startswith("progress      25 %") and "and 25 more" in "\n".join(lines)
+    assert len({*lines} - {""}) == len([line for line in lines if line])
+    assert any(line.startswith("held-out loss       2.500") for line in lines)
+
+
+def test_the_brief_status_controls_no_terminal_either() -> None:
+    status = bootstrap_peer("\x1b[2J\nFAULTY\u202e\ud800").reporter.status().to_json()
+    assert "".join(brief(status, status)).isprintable()
