@@ -15,6 +15,7 @@ from exact_steps import (
     transformers_loss,
 )
 
+from benchmarks.harness import stand_in_device
 from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.stand_in_device import DEVICE, Ledger, imitating
 from p2pdiloco.learn import packing
@@ -182,22 +183,24 @@ def test_branches_keep_no_copies_of_their_prefix(checkpoints: bool, ledger: Ledg
         assert peak_bytes([11] * 10, Shortcuts()) <= peak_bytes([101], Shortcuts(kernels=False))
 
 
+@pytest.mark.usefixtures("ledger")
 def test_a_4_bit_layer_on_a_card_passes_over_its_activations_seldom(
-    ledger: Ledger, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A norm is one operation, and no sum follows the products of a group's adapters."""
     FAMILIES["llama"].model(num_hidden_layers=1).save_pretrained(tmp_path)
     names: list[str] = []
+    prepare = stand_in_device._with_tensors
 
-    def execute(op: Any, *args: Any, **options: Any) -> Any:
+    def note_and_prepare(op: Any, arguments: Any) -> Any:
         names.append(op._opname)
-        return op(*args, **options)
+        return prepare(op, arguments)
 
     with imitating(AMPERE):
         model = adapted(load_checkpoint(str(tmp_path), "4bit", DEVICE))
         loop = loop_of(model, EXAMPLES, Fit("4bit", 4))
         with loop._kernels.applied(), torch.autocast(DEVICE, torch.bfloat16):
-            monkeypatch.setattr(ledger, "execute", execute)
+            monkeypatch.setattr(stand_in_device, "_with_tensors", note_and_prepare)
             layer = model.model.layers[0]
             hidden = torch.ones(1, 8, 64, dtype=torch.bfloat16, device=DEVICE)
             names.clear()

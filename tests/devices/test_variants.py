@@ -64,7 +64,11 @@ def test_a_wrong_copy_in_the_backward_pass_is_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right = PackedWeight.dequantized_like
-    monkeypatch.setattr(PackedWeight, "dequantized_like", lambda *args: right(*args).flip(0))
+
+    def faulty(weight: PackedWeight, other: Tensor) -> Tensor:
+        return right(weight, other).flip(0) if weight.values.is_cpu else right(weight, other)
+
+    monkeypatch.setattr(PackedWeight, "dequantized_like", faulty)
     finding = try_part("fits", DEVICE, tmp_path)
     assert finding.level is Level.PROBLEM and finding.text.endswith("wrong with streaming")
 
@@ -74,12 +78,12 @@ def test_a_wrong_copy_in_the_backward_pass_is_a_problem(
 def test_a_4_bit_product_that_is_slightly_wrong_in_one_shape_is_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The test after loading tries only the first matrix, which is square."""
+    """The test after loading tries only the first of the largest matrices, which widens."""
     right = bitsandbytes.matmul_4bit
 
     def faulty(inputs: Tensor, *others: object, **options: object) -> Tensor:
         outputs = right(inputs, *others, **options)
-        return outputs * 0.9 if outputs.shape[-1] > inputs.shape[-1] else outputs
+        return outputs * 0.9 if outputs.shape[-1] <= inputs.shape[-1] else outputs
 
     monkeypatch.setattr(bitsandbytes, "matmul_4bit", faulty)
     finding = try_part("fits", DEVICE, tmp_path)
