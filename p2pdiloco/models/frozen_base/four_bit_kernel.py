@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.linalg import vector_norm
 
 from p2pdiloco.models.frozen_base.streaming import PackedWeight
+from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.patching import patch, patched
 
 PROBED_TOKENS = (1, 8, 64, 256, 1024)
@@ -58,8 +59,13 @@ def replace_if_faulty(state: Any, dtype: torch.dtype, device: str) -> None:
         limit = ERROR_MAX * vector_norm(expected_no, dtype=torch.float32)
         return bool(error.isnan() | (error > limit))
 
-    if any(map(is_wrong, PROBED_TOKENS)):
-        patch(bitsandbytes, _FUNCTION_NAME, _dequantized_product)
+    try:
+        if any(map(is_wrong, PROBED_TOKENS)):
+            patch(bitsandbytes, _FUNCTION_NAME, _dequantized_product)
+    except RuntimeError as error:
+        # The sizes ascend, and one whose product has no room cannot occur in a pass either.
+        if not is_out_of_memory(error):
+            raise
 
 
 def kernel_warning() -> str | None:

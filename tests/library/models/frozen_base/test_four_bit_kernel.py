@@ -60,6 +60,19 @@ def test_a_fault_with_only_the_largest_matrices_is_noticed(
     assert kernel_warning()
 
 
+def test_a_device_without_room_for_a_long_pass_still_loads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def cramped(inputs: torch.Tensor, *others: object, **options: object) -> torch.Tensor:
+        if len(inputs) > 100:
+            raise torch.OutOfMemoryError("out of memory")
+        return RIGHT(inputs, *others, **options)
+
+    tiny_model(num_hidden_layers=1).save_pretrained(tmp_path)
+    monkeypatch.setattr(bitsandbytes, "matmul_4bit", cramped)
+    assert load_checkpoint(str(tmp_path), "4bit").is_loaded_in_4bit and not kernel_warning()
+
+
 def test_a_gradient_is_right_despite_a_fault(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
