@@ -332,6 +332,8 @@ class Status:
     """The parts of `sentence`, each with its cause and advice. The most important comes first."""
     control: Control | None = None
     """The pause and the limits. The bootstrap peer has none."""
+    own_control: Control | None = None
+    """On the page of `train`: the pause and the limits of the node that it runs."""
     directory: str | None = None
     page_url: str | None = None
     progress: Sequence[Progress] = ()

@@ -8,6 +8,7 @@ from browser import opened, required_browser
 from playwright.sync_api import expect
 
 from benchmarks.harness.daemons import LEAVE_S, BootstrapProcess, NodeProcess, wait_until
+from tests.integration.commands.test_train import command, started
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
 
@@ -53,3 +54,28 @@ def test_a_node_is_limited_paused_resumed_and_sent_away_without_an_alarm(tmp_pat
         expect(state).to_have_text("Left")
         assert node.process.wait(LEAVE_S) == 0
         assert page.evaluate("alarms") == []
+
+
+def test_the_owner_pauses_and_limits_the_machine_from_the_runs_page(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        browser = stack.enter_context(required_browser())
+        owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "100000"))
+        owner.until("merges", lambda status: status["completion"]["tokens_merged"])
+        page = stack.enter_context(opened(browser, owner.page))
+        learners = page.locator("#members-sum")
+        expect(learners).to_have_text("1 learner")
+        expect(page.get_by_role("button", name="Leave the run")).to_be_hidden()
+
+        page.get_by_role("button", name="Pause 2 hours").click()
+        expect(page.locator("#own-pause")).to_contain_text("Paused until")
+        expect(learners).to_have_text("0 learners")
+        assert owner.get()["control"] is None, "the bootstrap peer itself is not paused"
+
+        page.locator("summary", has_text="Limits").click()
+        page.get_by_label("Upload", exact=True).fill("fast")
+        page.get_by_role("button", name="Save limits").click()
+        expect(page.locator("#upload-error")).to_contain_text("fast")
+
+        page.get_by_role("button", name="Resume", exact=True).click()
+        expect(page.locator("#own-pause")).to_be_hidden()
+        expect(learners).to_have_text("1 learner")

@@ -43,6 +43,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_delivery import (
     carry_orders,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_watcher import OrderWatcher
+from p2pdiloco_daemon.owner.bootstrap_peer.own_control import OwnControl
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.directories import limits_directory
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -270,7 +271,13 @@ async def _open_page(
 
     # `exports` means that this is `train`, whose page forwards OpenAI's API to the owner's node.
     complete = partial(forward, node_url) if peer.options.exports else None
-    app = partial(build_app, peer.status.build, complete=complete)
+    act = None
+    if peer.options.starts_node and peer.options.node_directory:
+        own = OwnControl(peer.options.node_directory)
+        await stack.enter_async_context(in_background(own.watch(), "the node's pause"))
+        peer.status.own_control = lambda: own.control
+        act = own.act
+    app = partial(build_app, peer.status.build, complete=complete, act=act)
     *preferred, last = peer.options.status_ports
     for port in preferred:
         with suppress(UserError):  # the welcome names the port that was taken instead

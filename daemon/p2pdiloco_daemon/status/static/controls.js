@@ -22,6 +22,7 @@ const edited = new Set();
 let isBusy = false;
 let hasLeft = false;
 let isCutOff = false;
+let isOwners = false;
 let directory = "";
 
 export function startControls(connection) {
@@ -48,7 +49,10 @@ export function startControls(connection) {
 }
 
 export function drawControls(status) {
-  const { control } = status;
+  // The owner's page controls the node that `train` runs, which leaves only with that command.
+  const control = status.control ?? status.own_control;
+  isOwners = !status.control;
+  byId("leave").hidden = isOwners;
   const isDone = status.state === "finished" && !onlyServes(status);
   byId("controls").hidden = !control || hasLeft || isDone;
   directory = status.directory || directory;
@@ -58,6 +62,9 @@ export function drawControls(status) {
 }
 
 function draw({ pause, limits, threads, traffic_bytes: used }) {
+  setText("pause-label", isOwners ? "Pause this machine" : "Pause");
+  byId("own-pause").hidden = !(isOwners && pause);
+  setText("own-pause", pause ? `This machine neither trains nor evaluates. ${pause.sentence}` : "");
   const canResume = pause || isCutOff;
   if (!canResume && document.activeElement === byId("resume")) document.querySelector("[data-pause]").focus();
   byId("resume").hidden = !canResume;

@@ -25,7 +25,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind, PeerPath
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_daemon.status import view, whole_run
-from p2pdiloco_daemon.status.control import Pause
+from p2pdiloco_daemon.status.control import Control, Pause
 from p2pdiloco_daemon.status.counters import Counters
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
@@ -122,6 +122,7 @@ class StatusBuilder:
     """Why each of this machine's GPUs is not used, if the node has fallen back to the CPU."""
     pause: Callable[[], Pause | None] = lambda: None
     """Returns why a bootstrap peer is offline. A member's pause is added by its `Controller`."""
+    own_control: Callable[[], Control | None] = lambda: None
     results: Callable[[], Sequence[ResultRow]] = lambda: ()
     final_report: Callable[[], StageReport] = lambda: StageReport(stage=MemberStage.FINISHED)
     """Returns what a member tells the owner once the run is finished."""
@@ -204,6 +205,7 @@ class StatusBuilder:
             state=diagnosis.state,
             sentence=diagnosis.sentence,
             findings=diagnosis.findings,
+            own_control=self.own_control(),
             directory=facts.directory,
             page_url=self.page_url,
             progress=self.provision.progress(),
