@@ -222,6 +222,7 @@ class ModelCheck:
         self._evaluation_s = node.now - self._asked_at
         if self.stage in (Stage.IDLE, Stage.RETURNING):
             return
+        before = self._progress.before
         # During FOLLOWING, the result is that of the first evaluation, which has overlapped the
         # fetching. It is useless if the evaluated model already contained unchecked work.
         has_moved = any(digest in self._trial.unchecked for digest in event.digests)
@@ -236,7 +237,7 @@ class ModelCheck:
         elif any(event.digests[r.index] != head_of(r.chain).digest for r in self._on_trial):
             # A fragment on trial has moved since the evaluation began, so that is repeated.
             self._progress.evaluate_at = node.now
-        elif self._progress.before and self._progress.before.precision != event.precision:
+        elif event.loss is not None and before and before.precision != event.precision:
             self._begin_revert(
                 "the model before the unwitnessed work was evaluated in another precision"
             )

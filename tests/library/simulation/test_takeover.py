@@ -239,6 +239,28 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     assert bool(world.node(other.name).state.trial.refusal) == is_ruinous
 
 
+@pytest.mark.slow
+def test_a_trial_whose_second_score_is_skipped_keeps_the_work_without_a_repetition(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, alone, (other, *_) = left_alone(WITHOUT)
+    world.swarm = replace(world.swarm, end_tokens=10**9)
+    world.run(until=80.0)
+    lone = digests(world, alone)
+    score = world.model_checks._evaluate
+    asked: list[Machine] = []
+
+    def only_the_first(machine: Machine) -> ModelEvaluated:
+        asked.append(machine)
+        change = {"precision": "4bit"} if asked.count(other) == 1 else {"loss": None}
+        return replace(score(machine), **change) if machine is other else score(machine)
+
+    monkeypatch.setattr(world.model_checks, "_evaluate", only_the_first)
+    world.start(other)
+    world.run(until=135.0)
+    assert lone <= digests(world, other) and asked.count(other) == 2
+
+
 @pytest.mark.exhaustive
 def test_a_newcomer_takes_no_lone_work_that_the_bootstrap_peer_has_refused() -> None:
     world, alone, (newcomer, *_) = left_alone(WITH_BOOTSTRAP_PEER)
