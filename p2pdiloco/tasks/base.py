@@ -159,14 +159,14 @@ class Task(ABC):
 
     def score_once(self, model: PreTrainedModel, sample_share: float, digest: str) -> Score | None:
         """Works like `score_part`, but reuses what is known of the weights with this digest."""
-        with self._evaluation_cache.of_model(digest):
+        with self.evaluation_cache.of_model(digest, self.held_out_size().num_standard):
             score = self.score_part(model, sample_share)
-        if score and self._evaluation_cache.was_reused:
+        if score and self.evaluation_cache.was_reused:
             return replace(score, has_reused=True)
         return score
 
     @cached_property
-    def _evaluation_cache(self) -> EvaluationCache:
+    def evaluation_cache(self) -> EvaluationCache:
         return EvaluationCache()
 
     def held_out_size(self) -> HeldOutSize:

@@ -58,7 +58,8 @@ class ChatTask(TextTask):
     def _loss_and_accuracy(
         self, model: PreTrainedModel, examples: list[Example]
     ) -> tuple[list[ExampleLoss], float]:
-        graded = self._evaluation_cache.complete(examples, partial(self._loss_and_matches, model))
+        grade = partial(self._loss_and_matches, model)
+        graded = self.evaluation_cache.complete(examples, grade, Graded)
         losses = [each.loss for each in graded]
         matches = sum(each.is_match for each in graded)
         are_short = median(each.num_targets for each in examples) <= SHORT_ANSWER_TOKENS

@@ -97,7 +97,7 @@ class DpoTask(ChatTask):
         half."""
         count = self.num_to_score()
         pairs = self.held_out if thorough else self.held_out[:count]
-        margins = self._evaluation_cache.complete(pairs, partial(self._margins, model))
+        margins = self.evaluation_cache.complete(pairs, partial(self._margins, model), float)
         margins_p = torch.tensor(margins)
         accuracy = (1 + margins_p.sign().mean().item()) / 2
         losses = [ExampleLoss(-each) for each in logsigmoid(margins_p).tolist()]

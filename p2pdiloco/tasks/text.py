@@ -91,7 +91,8 @@ class TextTask(Task):
     ) -> tuple[list[ExampleLoss], float]:
         if self._cuts_sample:
             return example_losses(model, examples), math.nan
-        return self._evaluation_cache.complete(examples, partial(example_losses, model)), math.nan
+        evaluate = partial(example_losses, model)
+        return self.evaluation_cache.complete(examples, evaluate, ExampleLoss), math.nan
 
     def prompts(self) -> Iterator[Prompt]:
         return (self._opening(example.tokens) for example in self.held_out)

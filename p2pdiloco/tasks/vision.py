@@ -16,7 +16,7 @@ from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, set_classes
 from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model, write_run_adapter
 from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, graded_images
-from p2pdiloco.learn.paired_losses import mean_loss
+from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.models.images.image_processing import ImageProcessing
 from p2pdiloco.models.images.vision import rebuild_classifier
 from p2pdiloco.models.memory.fit import Fit, Precision
@@ -68,7 +68,7 @@ class VisionTask(Task):
     def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
         count = len(self.held_out) if thorough else self.num_to_score()
         grade = partial(graded_images, model, self.processing, self.held_out)
-        graded = self._evaluation_cache.complete(range(count), grade)
+        graded = self.evaluation_cache.complete(range(count), grade, tuple[ExampleLoss, bool])
         losses = [loss for loss, _ in graded]
         accuracy = sum(is_right for _, is_right in graded) / count
         return Score(mean_loss(losses), math.nan, accuracy, len(losses), losses)

@@ -1,6 +1,6 @@
 """An example is evaluated once per model, and no model gets another's result."""
 
-from p2pdiloco.learn.evaluation_cache import MODELS_MAX, EvaluationCache
+from p2pdiloco.learn.evaluation_cache import MODELS_MAX, PIECES_MAX, EvaluationCache
 
 
 def evaluated(cache: EvaluationCache, digest: str, count: int) -> list[int]:
@@ -32,3 +32,15 @@ def test_a_long_curve_displaces_its_own_first_points_and_not_the_base_of_the_res
         evaluated(cache, str(point), 1)
     assert evaluated(cache, "base", 16) == []
     assert evaluated(cache, "0", 1) == [0]
+
+
+def test_a_sample_is_counted_in_pieces_that_are_neither_tiny_nor_many() -> None:
+    cache = EvaluationCache()
+    counts: list[int] = []
+    cache.on_progress = lambda num_done, *_: counts.append(num_done)
+    with cache.of_model("a", piece_size_min=4):
+        cache.complete(range(10), list)
+    assert counts == [0, 4, 8, 10]
+    counts.clear()
+    evaluated(cache, "b", 1000)
+    assert len(counts) == 1 + PIECES_MAX
