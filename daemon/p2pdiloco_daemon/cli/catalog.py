@@ -190,6 +190,7 @@ COMMANDS = {
         "end the run",
         usual={
             "--cool-down [LENGTH]": "first let the learning rate fall, for a better model",
+            "--skip-evaluation": "do not wait for the final evaluation",
             **_RUN,
         },
         example="--cool-down",

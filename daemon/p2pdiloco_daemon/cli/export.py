@@ -45,6 +45,7 @@ from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.progress import STATUS_FILE_FLAG, publish_counts
 from p2pdiloco_daemon.system.terminal import TERSE_FLAG, Detail, is_brief, say
 from p2pdiloco_daemon.workflows.export import ollama
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress, why_not_final
@@ -75,6 +76,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="must not exist, or be empty")
     parser.add_argument(TERSE_FLAG, dest="verbose", action="store_false", help=argparse.SUPPRESS)
+    parser.add_argument(STATUS_FILE_FLAG, type=Path, help=argparse.SUPPRESS)
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
         "--from",
@@ -172,6 +174,7 @@ def run(arguments: argparse.Namespace) -> int:
     from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
     quiet_libraries()
+    publish_counts(arguments.status_file)
     not_final = why_not_final(source, local)  # Ask first: the peer may finish during the export.
     exported = export_checkpoint(
         node,

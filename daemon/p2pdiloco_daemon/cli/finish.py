@@ -16,7 +16,9 @@ from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
+from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system.number_arguments import token_count
 
 COOL_DOWN_SHARE = Fraction(1, 5)
@@ -31,7 +33,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Ends the run for good. The members stop training, merge their last work, and "
         "exit once all hold the same model.",
     )
-    parser.add_argument(
+    how = parser.add_mutually_exclusive_group()
+    how.add_argument(
         "--cool-down",
         nargs="?",
         const=COOL_DOWN_SHARE,
@@ -40,6 +43,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="first train a little longer while the learning rate falls to zero, which gives a "
         "better model: a share of the tokens merged so far (default: 20%%), or tokens, such as 5M",
     )
+    how.add_argument(
+        "--skip-evaluation",
+        action="store_true",
+        help="do not wait for the final evaluation, the members' results, or the check of work "
+        "that a member did alone, so that `train` exports at once; a run that has reached its "
+        "end can still be extended",
+    )
     add_run_options(parser)
     parser.set_defaults(run=run)
 
@@ -47,6 +57,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
     owned.require_orders()
+    if arguments.skip_evaluation:
+        _skip_evaluation(owned)
+        known = owned.members()
+        is_up_to_date = known.num_orders == len(owned.files.orders().orders)
+        if (known.is_ending or known.is_finished) and is_up_to_date:
+            return 0
     if arguments.cool_down:
         _cool_down(owned, arguments.cool_down)
     else:
@@ -69,6 +85,15 @@ def share_or_tokens(text: str) -> Fraction | int:
     raise argparse.ArgumentTypeError(
         f"expected a share such as 20% or 0.2, or tokens such as 500k or 5M, got {text!r}"
     )
+
+
+def _skip_evaluation(owned: OwnedRun) -> None:
+    """Leaves the request that the bootstrap peer takes within a second, or at its next start."""
+    request = owned.files.directory / SKIP_FILE
+    with disk_access(request):
+        request.touch()
+    when = "" if is_current(owned.members()) else " when the bootstrap peer runs again"
+    print(f"the evaluation is skipped{when}")
 
 
 def _finish(owned: OwnedRun) -> None:

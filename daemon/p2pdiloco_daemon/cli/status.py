@@ -69,7 +69,8 @@ def run(arguments: argparse.Namespace) -> int:
     elif not arguments.all:
         print(*brief(main, bootstrap_peer or main), sep="\n")
     elif status and bootstrap_peer:
-        print(*summary(status), "", "The bootstrap peer:", *summary(bootstrap_peer), sep="\n")
+        own = summary(status | {"remaining": bootstrap_peer.get("remaining")})
+        print(*own, "", "The bootstrap peer:", *summary(bootstrap_peer), sep="\n")
     else:
         print(*summary(main), sep="\n")
     if node and not status:
@@ -121,6 +122,8 @@ def brief(own: JsonObject, whole: JsonObject) -> list[str]:
     `own` is the status of this machine's node, and `whole` that of its bootstrap peer. If only one
     of them is there, it serves as both.
     """
+    if whole.get("remaining"):  # The node may be finished, but this machine is not.
+        own = whole
     rows = [
         *_advice(own),
         *_verdicts(whole),
@@ -223,7 +226,8 @@ def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
             yield "FAULTY", flagged["words"]
     completion = status.get("completion")
     if completion:
-        yield "export with", completion["export_command"]
+        if not status.get("remaining"):
+            yield "export with", completion["export_command"]
         yield "progress", completion["words"]
     for row in status.get("results", ()):
         yield "result", f"{row['member']}: {row['words']}"
@@ -283,7 +287,7 @@ def _describe_member(member: JsonObject, status: JsonObject, path: str | None) -
     if member.get("is_revoked"):
         facts.append("revoked")
     elif member.get("stage"):
-        detail = member["obstacle"] or member["download"]
+        detail = member["obstacle"] or member["download"] or member.get("work")
         facts.append(f"{member['stage']} ({detail})" if detail else member["stage"])
     if path and not member.get("has_left"):
         facts.append(path)

@@ -77,6 +77,10 @@ def diagnose(facts: Facts) -> Diagnosis:
         shown.remove(foremost)
     if facts.num_dependents and foremost.cause in _MAY_RELAY and foremost in shown:
         shown[shown.index(foremost)] = replace(foremost, advice=_advice_on_dependents(facts))
+    shown = [
+        stopped.with_remaining(each, facts) if each.cause is foremost.cause else each
+        for each in shown
+    ]
     return Diagnosis(foremost.cause.state, shown)
 
 

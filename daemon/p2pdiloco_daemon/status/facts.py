@@ -7,6 +7,7 @@ from p2pdiloco.planning.gain import GainEstimate
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import LossJump
 from p2pdiloco_daemon.status.workers import Learning
 from p2pdiloco_daemon.system.processes.death import Death
@@ -48,6 +49,7 @@ class Facts:
     """Whether the node has started without a learner, to serve its model to the owner."""
     ending: str = ""
     """The core's explanation of what the end of the run waits for, or of how it went."""
+    remaining: Remaining | None = None
     num_fragments_held: int = 0
     num_fragments: int = 0
     activity: str = ""

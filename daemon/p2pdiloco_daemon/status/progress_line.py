@@ -23,10 +23,11 @@ from p2pdiloco.protocol.names import DEFAULT_INVITE
 from p2pdiloco_daemon.status.figures import plural, speed_words
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
-from p2pdiloco_daemon.status.view import Member, NodeState, Status
+from p2pdiloco_daemon.status.stages import MemberStage
+from p2pdiloco_daemon.status.view import Member, NodeState, Remaining, Status
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.processes.command import send_event
-from p2pdiloco_daemon.system.progress import LiveBar, live_line
+from p2pdiloco_daemon.system.progress import BYTE, LiveBar, live_line, stopwatch_time
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 POLL_S = 1.0
@@ -34,6 +35,9 @@ LOG_EVERY_S = 30.0
 """The interval at which progress is logged. A day of these lines takes 300 kB."""
 LOG_NEWS_S = 5.0
 """A change of what the peer is doing is logged sooner, but no more often than this."""
+
+STILL_S = 15.0
+"""A terminal's line that has not changed for this long gets a clock, as during a slow step."""
 
 PROBLEM_POLLS = 5
 """A problem is logged once it has lasted for this many polls. That leaves out the brief problems of
@@ -124,13 +128,18 @@ async def show_progress(
     logged = ""
     logged_at = now()
     logged_activity = None
+    last_line = ""
+    changed_at = now()
     with live_line() as show, problems.listening():
         while True:
             await asyncio.sleep(POLL_S)
             status = read_status()
             problems.update(status)
             line = line_of(status, own_loss())
-            is_drawn = show(bar_of(status, own_loss()) if _has_figures(status) else line)
+            if line != last_line:
+                last_line = line
+                changed_at = now()
+            is_drawn = show(drawing_of(status, own_loss(), still_s=now() - changed_at))
             activity = [each.cause for each in status.findings], _is_at_work(status)
             pause_s = LOG_EVERY_S if activity == logged_activity else LOG_NEWS_S
             if line not in ("", logged) and now() >= logged_at + pause_s:
@@ -174,23 +183,37 @@ def _news_of(status: Status) -> NodeNews:
 def line_of(status: Status, own_loss: str = "") -> str:
     """Returns the progress as one line of text.
 
-    It has the figures while there is training, is empty once the run is finished, and is the
-    status's sentence otherwise.
+    It has the figures while there is training, and otherwise the status's sentence and the work
+    that is under way. It is empty once nothing is left but the export, which draws its own bars.
     """
     if _has_figures(status):
         bar = bar_of(status, own_loss)
         return f"{bar.label}: {bar.figures}, {bar.details}"
-    if status.state is NodeState.FINISHED:
+    if status.state is NodeState.FINISHED and status.remaining in (None, Remaining.EXPORT):
         return ""
-    # The sentence of a run that waits for its start names the newcomers itself.
+    # The sentence of a run that waits for its start names the members' stages itself.
     is_waiting = any(each.cause is Cause.AWAITING_START for each in status.findings)
-    newcomers = [] if is_waiting else [f"{each}." for each in _newcomers(status)]
-    return " ".join([printable(status.sentence), *newcomers])
+    work = list(_work(status))
+    sentences = [f"{each}." for each in (*work, *_busy_members(status, not is_waiting))]
+    if status.remaining and work:  # The name of the work says as much as the sentence.
+        return " ".join(sentences)
+    return " ".join([printable(status.sentence), *sentences])
+
+
+def drawing_of(status: Status, own_loss: str = "", still_s: float = 0.0) -> str | LiveBar:
+    """Returns what a terminal shows, where `line_of` has not changed for `still_s`."""
+    clock = f" (no change for {stopwatch_time(still_s)})" if still_s >= STILL_S else ""
+    if _has_figures(status):
+        bar = bar_of(status, own_loss)
+        return bar._replace(details=bar.details + clock)
+    line = line_of(status, own_loss)
+    has_bar = any(each.unit == BYTE for each in status.progress)
+    return line + clock if line and not has_bar else line
 
 
 def bar_of(status: Status, own_loss: str = "") -> LiveBar:
     """Returns the progress bar of a peer that trains, or follows a run in which others do."""
-    members = "; ".join([_members(status), *_newcomers(status)])
+    members = "; ".join([_members(status), *_work(status), *_busy_members(status)])
     return LiveBar(
         label=", ".join(each.label for each in status.findings if each.cause not in _TOLD_ONCE),
         percent=status.completion.percent if status.completion else None,
@@ -228,7 +251,8 @@ def losses_of(status: Status) -> Iterator[str]:
 
 
 def _has_figures(status: Status) -> bool:
-    return status.state is not NodeState.FINISHED and _is_at_work(status)
+    is_over = status.state is NodeState.FINISHED or status.remaining
+    return not is_over and _is_at_work(status)
 
 
 def _is_at_work(status: Status) -> bool:
@@ -260,15 +284,26 @@ def _members(status: Status) -> str:
     return f"{plural(len(names), 'member')}: {listed}" if names else "no members"
 
 
-def _newcomers(status: Status) -> Iterator[str]:
-    """Yields the stages of members that send no heartbeats yet. Only the owner knows them."""
+def _work(status: Status) -> Iterator[str]:
+    """Yields the loads and evaluations under way. Work on bytes has bars of its own."""
+    for each in status.progress:
+        if each.unit != BYTE:
+            yield f"{each.what}: {each.words}"
+
+
+def _busy_members(status: Status, names_stages: bool = True) -> Iterator[str]:
+    """Yields how far the members are that join, load or evaluate. Only the owner knows that."""
     accounts = status.overview.accounts if status.overview else ()
-    joining = [each for each in accounts if each.is_joining]
-    for each in joining[:NAMES_MAX]:
+    busy = [each for each in accounts if each.is_joining or each.work]
+    for each in busy[:NAMES_MAX]:
         invite_name = None if each.invite_name == DEFAULT_INVITE else each.invite_name
-        words = f"{printable(invite_name or short_id(each.peer))} is {each.stage}"
-        detail = each.obstacle or each.download
-        yield f"{words} ({detail})" if detail else words
+        name = printable(invite_name or short_id(each.peer))
+        progress = each.download or each.work
+        if names_stages and each.stage != MemberStage.FINISHED.words:
+            detail = each.obstacle or progress
+            yield f"{name} is {each.stage} ({detail})" if detail else f"{name} is {each.stage}"
+        elif progress:
+            yield f"{name}: {progress}"
 
 
 def _name_of(member: Member, status: Status) -> str:

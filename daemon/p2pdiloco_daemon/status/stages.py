@@ -4,23 +4,28 @@ A report holds only names from fixed lists, and numbers. It therefore cannot dis
 paths, and cannot put a member's words into the owner's terminal.
 """
 
+import math
+from collections.abc import Sequence
 from enum import Enum
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, Field
 from rich.filesize import decimal
 
+from p2pdiloco.display import rough_duration
 from p2pdiloco.learn.member_result import MemberResult
+from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Meter, count_words, time_left_s
 
 STAGE_PATH = "/v1/stage"
 
 REPORT_BYTES_MAX = 512
-"""The largest report. One with all fields has under 450 bytes."""
+"""The largest report. One with a result, or with any other fields, has under 450 bytes."""
 
 REPEAT_S = 60.0
 """A member repeats an unchanged report this often, to show that it is still current."""
 
 _Bytes = Annotated[int, Field(ge=0, le=2**50)]
+_Count = Annotated[int, Field(ge=0, le=10**9)]
 
 
 class MemberStage(Enum):
@@ -127,7 +132,35 @@ class DownloadProgress(BaseModel, frozen=True):
     @property
     def words(self) -> str:
         amount = f"{decimal(self.done_bytes)} of {decimal(self.total_bytes)}"
-        return f"{amount} of the current download, at {decimal(self.bytes_per_s)}/s"
+        words = f"{amount} of the current download, at {decimal(self.bytes_per_s)}/s"
+        left_s = time_left_s(self.done_bytes, self.total_bytes, self.bytes_per_s)
+        return f"{words}, {rough_duration(left_s)} left" if left_s else words
+
+
+class WorkProgress(BaseModel, frozen=True):
+    """The progress of a member's load of the model, or of its result on its own data."""
+
+    unit: Literal["tensor", "example"]
+    done: _Count
+    total: _Count
+    """It is 0 while nothing has been counted."""
+    left_s: _Count
+    """It is 0 if it is not known."""
+    elapsed_s: _Count
+
+    @classmethod
+    def of(cls, meter: Meter) -> Self:
+        return cls(
+            unit=TENSOR if meter.unit == TENSOR else EXAMPLE,
+            done=meter.done,
+            total=meter.total or 0,
+            left_s=math.ceil(meter.left_s or 0),
+            elapsed_s=int(meter.elapsed_s),
+        )
+
+    @property
+    def words(self) -> str:
+        return count_words(self.unit, self.done, self.total, self.left_s, self.elapsed_s)
 
 
 class StageReport(BaseModel, frozen=True):
@@ -136,5 +169,14 @@ class StageReport(BaseModel, frozen=True):
     stage: MemberStage
     obstacle: MemberObstacle | None = None
     download: DownloadProgress | None = None
+    work: WorkProgress | None = None
     result: MemberResult | None = None
     """The scores of a finished member on its own data, unless it hides them."""
+
+    def with_work(self, meters: Sequence[Meter]) -> Self:
+        """Adds the progress of a load, or of the result that the owner is waiting for."""
+        for meter in meters:
+            is_awaited = meter.unit == TENSOR or self.stage is MemberStage.EVALUATING
+            if is_awaited and not self.result:
+                return self.model_copy(update={"work": WorkProgress.of(meter)})
+        return self

@@ -24,6 +24,19 @@ class NodeState(StrEnum):
     FINISHED = "finished"
 
 
+class Remaining(StrEnum):
+    """The work that is left on this machine after the last step of the run."""
+
+    CHECK = "check"
+    """The check of work that a member has done alone."""
+    EVALUATION = "evaluation"
+    RESUME = "resume"
+    """The check or the evaluation, which waits while the owner's node is paused."""
+    RESULTS = "results"
+    """The wait for the members' results on their own data."""
+    EXPORT = "export"
+
+
 class LearnerState(StrEnum):
     """The state of the learner process."""
 

@@ -28,6 +28,7 @@ from p2pdiloco_daemon.status.findings import Finding
 from p2pdiloco_daemon.status.plan import Plan as Plan
 from p2pdiloco_daemon.status.states import LearnerState as LearnerState
 from p2pdiloco_daemon.status.states import NodeState as NodeState
+from p2pdiloco_daemon.status.states import Remaining as Remaining
 from p2pdiloco_daemon.status.states import RolloutState as RolloutState
 from p2pdiloco_daemon.status.tables import Bound as Bound
 from p2pdiloco_daemon.status.tables import DispatchedWorker as DispatchedWorker
@@ -91,14 +92,20 @@ class Run:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """A piece of work that is under way, such as tokenizing, checking or downloading a file."""
+    """A piece of work that is under way, such as a download, a load or an evaluation."""
 
     what: str
+    unit: str = "byte"
+    """What `done` and `total` count: "byte", "tensor", "example", "model", or "" for nothing."""
+    done: int = 0
+    total: int | None = None
     done_bytes: int
+    """It is 0 unless the unit is bytes."""
     total_bytes: int | None
     percent: float | None
     bytes_per_s: float | None
     left_s: float | None
+    elapsed_s: float = 0.0
     words: str
     """The numbers above, formatted for people."""
 
@@ -330,6 +337,9 @@ class Status:
     """The node's activity and its reason, in words that a volunteer understands."""
     findings: Sequence[Finding] = ()
     """The parts of `sentence`, each with its cause and advice. The most important comes first."""
+    remaining: Remaining | None = None
+    """What this peer still does after the training: "check", "evaluation", "resume", "results" or
+    "export". Nothing is left to do once this is None and `state` is "finished"."""
     control: Control | None = None
     """The pause and the limits. The bootstrap peer has none."""
     directory: str | None = None

@@ -277,6 +277,8 @@ class Account:
     """What the member is doing, by its own report. Releases up to 0.6.0 send none."""
     download: str | None = None
     """The progress of its current download, in words."""
+    work: str | None = None
+    """The progress of its load of the model, or of its result, in words."""
     obstacle: str | None = None
     """What holds it up, by its last report."""
     advice: str | None = None

@@ -1,19 +1,24 @@
 """Shows progress on stderr, as a bar on a terminal and as an occasional line elsewhere.
 
-A `Meter` turns the bytes done into a percentage, a speed and a time left, and `progress_bar` shows
-one while its work lasts. `live_line` keeps a status, such as a run's `LiveBar`, below all other
-output. The bars and that line share the process's one display.
+A `Meter` turns the bytes done into a percentage, a speed and a time left. A `CountMeter` does so
+for slow units such as examples. `progress_bar` shows either while its work lasts. The work of
+another process arrives as a `Count`, from which a `CountFollower` keeps a meter.
+
+`live_line` keeps a status, such as a run's `LiveBar`, below all other output. The bars and that
+line share the process's one display.
 """
 
+import json
 import os
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache
 from math import inf
-from typing import NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from rich import progress as bars
 from rich.console import Console, Group, RenderableType
@@ -23,11 +28,16 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from p2pdiloco.data.records import Progress
-from p2pdiloco.display import rough_duration
+from p2pdiloco.display import duration, rough_duration
 from p2pdiloco_daemon.system.output import is_output_behind
 
 LINE_EVERY_S = 10.0
 """The interval between lines where there is no terminal. Work that ends sooner leaves no line."""
+
+STATUS_FILE_FLAG = "--status-file"
+"""A hidden flag with which `train` has its `export` child call `publish_counts`."""
+PUBLISH_EVERY_S = 1.0
+"""The interval at which a count is passed to another process, which is that of the status page."""
 
 SPEED_SAMPLES = 30
 """The speed is measured over this many samples, which are at least a second apart."""
@@ -39,8 +49,12 @@ does not grow without bound."""
 LEFT_MAX_S = 30 * 86400.0
 """The longest time left that is shown. A longer estimate only means that little is arriving."""
 
-
+BYTE: Final = "byte"
+TENSOR: Final = "tensor"
+EXAMPLE: Final = "example"
 BAR_COLUMNS = 20
+
+_count_file: Path | None = None
 
 
 class LiveBar(NamedTuple):
@@ -63,35 +77,55 @@ class LiveBar(NamedTuple):
         return Group(row, _wrapped(self.details))
 
 
+class Count(NamedTuple):
+    """How far a piece of work has come, in a form that can pass between processes."""
+
+    what: str
+    unit: str = ""
+    """The noun for what is counted, such as "example". It is empty if nothing is."""
+    done: int = 0
+    total: int | None = None
+    part: int = 0
+    num_parts: int = 1
+    """Work may have several parts of `total` units each, of which `done` counts only `part`."""
+
+
 class Meter:
-    """The progress and speed of one piece of work."""
+    """The progress and speed of one piece of work, in bytes."""
+
+    unit: str = BYTE
 
     def __init__(self, what: str, now: Callable[[], float] = time.monotonic) -> None:
         self.what = what
-        self.done_bytes = 0
-        self.total_bytes: int | None = None
+        self.done = 0
+        self.total: int | None = None
         self._now = now
+        self._began_at = now()
         self._moved_at = now()
         self._samples: deque[tuple[float, int]] = deque(maxlen=SPEED_SAMPLES)
 
-    def update(self, done_bytes: int, total_bytes: int | None) -> None:
+    def update(self, done: int, total: int | None) -> None:
         """Records progress. The first call is the baseline, so resumed work does not look fast."""
         # The work has gone back, so the earlier samples would give a negative speed.
-        if done_bytes < self.done_bytes:
+        if done < self.done:
             self._samples.clear()
-        if done_bytes != self.done_bytes:
+        if done != self.done:
             self._moved_at = self._now()
-        self.done_bytes = done_bytes
-        self.total_bytes = total_bytes
+        self.done = done
+        self.total = total
         if not self._samples or self._now() >= self._samples[-1][0] + 1:
-            self._samples.append((self._now(), done_bytes))
+            self._samples.append((self._now(), done))
 
     @property
     def percent(self) -> float | None:
-        return min(100.0, 100 * self.done_bytes / self.total_bytes) if self.total_bytes else None
+        return min(100.0, 100 * self.done / self.total) if self.total else None
 
     @property
-    def bytes_per_s(self) -> float | None:
+    def elapsed_s(self) -> float:
+        return self._now() - self._began_at
+
+    @property
+    def per_s(self) -> float | None:
         """The recent speed. It is None until a second has passed, and 0 if the work has stalled."""
         if not self._samples:
             return None
@@ -100,15 +134,12 @@ class Meter:
             return None
         if self._still_s >= STALLED_S:
             return 0.0
-        return (self.done_bytes - self._samples[0][1]) / elapsed_s
+        return (self.done - self._samples[0][1]) / elapsed_s
 
     @property
     def left_s(self) -> float | None:
         """The estimated time left, or None if it is unknown or exceeds `LEFT_MAX_S`."""
-        speed = self.bytes_per_s
-        total = self.total_bytes
-        left_s = max(0, total - self.done_bytes) / speed if speed and total else inf
-        return left_s if left_s <= LEFT_MAX_S else None
+        return time_left_s(self.done, self.total, self.per_s)
 
     @property
     def _still_s(self) -> float:
@@ -116,10 +147,10 @@ class Meter:
 
     def __str__(self) -> str:
         """Formats it like "42 % of 269.1 MB, 601.2 kB/s, 4 min left"."""
-        parts = [decimal(self.done_bytes)]
-        if self.total_bytes:
-            parts = [f"{int(self.percent or 0)} % of {decimal(self.total_bytes)}"]
-        speed = self.bytes_per_s
+        parts = [decimal(self.done)]
+        if self.total:
+            parts = [f"{int(self.percent or 0)} % of {decimal(self.total)}"]
+        speed = self.per_s
         if speed:
             parts.append(f"{decimal(round(speed))}/s")
         left_s = self.left_s
@@ -130,18 +161,129 @@ class Meter:
         return ", ".join(parts)
 
 
+class CountMeter(Meter):
+    """The progress of work whose units may each take minutes, so that a still count is no stall.
+
+    Its words include the time so far, which moves while the count does not.
+    """
+
+    def __init__(
+        self, what: str, unit: str = "", now: Callable[[], float] = time.monotonic
+    ) -> None:
+        super().__init__(what, now)
+        self.unit = unit
+        self._has_baseline = False
+        self._timed_s = 0.0
+        self._num_timed = 0
+
+    def update(self, done: int, total: int | None) -> None:
+        if self._has_baseline and done > self.done:
+            self._timed_s += self._still_s
+            self._num_timed += done - self.done
+        if done != self.done or not self._has_baseline:
+            self._moved_at = self._now()
+        self._has_baseline = True
+        self.done = done
+        self.total = total
+
+    def begin_part(self) -> None:
+        """Makes the next count a baseline again, since it may include units from earlier."""
+        self._has_baseline = False
+
+    @property
+    def per_s(self) -> float | None:
+        """The mean speed of the units that were completed under this meter."""
+        return self._num_timed / self._timed_s if self._timed_s else None
+
+    def __str__(self) -> str:
+        return count_words(self.unit, self.done, self.total, self.left_s, self.elapsed_s)
+
+
+class CountFollower:
+    """Keeps the meter of work that is done elsewhere, and begins a new one for other work."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self.meter: Meter | None = None
+        self._now = now
+        self._part = 0
+
+    def take(self, count: Count | None) -> None:
+        """Records the newest count, or None once the work has ended."""
+        if count is None:
+            self.meter = None
+            return
+        if self.meter is None or self.meter.what != count.what:
+            self.meter = meter_for(count.what, count.unit, self._now)
+        if count.total is None:
+            return
+        if count.part != self._part and isinstance(self.meter, CountMeter):
+            self.meter.begin_part()
+        self._part = count.part
+        self.meter.update(count.part * count.total + count.done, count.num_parts * count.total)
+
+
+def meter_for(what: str, unit: str, now: Callable[[], float] = time.monotonic) -> Meter:
+    return Meter(what, now) if unit == BYTE else CountMeter(what, unit, now)
+
+
+def time_left_s(done: int, total: int | None, per_s: float | None) -> float | None:
+    """Returns the time for the rest of some work, unless it is unknown or exceeds `LEFT_MAX_S`."""
+    left_s = max(0, total - done) / per_s if per_s and total else inf
+    return left_s if left_s <= LEFT_MAX_S else None
+
+
+def count_words(
+    unit: str, done: int, total: int | None, left_s: float | None, elapsed_s: float
+) -> str:
+    """Formats a count like "12 of 32 examples, 3 min left, 1 min 50 s so far"."""
+    parts = [f"{done:,} of {total:,} {unit}s"] if total else []
+    if left_s:
+        parts.append(f"{rough_duration(left_s)} left")
+    return ", ".join([*parts, f"{stopwatch_time(elapsed_s)} so far"])
+
+
+def stopwatch_time(s: float) -> str:
+    """Formats a time to the second, like "40 s" or "1 h 5 min 0 s"."""
+    minutes, seconds = divmod(int(s), 60)
+    return f"{duration(60 * minutes)} {seconds} s" if minutes else f"{seconds} s"
+
+
 @contextmanager
-def progress_bar(what: str) -> Iterator[Progress]:
+def progress_bar(what: str, unit: str = BYTE) -> Iterator[Progress]:
     """Shows the progress that is reported to the yielded function, as long as the block lasts."""
-    with showing(Meter(what)) as progress:
+    with showing(meter_for(what, unit)) as progress:
         yield progress
 
 
 @contextmanager
 def showing(meter: Meter) -> Iterator[Progress]:
     """Like `progress_bar`, but with a meter that the caller supplies, and so can read too."""
-    with (_bar if sys.stderr.isatty() else _lines)(meter) as progress:
+    show = _bar if sys.stderr.isatty() else _lines
+    with show(meter) as update, _published(meter) as publish:
+
+        def progress(done: int, total: int | None) -> None:
+            update(done, total)
+            publish()
+
         yield progress
+
+
+def timer(what: str) -> AbstractContextManager[object]:
+    """Shows the time so far during the block, for work that has nothing to count."""
+    return progress_bar(what, unit="")
+
+
+def publish_counts(path: Path | None) -> None:
+    """Makes this process keep the count of its newest bar in a file, for `read_count`."""
+    global _count_file
+    _count_file = path
+
+
+def read_count(path: Path) -> Count | None:
+    """Returns the count that another process publishes, or None if it has none. This blocks."""
+    with suppress(OSError):
+        return Count(*json.loads(path.read_bytes()))
+    return None
 
 
 @contextmanager
@@ -165,6 +307,13 @@ def live_line() -> Iterator[Callable[[str | LiveBar], bool]]:
         show("")
 
 
+def clear_live_line() -> None:
+    """Removes the live line at once, before a child process writes to the terminal."""
+    display = _display()
+    display.line = ""
+    display.run_if_needed()
+
+
 def _wrapped(text: str) -> Text:
     return Text(text, no_wrap=False, overflow="fold")
 
@@ -180,12 +329,39 @@ def _is_foreground(console: Console) -> bool:
 
 
 @contextmanager
+def _published(meter: Meter) -> Iterator[Callable[[], None]]:
+    """Yields a function that writes the meter's count to the file of `publish_counts`, if due."""
+    path = _count_file
+    due_at = -inf
+
+    def publish() -> None:
+        nonlocal due_at
+        if path is None or (time.monotonic() < due_at and meter.done != meter.total):
+            return
+        due_at = time.monotonic() + PUBLISH_EVERY_S
+        unfinished = path.with_suffix(".new")
+        with suppress(OSError):  # A full disk must not end the work.
+            unfinished.write_text(
+                json.dumps(Count(meter.what, meter.unit, meter.done, meter.total))
+            )
+            unfinished.replace(path)
+
+    publish()
+    try:
+        yield publish
+    finally:
+        if path:
+            with suppress(OSError):
+                path.unlink()
+
+
+@contextmanager
 def _lines(meter: Meter) -> Iterator[Progress]:
     written_at = time.monotonic()
 
-    def progress(done_bytes: int, total_bytes: int | None) -> None:
+    def progress(done: int, total: int | None) -> None:
         nonlocal written_at
-        meter.update(done_bytes, total_bytes)
+        meter.update(done, total)
         if time.monotonic() >= written_at + LINE_EVERY_S:
             written_at = time.monotonic()
             with suppress(OSError):  # A full disk under the log must not end the work.
@@ -199,9 +375,9 @@ def _bar(meter: Meter) -> Iterator[Progress]:
     display = _display()
     task = display.add_task(meter.what, total=None, meter=meter)
 
-    def progress(done_bytes: int, total_bytes: int | None) -> None:
-        meter.update(done_bytes, total_bytes)
-        display.update(task, completed=done_bytes, total=total_bytes)
+    def progress(done: int, total: int | None) -> None:
+        meter.update(done, total)
+        display.update(task, completed=done, total=total)
 
     display.run_if_needed()
     try:

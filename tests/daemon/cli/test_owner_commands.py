@@ -25,6 +25,7 @@ from p2pdiloco_bootstrap.membership.invite import parse_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS
 from p2pdiloco_daemon.cli.invite import lifetime_s
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
     MembersFile,
@@ -350,6 +351,16 @@ def test_a_cool_down_needs_the_present_progress(
 def test_a_run_with_another_schedule_is_told_how_to_cool_down_by_hand(run: Run) -> None:
     assert "amend --inner-lr" in run.say("finish", "--cool-down", code=2)
     assert not run.files.orders().orders and "cool-down" not in run.say("finish")
+
+
+@pytest.mark.parametrize("is_ending", [True, False])
+def test_a_skip_of_the_evaluation_ends_for_good_only_a_run_that_still_trains(
+    run: Run, is_ending: bool
+) -> None:
+    write_members(run.files.directory, MembersFile(is_ending=is_ending))
+    assert "the evaluation is skipped" in run.say("finish", "--skip-evaluation")
+    assert (run.files.directory / SKIP_FILE).exists()
+    assert run.files.orders().has_finish != is_ending
 
 
 def test_finish_is_final_and_signed_once(run: Run) -> None:

@@ -15,6 +15,7 @@ from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.rules.machine import REASON_CHARACTERS_MAX
+from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import LossJump
 from p2pdiloco_daemon.status.workers import Learning
 from p2pdiloco_daemon.system.processes.death import Death
@@ -293,3 +294,17 @@ def test_an_owner_that_has_said_goodbye_is_no_fault_of_the_connection() -> None:
     ).findings
     assert finding.detail == "The bootstrap peer has said goodbye."
     assert "internet" not in finding.advice
+
+
+@pytest.mark.parametrize("remaining", Remaining)
+@pytest.mark.parametrize("phase", ["ending", "ended"])
+def test_work_that_is_left_changes_the_words_but_neither_state_nor_cause(
+    phase: str, remaining: Remaining
+) -> None:
+    facts = Facts(**PHASES[phase], is_bootstrap_peer=True)
+    usual = diagnose(facts)
+    busy = diagnose(replace(facts, remaining=remaining))
+    [finding] = busy.findings
+    assert (busy.state, finding.cause) == (usual.state, usual.findings[0].cause)
+    assert finding.tone == "busy" and "finished" not in f"{finding.label} {busy.sentence}".lower()
+    assert ("--skip-evaluation" in busy.sentence) == (remaining is not Remaining.EXPORT)

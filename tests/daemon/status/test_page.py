@@ -181,6 +181,8 @@ def test_a_node_that_only_serves_shows_nothing_of_training(page: Page, node: Ser
     expect(button(page, "Leave the run…")).to_be_visible()
     for part_of_training in ("#headline", "#chart-card", "#chat-card"):
         expect(page.locator(part_of_training)).to_be_hidden()
+    shows(page, node, replace(run.reporter.status(), remaining=view.Remaining.EXPORT))
+    expect(page.locator("#export")).to_be_hidden()
 
 
 @pytest.mark.essential

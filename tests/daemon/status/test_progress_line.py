@@ -12,6 +12,7 @@ import pytest
 from rich.console import Console
 
 from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco_daemon.cli.status import brief
 from p2pdiloco_daemon.status import progress_line, view, whole_run
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
@@ -20,11 +21,14 @@ from p2pdiloco_daemon.status.progress_line import (
     REPEAT_POLLS,
     ProblemLog,
     bar_of,
+    drawing_of,
     line_of,
     send_losses,
     show_progress,
 )
+from p2pdiloco_daemon.system.progress import CountMeter
 from p2pdiloco_daemon.system.terminal import REPORTED_CAUSE
+from p2pdiloco_daemon.training.reporting.provision_report import progress_of
 from tests.daemon.status.test_view import status
 from tests.daemon.training.reporting.test_run_status import bootstrap_peer
 
@@ -123,6 +127,44 @@ def test_without_training_it_is_the_sentence_and_at_the_end_nothing() -> None:
     assert line_of(member(state=view.NodeState.FINISHED)) == ""
 
 
+def working(elapsed_s: float, **changes: object) -> view.Status:
+    clock = iter([0.0, 0.0])
+    meter = CountMeter("Evaluating", "example", lambda: next(clock, elapsed_s))
+    meter.update(3, 32)
+    over = {"state": view.NodeState.FINISHED, "remaining": view.Remaining.EVALUATION}
+    return member(progress=[progress_of(meter)], **(over | changes))
+
+
+def test_the_final_evaluation_has_a_line_and_the_export_draws_its_own() -> None:
+    assert line_of(working(70)) == "Evaluating: 3 of 32 examples, 1 min 10 s so far."
+    assert line_of(working(70, remaining=view.Remaining.EXPORT)) == ""
+
+
+def test_status_offers_no_export_while_the_bootstrap_peer_has_work_left() -> None:
+    done = replace(QUARTER, export_command="p2pdiloco export model")
+    node = member(completion=done, sentence="The run is finished.").to_json()
+    text = "\n".join(brief(node, working(70, completion=done).to_json()))
+    assert "3 of 32 examples" in text and "export" not in text and "finished" not in text
+
+
+def test_the_owner_sees_how_far_the_awaited_friends_are() -> None:
+    owner = bootstrap_peer("anna").reporter.status()
+    [account] = owner.overview.accounts
+    account = replace(account, is_joining=True, stage="fetching", download="4 GB of 16 GB")
+    owner = replace(
+        owner,
+        sentence="Waiting to start.",
+        findings=[Finding.of(Cause.AWAITING_START, "")],
+        overview=replace(owner.overview, accounts=[account]),
+    )
+    assert line_of(owner) == "Waiting to start. anna: 4 GB of 16 GB."
+
+
+def test_a_terminals_line_that_stands_still_gets_a_clock() -> None:
+    assert drawing_of(member(), still_s=1) == bar_of(member())
+    assert drawing_of(member(), still_s=75).details.endswith(" (no change for 1 min 15 s)")
+
+
 def logged(
     caplog: pytest.LogCaptureFixture,
     at: Callable[[int], view.Status],
@@ -145,6 +187,10 @@ def logged(
 def test_a_log_gets_news_soon_and_figures_twice_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     lines = logged(caplog, lambda s: waiting() if s < 20 else member(step=s))
     assert lines == ["Waiting for bob.", *(line_of(member(step=s)) for s in (20, 50, 80))]
+
+
+def test_a_count_does_not_flood_a_log(caplog: pytest.LogCaptureFixture) -> None:
+    assert logged(caplog, working) == [line_of(working(s)) for s in (5, 35, 65, 95)]
 
 
 def test_a_log_gets_no_line_twice(caplog: pytest.LogCaptureFixture) -> None:

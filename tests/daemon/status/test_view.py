@@ -77,6 +77,7 @@ plan.batch_factor plan.rate_factor plan.decay plan.speed_up
 peer_id protocol_version
 progress[].bytes_per_s progress[].done_bytes progress[].left_s progress[].percent
 progress[].total_bytes progress[].what progress[].words
+progress[].unit progress[].done progress[].total progress[].elapsed_s remaining
 refusals.old_term reward_curve[]
 rollouts.draft_acceptance rollouts.last_error rollouts.policy_version rollouts.refused
 rollouts.restarts rollouts.running rollouts.served rollouts.state rollouts.tokens
@@ -117,7 +118,7 @@ accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.
 evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump evaluation.earlier_model
 evaluation.loss evaluation.problem num_accounts tokens_per_s
 accounts[].is_joining accounts[].stage accounts[].download accounts[].obstacle accounts[].advice
-refused_newcomers[]
+accounts[].work refused_newcomers[]
 speed_up training_loss training_curve[]
 evaluation.base_loss evaluation.comparison evaluation.comparison_problem
 evaluation.samples[].prompt evaluation.samples[].before.text evaluation.samples[].before.is_cut

@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -29,7 +30,7 @@ def test_a_stalled_download_says_so_and_promises_no_time() -> None:
     meter.update(2_000_000, 200_000_000)
     now = 42.0
     assert str(meter) == "1 % of 200.0 MB, no progress for 40 s"
-    assert (meter.bytes_per_s, meter.left_s) == (0, None)
+    assert (meter.per_s, meter.left_s) == (0, None)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -38,11 +39,45 @@ def test_no_figure_is_negative_or_absurd_however_the_counts_jump(seed: int) -> N
     meter = progress.Meter("Fetching", lambda: now)
     for _ in range(500):
         now += rng.choice([0, 0.001, 0.5, 3, 1000])
-        done = max(0, meter.done_bytes + rng.choice([0, 1, 10**6, -(10**5)]))
+        done = max(0, meter.done + rng.choice([0, 1, 10**6, -(10**5)]))
         meter.update(done, rng.choice([None, 0, 10**6, 10**12]))
-        assert 0 <= (meter.percent or 0) <= 100 and (meter.bytes_per_s or 0) >= 0
+        assert 0 <= (meter.percent or 0) <= 100 and (meter.per_s or 0) >= 0
         assert 0 <= (meter.left_s or 0) <= progress.LEFT_MAX_S
         assert "-" not in str(meter) and " 0 s" not in str(meter)
+
+
+def test_slow_units_have_a_time_left_and_a_clock_while_the_count_stands_still() -> None:
+    now = 0.0
+    meter = progress.CountMeter("Evaluating", "example", lambda: now)
+    assert str(meter) == "0 s so far"
+    meter.update(10, 32)
+    now = 40.0
+    meter.update(11, 32)
+    now = 75.0
+    meter.update(11, 32)
+    assert str(meter) == "11 of 32 examples, 14 min left, 1 min 15 s so far"
+
+
+def test_the_known_units_of_a_later_part_do_not_count_as_speed() -> None:
+    now = 0.0
+    work = progress.CountFollower(lambda: now)
+    for now, part, done in [(0, 0, 0), (40, 0, 4), (41, 1, 3)]:  # noqa: B007
+        work.take(progress.Count("Evaluating", "example", done, 4, part, num_parts=2))
+    assert str(work.meter) == "7 of 8 examples, 10 s left, 41 s so far"
+    work.take(progress.Count("Writing"))
+    assert str(work.meter) == "0 s so far"
+
+
+def test_another_process_can_read_the_count_of_a_bar_while_that_lasts(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    path = tmp_path / "count.json"
+    progress.publish_counts(path)
+    request.addfinalizer(lambda: progress.publish_counts(None))
+    with progress.progress_bar("writing") as update:
+        update(9, 9)
+        assert progress.read_count(path) == progress.Count("writing", "byte", 9, 9)
+    assert progress.read_count(path) is None
 
 
 def test_a_log_file_gets_plain_lines(

@@ -212,3 +212,17 @@ def test_the_child_evaluates_on_the_device_that_is_asked_for(chat: Run) -> None:
     request = EvaluationRequest(chat.directory, EvaluationOptions(is_urgent=True), device="cuda:99")
     with pytest.raises(UserError, match="--device cuda:99 cannot be used"):
         evaluation_child._evaluate_here(request, lambda _: None)
+
+
+def test_the_child_keeps_to_the_memory_limit(chat: Run) -> None:
+    wanted = EvaluationOptions(is_urgent=True)
+    request = EvaluationRequest(chat.directory, wanted, device="cpu", limit_bytes=10**6)
+    assert "`--memory` allows 1.0 MB" in evaluation_child._evaluate_here(request, print).problem
+
+
+def test_the_child_counts_its_examples(chat: Run) -> None:
+    updates: list[evaluation_child.Update] = []
+    request = EvaluationRequest(chat.directory, EvaluationOptions(base=True, is_urgent=True))
+    evaluation_child._evaluate_here(request, updates.append)
+    total = len(chat.task.held_out)
+    assert updates[-1].progress[:4] == ("Evaluating the base model", "example", total, total)

@@ -43,6 +43,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLear
 from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, scalars_of
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import MemberResults
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
@@ -53,12 +54,14 @@ from p2pdiloco_daemon.owner.preflight.evaluation_forecast import read_forecast
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.status.progress_line import show_progress
+from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import own_budget
+from p2pdiloco_daemon.system.progress import Count, CountFollower, Meter
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
@@ -71,6 +74,14 @@ from p2pdiloco_daemon.training.shell.periodic import OBSERVER_ROLE, discover
 
 CURVES_PERIOD_S = 10.0
 """The time between two points of the curves. The event files then grow by at most 2 MB a day."""
+
+_TIMED: dict[Remaining | None, str] = {
+    Remaining.CHECK: "Waiting to check the last work",
+    Remaining.EVALUATION: "Waiting to evaluate the final model",
+    Remaining.RESULTS: "Waiting for the members' results",
+    Remaining.EXPORT: "Exporting the model",
+}
+"""The names under which the remaining work is timed while no evaluation counts its examples."""
 
 logger = logging.getLogger(__name__)
 
@@ -142,6 +153,12 @@ class Observer:
         """Set once the owner has been told the result, and cleared if the run continues."""
         self.own = OwnTraining()
         """The progress of the owner's own node, if `train` runs one."""
+        self.export = CountFollower()
+        """The progress of the export, which `train` supplies."""
+        self.is_exported = not options.exports
+        """Whether the command has no export left to do. `train` sets it."""
+        self._remaining = CountFollower()
+        """The time so far of the work that is left after the training."""
         self._peer = peer
         self._node = node
         self._curves = curves
@@ -181,6 +198,55 @@ class Observer:
             accuracy_name = spec.traits.accuracy_name
             self.results = MemberResults(peer.registry, self._final_model, accuracy_name)
             peer.status.results = self.results.rows
+        peer.status.remaining = self.remaining
+        peer.status.meters = self._meters
+
+    @property
+    def is_skipping(self) -> bool:
+        return self._evaluations.skipping.is_set()
+
+    def skip_evaluation(self) -> None:
+        """Makes the run's end wait for no check, no evaluation and no member's result.
+
+        It holds from now on, also before the last step, until a run that has ended is extended.
+        """
+        self._evaluations.skipping.set()
+        self._evaluations.wake_up()
+        if self.results:
+            self.results.end_wait()
+
+    async def until_skipping(self) -> None:
+        await self._evaluations.skipping.wait()
+
+    def remaining(self) -> Remaining | None:
+        """Returns what is left to do once the training is over, or None."""
+        is_finished = self.shell.node.is_finished
+        lacks_result = is_finished and not self._is_evaluated
+        has_last_check = self._evaluations.has_check and self._is_training_over()
+        if (lacks_result or has_last_check) and self._learner.presence is Presence.PAUSED:
+            return Remaining.RESUME
+        if has_last_check:
+            return Remaining.CHECK
+        if lacks_result:
+            return Remaining.EVALUATION
+        if self.results and self.results.is_waiting:
+            return Remaining.RESULTS
+        return Remaining.EXPORT if is_finished and not self.is_exported else None
+
+    def _is_training_over(self) -> bool:
+        """Whether the run is at its end, or a member says so whose work awaits its check."""
+        read = self.shell.node.read
+        has_member_ended = any(
+            each.heartbeat and each.heartbeat.is_drained for each in read.members()
+        )
+        return read.progress().is_ending or has_member_ended
+
+    def _meters(self) -> list[Meter]:
+        """Returns the meters of the evaluation or the export. Uncounted parts show their time."""
+        what = _TIMED.get(self.remaining()) if self._learner.work.meter is None else None
+        self._remaining.take(Count(what) if what else None)
+        followers = (self._remaining, self._learner.work, self.export)
+        return [each.meter for each in followers if each.meter]
 
     def _final_model(self) -> int | None:
         return model_tag(self.shell.node.read.heads()) if self.shell.finished.is_set() else None
@@ -222,6 +288,7 @@ class Observer:
         targets = node.read.progress().rollback_targets
         await storage.disk.run(self._tally.update, chains, known, targets)
         registry.take_node(node, self._tally.tokens, self._tally.refusals)
+        registry.update_run(is_ending=node.read.progress().is_ending or bool(self.remaining()))
         for line in registry.news(node):
             self.shell.tell(line, logger)
         storage.disk.save("tally", self._tally.save)
@@ -236,6 +303,7 @@ class Observer:
             "the end": self._follow_ends(),
             "missing members": self._tell_of_wait(),
             "paused end": self._tell_of_pause(),
+            "skip requests": self._take_skip_requests(),
         }
         # Only a peer that no other process supervises shows a progress line.
         if self._peer.options.supervisor_fd is None:
@@ -341,9 +409,19 @@ class Observer:
             await self.shell.changes.until(is_held_up)
             self._say(
                 "the training is over, but its evaluation waits while this machine's node is "
-                "paused; `p2pdiloco resume` starts it"
+                "paused; `p2pdiloco resume` starts it, and `p2pdiloco finish --skip-evaluation` "
+                "skips it"
             )
             await self.shell.changes.until(lambda: not is_held_up())
+
+    async def _take_skip_requests(self) -> None:
+        """Skips the evaluation whenever `finish --skip-evaluation` has left its file."""
+        request = self._peer.options.directory / SKIP_FILE
+        while True:
+            with suppress(OSError):  # There is no request.
+                await asyncio.to_thread(request.unlink)
+                self.skip_evaluation()
+            await asyncio.sleep(POLL_S)
 
     async def _follow_ends(self) -> None:
         """Concludes each end of the run. If the run continues, its conclusion is abandoned."""
@@ -352,6 +430,8 @@ class Observer:
             tokens = self.shell.node.read.progress().tokens_merged
             await first_of(self._conclude(tokens), self._until_continued(tokens))
             self.concluded.clear()
+            if not self.shell.node.read.progress().is_ending:
+                self._evaluations.skipping.clear()
 
     async def _until_continued(self, tokens: int) -> None:
         shell = self.shell
@@ -364,13 +444,14 @@ class Observer:
     async def _conclude(self, tokens: int) -> None:
         """Takes the steps of the run's end in order, and returns once they are out of date."""
         if not self._is_evaluated:
-            self._say("the run has ended; evaluating the final model ...")
+            if not self.is_skipping:
+                self._say("the run has ended; evaluating the final model ...")
             self._evaluations.wake_up()
             await self._evaluations.changes.until(lambda: self._is_evaluated)
         if tokens != self._told_at_tokens:
             await final_model_saved(self.shell)
             if self.results:
-                await self.results.wait(self._say)
+                await self.results.wait(self._say, self.is_skipping)
             await self._evaluator.save_choice()
             self._tell_result(tokens)
         self.concluded.set()

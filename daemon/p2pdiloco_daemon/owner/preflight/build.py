@@ -39,6 +39,7 @@ from p2pdiloco_daemon.owner.preflight.data_writing import has_shards, write_data
 from p2pdiloco_daemon.owner.preflight.footprint import FootprintProbe
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel, VisionLanguageModel
+from p2pdiloco_daemon.owner.preflight.model_placement import showing_load
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.owner.preflight.run_writing import (
     Built,
@@ -132,7 +133,8 @@ def _prepare_model(model_kind: LanguageModel, inputs: Inputs) -> _PreparedModel:
     is_checkpoint_4bit = is_4bit(config)
     _check_before_download(inputs, config)
 
-    model = model_kind.load(inputs)
+    with showing_load():
+        model = model_kind.load(inputs)
     class_name = type(model).__name__
     original_logits = None if draft.adapter else probes.probe_logits(model)
     _require_embeddings_for_tokenizer(inputs, model)

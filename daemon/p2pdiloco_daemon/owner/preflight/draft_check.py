@@ -72,7 +72,12 @@ from p2pdiloco_daemon.owner.preflight.launch import (
     CheckRequest,
     OwnNode,
 )
-from p2pdiloco_daemon.owner.preflight.model_placement import ModelPlacement, NoRoom, load_model
+from p2pdiloco_daemon.owner.preflight.model_placement import (
+    ModelPlacement,
+    NoRoom,
+    load_model,
+    showing_load,
+)
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
 from p2pdiloco_daemon.owner.preflight.run_writing import Built
 from p2pdiloco_daemon.owner.preflight.step_placement import (
@@ -87,6 +92,7 @@ from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
+from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.training.learner.answers import sample_prompts, time_token
@@ -268,31 +274,35 @@ def _try_with_placement(
     """
     task = open_task(spec, RunFiles.in_directory(request.directory))
     began_at = time.perf_counter()
-    if built.original_logits is not None:  # They came from the CPU, so the new logits must too.
-        model = task.model()
-        expected = built.original_logits
-    else:
-        if precision:
-            activate(placement.device, is_exact=True)
-            model = task.fitted_model(placement.fit or Fit(precision, 1), placement.device)
+    with showing_load():
+        if built.original_logits is not None:  # They came from the CPU, so the new logits must too.
+            model = task.model()
+            expected = built.original_logits
         else:
-            model, precision = load_model(task, placement, may_round=not spec.rolls_out_exactly)
-        with without_adapter(model):
-            expected = task.probe(model)
+            if precision:
+                activate(placement.device, is_exact=True)
+                model = task.fitted_model(placement.fit or Fit(precision, 1), placement.device)
+            else:
+                model, precision = load_model(task, placement, may_round=not spec.rolls_out_exactly)
+            with without_adapter(model):
+                expected = task.probe(model)
     load_s = time.perf_counter() - began_at
     balancing_weight = balancing_coefficient(model)
-    # An adapter that resumes an earlier one changes the logits, so the comparison uses those from
-    # before its weights are set.
-    untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
-    set_weights(model, spec, genesis_anchors(request.directory, spec))
-    logits = task.probe(model) if untrained is None else untrained
-    difference = require_same_logits(model, logits, expected)
-    task.require_faithful(model)
-    stepped = _take_test_step(built, workload, task.files, model, placement, precision)
+    with timer("comparing the model with the original"):
+        # An adapter that resumes an earlier one changes the logits, so the comparison uses those
+        # from before its weights are set.
+        untrained = task.probe(model) if spec.adapter and spec.adapter.start else None
+        set_weights(model, spec, genesis_anchors(request.directory, spec))
+        logits = task.probe(model) if untrained is None else untrained
+        difference = require_same_logits(model, logits, expected)
+        task.require_faithful(model)
+    with timer("taking a test step"):
+        stepped = _take_test_step(built, workload, task.files, model, placement, precision)
     step = stepped.facts
     timings = None
     if has_foreseeable_end(spec) and built.data:
-        timings = _time_training(built, request, stepped, model, load_s)
+        with timer("timing the training"):
+            timings = _time_training(built, request, stepped, model, load_s)
         if timings.num_threads in (None, 1):  # `step` stands for a GPU or one thread.
             step = step.model_copy(update=timings.batch._asdict())
     del stepped  # frees the optimizer
@@ -302,8 +312,10 @@ def _try_with_placement(
         if held != "float32":
             del model  # there is no room for two models
             gc.collect()
-            model = task.policy(held, placement.device)
-        workload.try_generating(spec, model, placement.device)
+            with showing_load():
+                model = task.policy(held, placement.device)
+        with timer("generating a test answer"):
+            workload.try_generating(spec, model, placement.device)
     return Tried(difference, step, balancing_weight, timings)
 
 

@@ -4,8 +4,10 @@ Everything that uses a model only briefly relies on it: `check`, a bootstrap pee
 `export` and `sample`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import cache
 
 import torch
 from rich.filesize import decimal
@@ -17,10 +19,12 @@ from p2pdiloco.export.origin import stored_tensors
 from p2pdiloco.models.experts import stack_names
 from p2pdiloco.models.hardware.accelerators import activate, avoiding_fp16
 from p2pdiloco.models.hardware.devices import HALVES
+from p2pdiloco.models.loader import counting_tensors
 from p2pdiloco.models.memory.fit import USABLE_SHARE, Fit, Precision, stored_precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.system.memory import free_memory_bytes
+from p2pdiloco_daemon.system.progress import TENSOR, progress_bar
 from p2pdiloco_daemon.training.learner.device import choose_device
 from p2pdiloco_daemon.training.learner.fitting import measure_device
 from p2pdiloco_daemon.training.memory.estimates import EVALUATION_FIXED_BYTES, evaluation_bytes
@@ -83,13 +87,21 @@ def find_placement(
     raise NoRoom(f"needs {' or '.join(shortages.values())}")
 
 
-def place_for_evaluation(spec: RunSpec, device: str = "auto") -> ModelPlacement:
+def place_for_evaluation(
+    spec: RunSpec, device: str = "auto", limit_bytes: int | None = None
+) -> ModelPlacement:
     """Finds a device to evaluate the model on, in its stored precision. Raises NoRoom.
 
     There is no fallback to fewer bits, because the losses are compared with each other.
+    `limit_bytes` is the user's limit on the host's memory.
     """
     needed_bytes = evaluation_bytes(spec) - EVALUATION_FIXED_BYTES
-    return find_placement([stored_precision(spec)], lambda _: needed_bytes, device)
+    placement = find_placement([stored_precision(spec)], lambda _: needed_bytes, device)
+    host_bytes = evaluation_bytes(spec) if placement.device == "cpu" else EVALUATION_FIXED_BYTES
+    if limit_bytes is not None and host_bytes > limit_bytes:
+        allowed = f"`--memory` allows {decimal(limit_bytes)}"
+        raise NoRoom(f"needs about {decimal(host_bytes)} of memory ({allowed})")
+    return placement
 
 
 def load_to_evaluate(task: Task, placement: ModelPlacement) -> PreTrainedModel:
@@ -126,6 +138,18 @@ def load_model(
         return model, held
     _widen_on_use(model)
     return model, "float32"
+
+
+@contextmanager
+def showing_load() -> Iterator[None]:
+    """Counts the tensors of a checkpoint that the block loads, from the first to the block's end.
+
+    The bar begins only then, because the hub draws its own while it downloads the checkpoint.
+    """
+    with ExitStack() as stack:
+        bar = cache(lambda: stack.enter_context(progress_bar("loading the model", TENSOR)))
+        with counting_tensors(lambda num_loaded, num_tensors: bar()(num_loaded, num_tensors)):
+            yield
 
 
 class _Float32(torch.nn.Module):

@@ -6,6 +6,16 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.rules.wording import ONLY_SERVES
+from p2pdiloco_daemon.status.states import Remaining
+
+_REMAINING = {
+    Remaining.CHECK: ("Checking", "the work that a member did alone is being checked"),
+    Remaining.EVALUATION: ("Evaluating", "the final model is being evaluated"),
+    Remaining.RESUME: ("Waiting", "its evaluation waits for `p2pdiloco resume`"),
+    Remaining.RESULTS: ("Evaluating", "members are evaluating the final model on their data"),
+    Remaining.EXPORT: ("Exporting", "`train` is exporting the model"),
+}
+"""The label and the words for each kind of work that is left."""
 
 
 def finished(facts: Facts) -> Finding | None:
@@ -24,6 +34,24 @@ def finished(facts: Facts) -> Finding | None:
         advice = "Keep this node running until it can save. Until then, an export may be older."
         return replace(finding, tone="warn", advice=advice)
     return finding
+
+
+def with_remaining(finding: Finding, facts: Facts) -> Finding:
+    """Rewords the finding that decides the state, if work is left after the training.
+
+    The cause stays, because programs take it for the state of the run.
+    """
+    if facts.remaining is None or finding.cause in (Cause.PAUSED, Cause.LEAVING):
+        return finding
+    label, words = _REMAINING[facts.remaining]
+    can_skip = facts.is_bootstrap_peer and facts.remaining is not Remaining.EXPORT
+    return replace(
+        finding,
+        label=label,
+        tone="warn" if finding.tone == "warn" else "busy",
+        headline=f"The training is over; {words}.",
+        detail="To skip that: `p2pdiloco finish --skip-evaluation`." if can_skip else "",
+    )
 
 
 def paused(facts: Facts) -> Finding | None:

@@ -50,7 +50,7 @@ export class Connection {
   }
 
   #heard(status) {
-    this.#isFinished = status.state === "finished";
+    this.#isFinished = status.state === "finished" && !status.remaining;
     this.#heardAt = performance.now();
     this.#patienceMs = status.control ? RESTART_MS : LOST_AFTER_MS;
     this.#isLost = false;

@@ -22,7 +22,7 @@ export function drawHero(status) {
   const [first = plain, ...others] = status.findings;
   announce(first);
   document.title = `${first.label} · ${clean(status.run.name) || "p2pdiloco"}`;
-  const command = status.completion?.export_command;
+  const command = status.remaining ? null : status.completion?.export_command;
   byId("export").hidden = !command;
   setText("export-words", status.completion?.is_final ? "Export the final model with" : "Until then, export the present model with");
   setText("export-command", command || "");

@@ -119,7 +119,7 @@ function memberRow(member, invited, isFaulty, unit, path, account) {
     el("span", "right", el("span", `tag ${tone}`, label)),
     el("span", "soft", origin(member, invited, [heard, way].filter(Boolean).join(" · "))),
     el("span", "right soft", speed),
-    Boolean(account?.stage) && el("span", "stage", [account.stage, account.obstacle ?? account.download].filter(Boolean).join(": ")));
+    Boolean(account?.stage) && el("span", "stage", [account.stage, account.obstacle ?? account.download ?? account.work].filter(Boolean).join(": ")));
   return withAttributes(row, { title: member.peer });
 }
 

@@ -25,7 +25,6 @@ explain that state."""
 DEADLINE_S = 300.0
 """The longest time without progress. A hang is rare and rounds go on without the child, while a
 deadline that is too short would end a slow machine's work at each try."""
-LONG_DEADLINE_S = DEADLINE_S
 BUSY_S_MAX = 3600.0
 """How long after a child's last message its use of the machine still counts as progress. A process
 that hangs may spin, but no compilation or save takes this long."""
@@ -80,9 +79,8 @@ class Usage(NamedTuple):
 class Watchdog:
     """Watches one process after another."""
 
-    def __init__(self, deadline_s: float = DEADLINE_S) -> None:
+    def __init__(self) -> None:
         self.activity = Activity.LOADING
-        self._deadline_s = deadline_s
         self._silent_s = 0.0
         """The time since the child's last message."""
         self._stalled_s = 0.0
@@ -105,7 +103,7 @@ class Watchdog:
         because callers time out and withdraw their work before the deadline.
         """
         usage = None
-        while self._stalled_s < self._deadline_s:
+        while self._stalled_s < DEADLINE_S:
             await asyncio.sleep(POLL_S)
             before = usage
             usage = await asyncio.to_thread(usage_of, pid) if self._silent_s else None

@@ -528,10 +528,9 @@ class Alive:
 
     activity: str
     """The name of a `watchdog.Activity`."""
-    num_loaded: int = 0
-    """How many of `num_tensors` are loaded."""
-    num_tensors: int = 0
-    """The number of tensors in the base model while that is loaded, and otherwise 0."""
+    num_done: int = 0
+    num_total: int = 0
+    """The number of tensors that are being loaded, or of examples being evaluated, or else 0."""
 
 
 @dataclass(frozen=True, slots=True)

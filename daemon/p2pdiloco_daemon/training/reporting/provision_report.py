@@ -9,7 +9,7 @@ from p2pdiloco.data.records import Progress
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.system.disk_space import is_disk_full
-from p2pdiloco_daemon.system.progress import Meter, showing
+from p2pdiloco_daemon.system.progress import BYTE, Meter, showing
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 logger = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ class ProvisionReport:
     @property
     def is_receiving(self) -> bool:
         """Whether any file or state is arriving over the network now."""
-        return any(is_transfer and m.bytes_per_s for m, is_transfer in self._meters.items())
+        return any(is_transfer and m.per_s for m, is_transfer in self._meters.items())
 
     @property
     def download(self) -> Meter | None:
@@ -65,7 +65,7 @@ class ProvisionReport:
             del self._meters[meter]
 
     def progress(self) -> list[view.Progress]:
-        return [view.snapshot(view.Progress, meter, words=str(meter)) for meter in self._meters]
+        return list(map(progress_of, self._meters))
 
     def set_problem(self, problem: str | None, cause: Exception | None = None) -> None:
         """Sets the problem that holds up provisioning, or clears it. A new problem is logged."""
@@ -90,3 +90,16 @@ class ProvisionReport:
 
     def set_shards(self, num_held: int, num_total: int) -> None:
         self.files = replace(self.files, shards_held=num_held, shards_total=num_total)
+
+
+def progress_of(meter: Meter) -> view.Progress:
+    """Returns a meter as the status shows it."""
+    is_bytes = meter.unit == BYTE
+    return view.snapshot(
+        view.Progress,
+        meter,
+        done_bytes=meter.done if is_bytes else 0,
+        total_bytes=meter.total if is_bytes else None,
+        bytes_per_s=meter.per_s if is_bytes else None,
+        words=str(meter),
+    )

@@ -35,9 +35,10 @@ from p2pdiloco_daemon.status.stages import MemberStage, StageReport
 from p2pdiloco_daemon.status.whole_run import ResultRow
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.progress import Meter
 from p2pdiloco_daemon.training.isolation import Isolation
 from p2pdiloco_daemon.training.reporting import run_status
-from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
+from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport, progress_of
 
 _UNREADABLE = (
     OSError,
@@ -51,6 +52,8 @@ _UNREADABLE = (
 """The errors that reading a damaged or malformed ledger can raise."""
 _IDLE = (Cause.FINISHED, Cause.SETTLED, Cause.NO_SCRIPT, Cause.NEEDS_CONSENT, Cause.LEARNER_DEAD)
 """The causes for which a node has no work, and needs no awake machine, until a person acts."""
+SHOWN_AFTER_S = 2.0
+"""Loads and evaluations are shown after this long, so that quick ones do not shake the page."""
 _APP_VERSION = version("p2pdiloco")
 """The installed version. It is read only once, because that parses a file."""
 
@@ -125,6 +128,9 @@ class StatusBuilder:
     results: Callable[[], Sequence[ResultRow]] = lambda: ()
     final_report: Callable[[], StageReport] = lambda: StageReport(stage=MemberStage.FINISHED)
     """Returns what a member tells the owner once the run is finished."""
+    remaining: Callable[[], view.Remaining | None] = lambda: None
+    meters: Callable[[], Sequence[Meter]] = lambda: ()
+    """Returns the work under way in the learner, or in the bootstrap peer and its children."""
 
     def __post_init__(self) -> None:
         self._started = self.now()
@@ -163,8 +169,12 @@ class StatusBuilder:
         return " ".join([status.sentence, *advice, *(f"{bar.words}." for bar in status.progress)])
 
     def has_work(self) -> bool:
-        """Returns whether the node trains, prepares to train, or looks for the others to resume."""
-        return not any(cause in _IDLE for cause in self.causes())
+        """Returns whether the node trains, prepares to train, evaluates, or looks for others."""
+        return bool(self._facts().remaining) or not any(cause in _IDLE for cause in self.causes())
+
+    def lasting_work(self) -> list[Meter]:
+        """Returns the meters of the work that has lasted long enough to be shown."""
+        return [meter for meter in self.meters() if meter.elapsed_s >= SHOWN_AFTER_S]
 
     def causes(self) -> list[Cause]:
         """Returns the causes of the current findings, which is cheaper than `build`."""
@@ -206,7 +216,8 @@ class StatusBuilder:
             findings=diagnosis.findings,
             directory=facts.directory,
             page_url=self.page_url,
-            progress=self.provision.progress(),
+            remaining=facts.remaining,
+            progress=[*self.provision.progress(), *map(progress_of, self.lasting_work())],
             files=self.provision.files,
             access=access,
             results=self.results(),
@@ -224,6 +235,7 @@ class StatusBuilder:
         facts = Facts(
             directory=str(self.node_dir.directory.absolute()),
             pause=self.pause(),
+            remaining=self.remaining(),
             starting=self.sentence,
             no_spec=self.no_spec,
             stage=provision.stage,

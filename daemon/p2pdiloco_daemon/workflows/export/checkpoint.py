@@ -57,6 +57,7 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     NoRoom,
     load_to_evaluate,
     place_for_evaluation,
+    showing_load,
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
@@ -69,7 +70,8 @@ from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
-from p2pdiloco_daemon.system.progress import progress_bar
+from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
+from p2pdiloco_daemon.training.learner.example_results import digest_of
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 
 SCORED_PARAMETERS_MAX = 500_000_000
@@ -490,9 +492,13 @@ def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device
 def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:
     """Evaluates the model on the smallest sample for a result, and returns that in words."""
     try:
-        model = load_to_evaluate(task, place_for_evaluation(task.spec, device))
+        with showing_load():
+            model = load_to_evaluate(task, place_for_evaluation(task.spec, device))
         set_weights(model, task.spec, anchors)
-        evaluation = task.score_part(model, task.held_out_size().least_result_share)
+        with progress_bar("evaluating the model", EXAMPLE) as progress:
+            task.evaluation_cache.on_progress = lambda done, total, _: progress(done, total)
+            share = task.held_out_size().least_result_share
+            evaluation = task.score_once(model, share, digest_of(anchors))
     except (NoRoom, MemoryError, RuntimeError) as error:
         if not (isinstance(error, NoRoom) or is_out_of_memory(error)):
             raise

@@ -27,6 +27,7 @@ from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
+    EXPORT_COUNT_FILE,
     EXPORTED_FILE,
     read_model,
     write_model,
@@ -50,6 +51,13 @@ from p2pdiloco_daemon.system.processes.call import call_in_child
 from p2pdiloco_daemon.system.processes.forked_command import start_command
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver, GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.processes.watchdog import POLL_S, Watchdog
+from p2pdiloco_daemon.system.progress import (
+    PUBLISH_EVERY_S,
+    STATUS_FILE_FLAG,
+    CountFollower,
+    clear_live_line,
+    read_count,
+)
 from p2pdiloco_daemon.system.terminal import TERSE_FLAG, is_brief, say
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress
@@ -57,6 +65,9 @@ from p2pdiloco_daemon.workflows.export.launch import PUSH
 from p2pdiloco_daemon.workflows.export.ollama import create_command, in_shell
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.spec import numbered
+
+CARD_EVALUATION_S = 600.0
+"""The longest wait for the loss in the model card. The model is complete without it."""
 
 
 class _Note(BaseModel, frozen=True):
@@ -140,13 +151,22 @@ class FinalExport:
                 "place with --out"
             ) from error
 
-    async def write(self, may_evaluate: bool = True) -> None:
+    async def write(self, may_evaluate: bool = True, work: CountFollower | None = None) -> None:
         """Exports the model, converts and uploads it if asked to, and sets `exit_code`.
 
-        With `may_evaluate`, the export evaluates a model that has no stored held-out loss.
+        With `may_evaluate`, the export evaluates a model that has no stored held-out loss. `work`
+        gets the counts of the exports, for the status page.
         """
+        path = self.directory.absolute() / EXPORT_COUNT_FILE
+        following = asyncio.create_task(_follow(path, work or CountFollower()), name="counts")
+        try:
+            await self._write(may_evaluate, path)
+        finally:
+            following.cancel()
+
+    async def _write(self, may_evaluate: bool, count_file: Path) -> None:
         model, closing = await asyncio.to_thread(self._prepare)
-        options = [f"--from={model.source}"]
+        options = [f"--from={model.source}", f"{STATUS_FILE_FLAG}={count_file}"]
         if not may_evaluate:
             options.append("--no-evaluate")
         if self.device != "auto":
@@ -163,9 +183,11 @@ class FinalExport:
         absent = await asyncio.to_thread(self._absent)
         say("\n".join([closing, *absent]))
 
-    async def write_and_stay(self, may_evaluate: bool = True) -> None:
+    async def write_and_stay(
+        self, may_evaluate: bool = True, work: CountFollower | None = None
+    ) -> None:
         """Does `write` for a command that goes on running, whose last words cannot wait."""
-        await self.write(may_evaluate)
+        await self.write(may_evaluate, work)
         self.say_last_words()
 
     def say_last_words(self) -> None:
@@ -284,6 +306,17 @@ class FinalExport:
         return self.directory / EXPORTED_FILE
 
 
+async def _follow(path: Path, work: CountFollower) -> None:
+    """Passes the counts in the file to `work`, until cancelled."""
+    try:
+        while True:
+            await asyncio.sleep(PUBLISH_EVERY_S)
+            count = await asyncio.to_thread(read_count, path)
+            work.take(count and count._replace(what=count.what.capitalize()))
+    finally:
+        work.take(None)
+
+
 async def _export(folder: Path, options: list[str], forkserver: Forkserver | None) -> bool:
     """Exports into `folder` unless it is filled already, and returns whether the model is there.
 
@@ -291,6 +324,7 @@ async def _export(folder: Path, options: list[str], forkserver: Forkserver | Non
     """
     if not await asyncio.to_thread(_is_free, folder):
         return True
+    clear_live_line()
     with queuing_children():
         code = await _call(["export", *options, "--", str(folder)], forkserver)
     return not code or await asyncio.to_thread(_is_written, str(folder))
@@ -309,13 +343,13 @@ async def _call(arguments: list[str], forkserver: Forkserver | None) -> int:
 
 
 async def _until_evaluation_hangs(pid: int, directory: str) -> None:
-    """Returns only if the export process `pid` hangs after it has written the model.
+    """Returns only if the export process `pid` hangs or takes too long after writing the model.
 
     At that point, an export that has found no stored held-out loss evaluates the model.
     """
     while not await asyncio.to_thread(_is_written, directory):  # noqa: ASYNC110 (another process)
         await asyncio.sleep(POLL_S)
-    await Watchdog().until_hung(pid)
+    await first_of(Watchdog().until_hung(pid), asyncio.sleep(CARD_EVALUATION_S))
     say(f"the model is in {directory}; its model card has no loss: evaluation took too long")
 
 

@@ -15,12 +15,13 @@ from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_INVITE
-from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import MemberResults
 from p2pdiloco_daemon.owner.bootstrap_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.status.own_training import NodeNews
+from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.progress import CountFollower
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.workflows.train.own_node import run_own_node
 
@@ -40,8 +41,8 @@ class OwnPart:
     node: JoinOptions
     """The options of the owner's own node."""
     forkserver: Forkserver | None
-    export: Callable[[bool], Awaitable[None]]
-    """Exports the model. Its argument says whether the export may evaluate the model.
+    export: Callable[[bool, CountFollower | None], Awaitable[None]]
+    """Exports the model, given whether it may evaluate it, and where its progress goes.
 
     If the bootstrap peer's evaluation has failed, one during the export might hang.
     """
@@ -76,16 +77,16 @@ class OwnPart:
             asking = tasks.create_task(_go_on_at_enter(peer, observer), name="Enter")
             await observer.concluded.wait()
             asking.cancel()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(FAREWELL_S):
-                    if not self.node_stays:
-                        await asyncio.wait((training,))
-                    await self._members_gone(observer)
+            await first_of(self._until_all_left(observer, training), observer.until_skipping())
             if not self.node_stays:
                 training.cancel()
                 await asyncio.wait((training,))
             await members.write()  # The export learns from this file that the run has ended.
-            await self.export(not observer.evaluation().problem)
+            may_evaluate = not (observer.evaluation().problem or observer.is_skipping)
+            await self.export(may_evaluate, observer.export)
+            observer.is_exported = True
+            if observer.is_skipping:  # The export has not waited for the members.
+                await self._until_all_left(observer, training)
             if self.stays:
                 _say_that_it_stays(peer, has_model=not training.done())
                 await asyncio.Event().wait()
@@ -106,7 +107,7 @@ class OwnPart:
         record = await asyncio.to_thread(load_record, self.node.directory)
         if record.ended != "finished":
             return
-        await self.export(True)
+        await self.export(True, None)
         if self.node_stays:
             _say_that_it_stays(peer, has_model=True)
             problem = await self._run_node(peer, stays=True)
@@ -127,15 +128,19 @@ class OwnPart:
         options = replace(self.node, stay=stays, forget=(*self.node.forget, "stay"))
         return await run_own_node(peer, options, self.forkserver, on_news)
 
-    async def _members_gone(self, observer: Observer) -> None:
-        """Waits until all members have left, except the owner's node if that is to stay."""
+    async def _until_all_left(self, observer: Observer, training: asyncio.Task[None]) -> None:
+        """Waits a while for all members to leave, except the owner's node if that is to stay."""
         node = observer.shell.node
 
         def is_awaited(member: MemberView) -> bool:
             stays = self.node_stays and observer.invite_name_of(member.peer) == OWNER_INVITE
             return member.is_alive and not stays
 
-        await _until(lambda: not any(map(is_awaited, node.read.members())))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FAREWELL_S):
+                if not self.node_stays:
+                    await asyncio.wait((training,))
+                await _until(lambda: not any(map(is_awaited, node.read.members())))
 
     async def _train(self, peer: BootstrapPeer, observer: Observer) -> None:
         """Runs the owner's node, and tells the owner if it stops before the run ends."""
@@ -170,17 +175,20 @@ async def _go_on_at_enter(peer: BootstrapPeer, observer: Observer) -> None:
     options = peer.options
     if node.read.progress().awaits_start and not node.read.progress().tokens_merged:
         await _order_at_enter(options, Start(), lambda: node.read.progress().awaits_start)
-    results = observer.results
+
+    def awaits_evaluation() -> bool:
+        return observer.remaining() not in (None, Remaining.EXPORT) and not observer.is_skipping
+
     while True:
         await _until(
             lambda: (
                 node.read.progress().awaits_partners
                 or node.read.attendance().why_waiting
-                or (results and results.is_waiting)
+                or awaits_evaluation()
             )
         )
-        if results and results.is_waiting:
-            await _export_at_enter(options, results)
+        if awaits_evaluation() and not node.read.progress().awaits_partners:
+            await _skip_at_enter(options, observer)
             continue
         if node.read.attendance().why_waiting:
             await _order_at_enter(options, Start(), lambda: node.read.attendance().why_waiting)
@@ -200,10 +208,20 @@ async def _order_at_enter(
             await asyncio.to_thread(options.issue, order)
 
 
-async def _export_at_enter(options: BootstrapPeerOptions, results: MemberResults) -> None:
-    if await _is_entered(options, "export without those results", lambda: results.is_waiting):
-        results.end_wait()
-    await _until(lambda: not results.is_waiting)
+async def _skip_at_enter(options: BootstrapPeerOptions, observer: Observer) -> None:
+    """Skips the evaluation if the owner presses Enter, which is offered once for all its parts."""
+
+    def waits() -> bool:
+        progress = observer.shell.node.read.progress()
+        is_over = progress.is_ending or observer.remaining()
+        return bool(is_over) and not (progress.awaits_partners or observer.is_skipping)
+
+    purpose = "skip the evaluation, and export now"
+    if observer.remaining() is Remaining.RESULTS:
+        purpose = "export without those results"
+    if await _is_entered(options, purpose, waits):
+        observer.skip_evaluation()
+    await _until(lambda: not waits())
 
 
 async def _is_entered(

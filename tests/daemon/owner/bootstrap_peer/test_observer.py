@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace as Stub
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco_daemon.owner.bootstrap_peer import observer as observers
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import Presence
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
+from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.system.waiting import Changes
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
@@ -22,7 +24,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why_not_evaluated: str | None
 ) -> None:
     said, finished = list[str](), asyncio.Event()
-    progress = Stub(tokens_merged=100, end_explanation="confirmed")
+    progress = Stub(tokens_merged=100, end_explanation="confirmed", is_ending=True)
     node = Stub(read=Stub(progress=lambda: progress))
     observer = Observer.__new__(Observer)
     changes = Changes()
@@ -30,7 +32,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     observer._told_at_tokens = None
     observer.why_not_evaluated = why_not_evaluated
     observer.concluded, woken = asyncio.Event(), asyncio.Event()
-    observer._evaluations = Stub(wake_up=woken.set, changes=changes)
+    observer._evaluations = Stub(wake_up=woken.set, changes=changes, skipping=asyncio.Event())
     observer.results = None
     observer._absences = None
     options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
@@ -117,3 +119,49 @@ def test_the_owner_hears_once_that_the_end_waits_for_a_pause() -> None:
 
     run_virtual(main())
     assert "`p2pdiloco resume`" in said[0]
+
+
+def ended(**changes: object) -> Observer:
+    """The observer of a `train` whose run is finished, and whose evaluation has yet to come."""
+    facts = Stub(is_finished=True, is_ending=True, has_check=False, is_member_drained=False)
+    vars(facts).update(is_evaluated=False, presence=Presence.READY, is_exported=False)
+    vars(facts).update(changes)
+    members = [Stub(heartbeat=Stub(is_drained=facts.is_member_drained))]
+    read = Stub(progress=lambda: facts, members=lambda: members)
+    observer = Observer.__new__(Observer)
+    observer.shell = Stub(node=Stub(is_finished=facts.is_finished, read=read))
+    observer.why_not_evaluated = None
+    observer.results = None
+    observer.is_exported = facts.is_exported
+    observer._evaluator = Stub(is_up_to_date=facts.is_evaluated)
+    observer._evaluations = observer._learner = facts
+    return observer
+
+
+CHECKING = {"is_finished": False, "has_check": True}
+
+
+@pytest.mark.parametrize(
+    ("changes", "remaining"),
+    [
+        ({}, Remaining.EVALUATION),
+        ({"presence": Presence.PAUSED}, Remaining.RESUME),
+        ({"is_evaluated": True, "presence": Presence.PAUSED}, Remaining.EXPORT),
+        ({"is_evaluated": True, "is_exported": True}, None),
+        (CHECKING, Remaining.CHECK),
+        (CHECKING | {"presence": Presence.PAUSED}, Remaining.RESUME),
+        (CHECKING | {"is_ending": False}, None),
+        (CHECKING | {"is_ending": False, "is_member_drained": True}, Remaining.CHECK),
+    ],
+)
+def test_it_knows_what_is_left_after_the_training(
+    changes: dict[str, object], remaining: Remaining | None
+) -> None:
+    assert ended(**changes).remaining() is remaining
+
+
+def test_a_skip_reaches_the_evaluations_and_the_wait_for_results() -> None:
+    observer = ended(skipping=asyncio.Event(), wake_up=lambda: None)
+    observer.results = Mock()
+    observer.skip_evaluation()
+    assert observer.is_skipping and observer.results.end_wait.called

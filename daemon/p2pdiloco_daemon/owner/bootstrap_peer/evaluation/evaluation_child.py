@@ -15,6 +15,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, NamedTuple
 
@@ -44,12 +45,9 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
-from p2pdiloco_daemon.system.processes.watchdog import (
-    DEADLINE_S,
-    LONG_DEADLINE_S,
-    Activity,
-    Watchdog,
-)
+from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog
+from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Count
+from p2pdiloco_daemon.training.learner.example_results import digest_of, keep_example_results
 from p2pdiloco_daemon.training.learner.messages import Answers, HeldOutScore
 from p2pdiloco_daemon.training.learner.supervision.lending import mapped_anchors
 from p2pdiloco_daemon.training.memory.estimates import evaluation_bytes
@@ -67,6 +65,8 @@ HELD_OUT_TASKS = 64
 
 For rewards of 0 or 1, the mean then has a standard error of at most about 0.06.
 """
+
+_LOADING = Count("Loading the model to evaluate it", TENSOR)
 
 
 class GaveWay(Exception):
@@ -128,15 +128,36 @@ class EvaluationRequest(NamedTuple):
     """Whether the child only checks that the model fits in memory."""
     threads: int = 1
     device: str = "auto"
+    limit_bytes: int | None = None
+    """The `--memory` of the owner's node, which holds for the whole machine."""
+
+
+class Update(NamedTuple):
+    """A heartbeat of the child, with its findings so far and the progress of its present work."""
+
+    found: Findings
+    progress: Count
 
 
 EVALUATE = ChildFunction(
     "p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child",
     EvaluationRequest,
-    Findings,
+    Update,
     Findings,
 )
-"""The child's entry point. It sends `Findings` both as progress and as its result."""
+"""The child's entry point."""
+
+
+def count_of_losses(has_model: bool, wanted: EvaluationOptions) -> Count:
+    """Returns the count with which the losses of an evaluation begin. Each model is a part."""
+    models = ["the final model" if wanted.is_final else "the model"] if has_model else []
+    if wanted.base:
+        models.append("the base model")
+    return Count(f"Evaluating {' and '.join(models)}", EXAMPLE, num_parts=len(models))
+
+
+def count_of_answers(num_models_done: int) -> Count:
+    return Count("Writing the sample answers", "model", num_models_done, total=2)
 
 
 def why_not_evaluated(spec: RunSpec) -> str | None:
@@ -171,26 +192,28 @@ async def evaluate(
     anchors: Sequence[Vector],
     wanted: EvaluationOptions,
     threads: int = 1,
-    patience: int = 1,
     device: str = "auto",
+    limit_bytes: int | None = None,
+    on_count: Callable[[Count], None] = lambda _: None,
 ) -> Findings:
     """Evaluates the anchors, if any, in a child process, along with whatever `wanted` asks for.
 
     A returned loss may be NaN. If the child fails after its first result, the findings so far are
-    returned with a `problem`. An earlier failure raises UserError or OSError. `patience` multiplies
-    the watchdog's deadlines.
+    returned with a `problem`. An earlier failure raises UserError or OSError.
     """
     found = Findings()
-    rolls_out = spec.traits.rolls_out
-    watchdog = Watchdog(patience * (LONG_DEADLINE_S if rolls_out else DEADLINE_S))
+    watchdog = Watchdog()
+    evaluating = Activity.PLAYING if spec.traits.rolls_out else Activity.SCORING
 
-    async def keep(findings: Findings) -> None:
+    async def keep(update: Update) -> None:
         nonlocal found
-        found = findings
-        watchdog.progress(Activity.PLAYING if rolls_out else Activity.SCORING)
+        found = update.found
+        on_count(update.progress)
+        watchdog.progress(Activity.LOADING if update.progress.unit == TENSOR else evaluating)
 
+    on_count(_LOADING)
     request = EvaluationRequest(
-        directory, wanted, has_anchors=bool(anchors), threads=threads, device=device
+        directory, wanted, bool(anchors), threads=threads, device=device, limit_bytes=limit_bytes
     )
     opening = weights_file(directory, anchors, evaluation_bytes(spec)) if anchors else nullcontext()
     try:
@@ -250,21 +273,15 @@ def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) 
     return file
 
 
-def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None]) -> Findings:
-    """Evaluates in the child process, and reports each result at once so that none is lost."""
+def _evaluate_here(request: EvaluationRequest, report: Callable[[Update], None]) -> Findings:
+    """Evaluates in the child process, unless the model does not fit."""
     if not request.wanted.is_urgent:
         work_in_background()
     # These imports take seconds, which should be spent at low priority too.
     import torch
 
-    from p2pdiloco.models.run_model import set_weights
     from p2pdiloco.tasks import open_task
-    from p2pdiloco_daemon.owner.preflight.model_placement import (
-        NoRoom,
-        load_to_evaluate,
-        place_for_evaluation,
-    )
-    from p2pdiloco_daemon.training.learner.answers import answers_of
+    from p2pdiloco_daemon.owner.preflight.model_placement import NoRoom, place_for_evaluation
     from p2pdiloco_daemon.training.learner.child.heartbeat import heartbeats
 
     quiet_libraries()
@@ -272,46 +289,114 @@ def _evaluate_here(request: EvaluationRequest, report: Callable[[Findings], None
     signed = read_signed_spec(request.directory)
     assert signed, "the bootstrap peer is running"
     try:
-        placement = place_for_evaluation(signed.spec, request.device)
+        placement = place_for_evaluation(signed.spec, request.device, request.limit_bytes)
     except NoRoom as error:
         return Findings(problem=f"the model {error}")
     if request.is_dry:
         return Findings()
     task = open_task(signed.spec, RunFiles.in_directory(request.directory))
-    # An RL run is evaluated by its reward, and `_evaluate_reward` loads its own model.
-    model = None if signed.spec.traits.rolls_out else load_to_evaluate(task, placement)
+    evaluation = _Evaluation(request, task, placement, report)
+    with heartbeats(evaluation.beat):
+        return evaluation.run()
 
-    def score_of(anchors: Sequence[Vector]) -> HeldOutScore:
-        if model is None:
-            return _evaluate_reward(task, placement, anchors)
-        set_weights(model, task.spec, anchors)
-        return _evaluate_loss(task, model, request.wanted.sample_share)
 
-    found = Findings(sample_share=request.wanted.sample_share)
-    report(found)
-    # The findings so far are sent again as heartbeats, which the parent's watchdog waits for.
-    with heartbeats(lambda: report(found)):
-        found = found._replace(held_out=UNKNOWN_SIZE if model is None else task.held_out_size())
-        began_at = time.monotonic()
+class _Evaluation:
+    """The work of the child, which reports each result at once so that none is lost."""
+
+    def __init__(
+        self,
+        request: EvaluationRequest,
+        task: "Task",
+        placement: "ModelPlacement",
+        report: Callable[[Update], None],
+    ) -> None:
+        self._request = request
+        self._task = task
+        self._placement = placement
+        self._report = report
+        self._found = Findings(sample_share=request.wanted.sample_share)
+        self._count = _LOADING
+        self._timed_s: list[float] = []
+        """The time of each loss whose examples were all new."""
+
+    def beat(self) -> None:
+        self._report(Update(self._found, self._count))
+
+    def run(self) -> Findings:
+        request = self._request
+        spec = self._task.spec
+        # An RL run is evaluated by its reward, and `_evaluate_reward` loads its own model.
+        model = None if spec.traits.rolls_out else self._load()
+        if model is not None:
+            self._found = self._found._replace(held_out=self._task.held_out_size())
+        losses = count_of_losses(request.has_anchors, request.wanted)
         if request.has_anchors:
-            sizes = [fragment.size for fragment in fragments_of(signed.spec)]
+            sizes = [fragment.size for fragment in fragments_of(spec)]
             anchors = mapped_anchors(sys.stdin.fileno(), sizes)
-            found = found._replace(merged=score_of(anchors))
-            report(found)
+            self._found = self._found._replace(merged=self._score(model, anchors, losses))
+            self.beat()
         if request.wanted.base:
-            found = found._replace(base=score_of(base_anchors(request.directory, signed.spec)))
-            report(found)
-        num_losses = request.has_anchors + request.wanted.base
-        if num_losses and model is not None:
-            each_s = (time.monotonic() - began_at) / num_losses
-            found = found._replace(standard_sample_s=each_s / found.sample_share)
+            last = losses._replace(part=losses.num_parts - 1)
+            self._found = self._found._replace(base=self._score(model, self._base(), last))
+            self.beat()
+        if self._timed_s:
+            sample_s = fmean(self._timed_s) / request.wanted.sample_share
+            self._found = self._found._replace(standard_sample_s=sample_s)
         if request.wanted.samples and request.has_anchors and model is not None:
-            set_weights(model, task.spec, base_anchors(request.directory, signed.spec))
-            before = answers_of(task, model, request.wanted.answers_s)
-            set_weights(model, task.spec, anchors)
-            after = answers_of(task, model, request.wanted.answers_s)
-            found = found._replace(samples=samples_of(before, after))
-    return found
+            before = self._answers(model, self._base(), count_of_answers(0))
+            after = self._answers(model, anchors, count_of_answers(1))
+            self._found = self._found._replace(samples=samples_of(before, after))
+        return self._found
+
+    def _base(self) -> list[Vector]:
+        return base_anchors(self._request.directory, self._task.spec)
+
+    def _begin(self, count: Count) -> None:
+        self._count = count
+        self.beat()
+
+    def _load(self) -> "PreTrainedModel":
+        from p2pdiloco.models.loader import counting_tensors
+        from p2pdiloco_daemon.owner.preflight.model_placement import load_to_evaluate
+
+        def on_tensor(num_loaded: int, num_tensors: int) -> None:
+            self._count = _LOADING._replace(done=num_loaded, total=num_tensors)
+            if num_loaded in (0, num_tensors):
+                self.beat()
+
+        def on_examples(num_done: int, num_examples: int) -> None:
+            self._begin(self._count._replace(done=num_done, total=num_examples))
+
+        with counting_tensors(on_tensor):
+            model = load_to_evaluate(self._task, self._placement)
+        keep_example_results(self._task, self._placement.precision, on_examples)
+        return model
+
+    def _score(
+        self, model: "PreTrainedModel | None", anchors: Sequence[Vector], count: Count
+    ) -> HeldOutScore:
+        from p2pdiloco.models.run_model import set_weights
+
+        task = self._task
+        self._begin(count)
+        if model is None:
+            return _evaluate_reward(task, self._placement, anchors)
+        began_at = time.monotonic()
+        set_weights(model, task.spec, anchors)
+        score = _evaluate_loss(task, model, self._request.wanted.sample_share, digest_of(anchors))
+        if not task.evaluation_cache.was_reused:
+            self._timed_s.append(time.monotonic() - began_at)
+        return score
+
+    def _answers(
+        self, model: "PreTrainedModel", anchors: Sequence[Vector], count: Count
+    ) -> Answers:
+        from p2pdiloco.models.run_model import set_weights
+        from p2pdiloco_daemon.training.learner.answers import answers_of
+
+        self._begin(count)
+        set_weights(model, self._task.spec, anchors)
+        return answers_of(self._task, model, self._request.wanted.answers_s)
 
 
 def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
@@ -326,8 +411,10 @@ def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
     return anchors
 
 
-def _evaluate_loss(task: "Task", model: "PreTrainedModel", sample_share: float) -> HeldOutScore:
-    score = task.score_part(model, sample_share)
+def _evaluate_loss(
+    task: "Task", model: "PreTrainedModel", sample_share: float, digest: str
+) -> HeldOutScore:
+    score = task.score_once(model, sample_share, digest)
     if score is None:
         raise UserError("the run's task has no held-out evaluation")
     accuracy = None if math.isnan(score.accuracy) else score.accuracy

@@ -42,8 +42,9 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import ResultTiming
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
-from p2pdiloco_daemon.system.waiting import Changes, is_set_within
+from p2pdiloco_daemon.system.waiting import Changes, first_of, is_set_within
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.shell.interface import Expected
 
@@ -92,6 +93,8 @@ class EvaluationLoop:
         """The reason for the schedule's last decision."""
         self.changes = Changes()
         """Notified whenever a decision has been carried out."""
+        self.skipping = asyncio.Event()
+        """While it is set, nothing is evaluated, and whatever waits for a result goes on."""
         self._node = node
         self._evaluator = evaluator
         self._executors = executors
@@ -119,6 +122,11 @@ class EvaluationLoop:
         self._wake_up.set()
         return await check.answer
 
+    @property
+    def has_check(self) -> bool:
+        """Whether unwitnessed work is being checked, or waits for that."""
+        return bool(self._checks)
+
     def wake_up(self) -> None:
         """Makes the loop consult the schedule now, instead of at the next poll."""
         self._wake_up.set()
@@ -134,13 +142,29 @@ class EvaluationLoop:
             self._evaluator.tend_best_model()
             self._count_time(_now() - polled_at)
             polled_at = _now()
-            decision = next_evaluation(self._facts(await self._read_costs()), _now())
-            self.reason = decision.reason
-            try:
-                await self._carry_out(decision)
-            except GaveWay as reason:
-                logger.info("the evaluation is put off: %s", reason)
+            if not self.skipping.is_set():
+                await first_of(self._follow_schedule(), self.skipping.wait())
+            if self.skipping.is_set():
+                self._skip()
             self.changes.notify()
+
+    async def _follow_schedule(self) -> None:
+        decision = next_evaluation(self._facts(await self._read_costs()), _now())
+        self.reason = decision.reason
+        try:
+            await self._carry_out(decision)
+        except GaveWay as reason:
+            logger.info("the evaluation is put off: %s", reason)
+
+    def _skip(self) -> None:
+        """Cuts the result short, and gives the checks no loss, so that the core keeps the work."""
+        self.reason = "the evaluation is skipped"
+        while self._checks:
+            answer = self._checks.popleft().answer
+            if not answer.done():
+                logger.warning("work that a member did alone is kept without a check")
+                answer.set_result(None)
+        self._evaluator.cut_short()
 
     async def _pause(self) -> None:
         """Waits for the next poll or a wake-up."""
@@ -217,8 +241,7 @@ class EvaluationLoop:
         The forecast and the members' speeds may each leave out members, so the shorter one counts.
         """
         end_tokens = self._node.read.progress().end_tokens
-        beats = self._node.read.ready_heartbeats().values()
-        tokens_per_s = sum(beat.tokens_per_s for beat in beats)
+        tokens_per_s = self._node.read.speed().tokens_per_s
         estimates = [self._forecast.run_s] if self._forecast else []
         if not end_tokens:
             estimates = [UNATTENDED_RUN_S]
@@ -231,7 +254,11 @@ class EvaluationLoop:
         run_s = self._evaluator.trained_s
         if self._node.read.progress().awaits_start:
             run_s = self._expected_s() or run_s
-        return result_share(run_s, self._standard_sample_s, self._executors.held_out)
+        standard_sample_s = self._standard_sample_s
+        saved = self._evaluator.result_timing
+        if not standard_sample_s and saved and saved.uses_child == self._executors.uses_child:
+            standard_sample_s = saved.standard_sample_s
+        return result_share(run_s, standard_sample_s, self._executors.held_out)
 
     def _preparation(self) -> EvaluationOptions | None:
         """Returns the next piece of the base's result, if the learner is idle and one is missing.
@@ -341,6 +368,10 @@ class EvaluationLoop:
         self, anchors: Sequence[Vector], wanted: EvaluationOptions
     ) -> Findings:
         """Evaluates the anchors, and notes the speed, which a restarted learner did not know."""
+        if self._standard_sample_s:
+            uses_child = self._executors.uses_child
+            timing = ResultTiming(uses_child=uses_child, standard_sample_s=self._standard_sample_s)
+            self._evaluator.save_timing(timing)
         findings = await self._executors.evaluate(anchors, wanted)
         await self._read_costs()
         return findings

@@ -44,7 +44,12 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel, on_sample
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE, write_model
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Result, Scores, read_scores
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import (
+    Result,
+    ResultTiming,
+    Scores,
+    read_scores,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import KEPT_SHARE, CheckpointRetention
 from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -59,6 +64,7 @@ JUMP_SHARE = 0.1
 """A loss has jumped if it exceeds that of the best kept state by this share and by `JUMP_MIN`."""
 JUMP_MIN = 0.05
 """The smallest rise that counts as a jump, in nats."""
+CUT_SHORT = "the evaluation was cut short"
 
 EvaluationFunction = Callable[[Sequence[Vector], EvaluationOptions], Awaitable[Findings]]
 """Evaluates a model, given as its fragments' anchors. See `evaluation_child.evaluate`."""
@@ -95,6 +101,7 @@ class Evaluator:
         self._scores = read_scores(directory)
         self.trained_s = self._scores.trained_s
         """How long this peer has seen members train. The loop adds to it, and results save it."""
+        self.result_timing = self._scores.result_timing
         # The best model and the kept states divide one share of the disk's write budget.
         share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
         self._keeper = BestKeeper(directory, storage, share)
@@ -276,6 +283,34 @@ class Evaluator:
         finally:
             self._is_concluding = False
 
+    def save_timing(self, timing: ResultTiming) -> None:
+        """Saves what sizes the result, so that a restart chooses the same sample."""
+        if timing != self.result_timing:
+            self.result_timing = timing
+            self._scores = self._scores.model_copy(update=self._timing)
+            self._storage.disk.save("scores", write_model, self._path, self._scores)
+
+    def cut_short(self) -> None:
+        """Leaves the final model with the results that it has, until the peer's next start."""
+        if not self._is_finished or self.is_up_to_date:
+            return
+        states = self._held_states()
+        newest = self._scores.newest
+        if self._is_evaluated(states):
+            self._compared_digests = _digests(states)
+            self._comparison_problem = f"{CUT_SHORT}, so the comparison with the base is incomplete"
+            return
+        self._failed_digests = _digests(states)
+        self.problem = CUT_SHORT
+        if newest:
+            share = newest.tokens / max(1, self._node.read.progress().tokens_merged)
+            last = self._scale.words(newest.loss) + newest.sample_words
+            self.problem += f"; the model at {share:.0%} of the run had {last}"
+
+    @property
+    def _timing(self) -> dict[str, object]:
+        return {"trained_s": self.trained_s, "result_timing": self.result_timing}
+
     @property
     def _is_finished(self) -> bool:
         return self._node.condition is Condition.FINISHED
@@ -334,7 +369,7 @@ class Evaluator:
 
     def _record(self, scores: Scores, tokens: int, score: HeldOutScore) -> None:
         """Adopts `scores` and saves them, and adds the new result to the TensorBoard curves."""
-        scores = scores.model_copy(update={"trained_s": self.trained_s})
+        scores = scores.model_copy(update=self._timing)
         self._scores = scores.with_precision(score, self._scores)
         disk = self._storage.disk
         disk.save("scores", write_model, self._path, self._scores)

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.limits.settings import Limits
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
     STANDARD_SAMPLE,
@@ -41,6 +42,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
 )
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import MessageReader
+from p2pdiloco_daemon.system.progress import Count, CountFollower
 from p2pdiloco_daemon.training.learner.handshake import Refused
 from p2pdiloco_daemon.training.learner.messages import (
     Answers,
@@ -55,6 +57,7 @@ from p2pdiloco_daemon.training.learner.supervision.lending import (
     READY,
     SAMPLE_SHARE,
     SECONDS,
+    ExamplesCounted,
     Request,
     Stopping,
 )
@@ -113,6 +116,8 @@ class OwnLearner:
         """The size of the held-out data, as the learner or a child has last reported it."""
         self.child_sample_s = 0.0
         """The time that the last child would have taken for the standard sample."""
+        self.work = CountFollower()
+        """The progress of the evaluation that is under way."""
         self._spec = spec
         self._directory = directory
         self._threads = threads
@@ -231,6 +236,7 @@ class OwnLearner:
         finally:
             if work.cancel():
                 await asyncio.wait((work,))
+            self.work.take(None)
         raise GaveWay("this machine's learner has come or gone")
 
     async def _retrying(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
@@ -242,12 +248,12 @@ class OwnLearner:
         return await self._in_learner(anchors, wanted)
 
     async def _in_child(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
-        """Evaluates in a child process. If that hangs, a second child gets twice the time."""
+        """Evaluates in a child process within the node's limits, and once more if that hangs."""
         now = asyncio.get_running_loop().time
-        threads_max = self._probe.limits.threads if self._probe else None
-        threads = min(self._threads, threads_max or self._threads)
+        limits = self._probe.limits if self._probe else Limits()
+        threads = min(self._threads, limits.threads or self._threads)
         if now() >= self._rests_until:
-            for patience in (1, 2):
+            for _ in range(2):
                 with suppress(EvaluationHangs):  # The log has the hang, with the child's stack.
                     found = await evaluation_child.evaluate(
                         self._spec,
@@ -255,11 +261,12 @@ class OwnLearner:
                         anchors,
                         wanted,
                         threads,
-                        patience,
                         self._device,
+                        limits.memory_bytes,
+                        self.work.take,
                     )
                     self.held_out = found.held_out
-                    self.child_sample_s = found.standard_sample_s
+                    self.child_sample_s = found.standard_sample_s or self.child_sample_s
                     return found
             self._rests_until = now() + REST_S
             logger.warning("for %.0f s nothing is evaluated, not even unwitnessed work", REST_S)
@@ -270,15 +277,19 @@ class OwnLearner:
         while self.presence is not Presence.READY:  # noqa: ASYNC110 (`watch` polls too)
             await asyncio.sleep(POLL_S)
         found = Findings(sample_share=wanted.sample_share)
+        losses = evaluation_child.count_of_losses(bool(anchors), wanted)
         if anchors:
-            found = found._replace(merged=await self._score_of(anchors, found.sample_share))
+            found = found._replace(merged=await self._score_of(anchors, found.sample_share, losses))
         try:
             if wanted.base:
-                found = found._replace(base=await self._evaluate_base(found))
+                last = losses._replace(part=losses.num_parts - 1)
+                found = found._replace(base=await self._evaluate_base(found, last))
             if wanted.samples and self._base_answers is None:
+                self.work.take(evaluation_child.count_of_answers(0))
                 self._base_answers = await self._answers(await self._base_anchors(), wanted)
             if wanted.samples and anchors:
                 assert self._base_answers is not None
+                self.work.take(evaluation_child.count_of_answers(1))
                 samples = evaluation_child.samples_of(
                     self._base_answers, await self._answers(anchors, wanted)
                 )
@@ -287,11 +298,11 @@ class OwnLearner:
             return found._replace(problem=str(error))
         return found
 
-    async def _evaluate_base(self, found: Findings) -> HeldOutScore:
+    async def _evaluate_base(self, found: Findings, count: Count) -> HeldOutScore:
         """Evaluates the base on the sample of `found`, unless a kept result is comparable."""
         score = self._base_scores.get(found.sample_share)
         if not (score and found.merged and score.precision == found.merged.precision):
-            score = await self._score_of(await self._base_anchors(), found.sample_share)
+            score = await self._score_of(await self._base_anchors(), found.sample_share, count)
             self._base_scores[found.sample_share] = score
         return score
 
@@ -303,14 +314,29 @@ class OwnLearner:
         answers: Answers = json.loads((await self._ask(request, anchors)).answers)
         return answers
 
-    async def _score_of(self, anchors: Sequence[Vector], sample_share: float) -> HeldOutScore:
+    async def _score_of(
+        self, anchors: Sequence[Vector], sample_share: float, count: Count
+    ) -> HeldOutScore:
         """Has the learner compute a loss, and notes how long a check takes."""
-        reply = await self._ask(
-            Request.EVALUATE_EXAMPLES + SAMPLE_SHARE.pack(sample_share), anchors
-        )
+        self.work.take(count)
+        request = Request.EVALUATE_EXAMPLES + SAMPLE_SHARE.pack(sample_share)
+        counting = asyncio.create_task(self._count_examples(count), name="counting examples")
+        try:
+            reply = await self._ask(request, anchors)
+        finally:
+            counting.cancel()
         if sample_share >= STANDARD_SAMPLE and reply.times_its_sample:
             self._check_s = reply.seconds / sample_share
         return reply.score
+
+    async def _count_examples(self, count: Count) -> None:
+        """Fills `count` with the learner's examples and passes it to `work`, until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            with suppress(OSError):  # `watch` will find out whether the node has gone.
+                counted = await self._reply_to(Request.COUNT, [ExamplesCounted])
+                if counted and counted.num_total:
+                    self.work.take(count._replace(done=counted.num_done, total=counted.num_total))
 
     async def _ask(self, request: bytes, anchors: Sequence[Vector]) -> IncomingScored:
         """Sends the learner a request with these weights. Raises ConnectionError if it has no

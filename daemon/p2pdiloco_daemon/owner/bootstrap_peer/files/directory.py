@@ -8,6 +8,8 @@ DIR/first-peer/issued.log     the orders that the owner's commands have signed
 DIR/first-peer/tally.json     the tokens of each member in the merges so far
 DIR/first-peer/scores.json    the held-out curve, and the answers to held-out prompts
 DIR/first-peer/exported.json  where `train` has exported the final model
+DIR/first-peer/exporting.json the progress of that export, while it runs
+DIR/first-peer/skip-evaluation    the request of `finish --skip-evaluation`, until the peer takes it
 DIR/first-peer/ollama.json    the request of `train --ollama`, until the model is in Ollama
 DIR/first-peer/best.model     the weights with the best evaluation result
 DIR/first-peer/kept/          the states for a rollback, see `kept_states`
@@ -26,6 +28,8 @@ from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped
 FOLDER = "first-peer"
 SCORES_FILE = f"{FOLDER}/scores.json"
 EXPORTED_FILE = f"{FOLDER}/exported.json"
+EXPORT_COUNT_FILE = f"{FOLDER}/exporting.json"
+SKIP_FILE = f"{FOLDER}/skip-evaluation"
 OLLAMA_FILE = f"{FOLDER}/ollama.json"
 
 ModelT = TypeVar("ModelT", bound=BaseModel)

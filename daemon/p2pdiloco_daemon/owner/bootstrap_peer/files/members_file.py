@@ -48,6 +48,8 @@ class MemberEntry(BaseModel, frozen=True):
     """What the member is doing, by its own report. Releases up to 0.6.0 send none."""
     download: str | None = None
     """The progress of its current download, in words."""
+    work: str | None = None
+    """The progress of its load of the model, or of its result, in words."""
     obstacle: str | None = None
     """What holds it up, by its last report."""
     advice: str | None = None
@@ -84,6 +86,8 @@ class MembersFile(BaseModel, frozen=True):
     tokens_per_s: float = 0.0
     """The sum of the speeds that the live members report."""
     num_orders: int = 0
+    is_ending: bool = False
+    """Whether the training is over, although its evaluation may not be."""
     is_finished: bool = False
     is_confirmed: bool | None = None
     """Whether a member was seen to end with this model, and none is missing who may hold another.

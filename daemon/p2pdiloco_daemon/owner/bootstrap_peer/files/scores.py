@@ -25,6 +25,13 @@ class Result(BaseModel, frozen=True):
     """The better of the final model and the curve's best model."""
 
 
+class ResultTiming(BaseModel, frozen=True):
+    """The speed by which the result's sample was chosen. Saved examples cannot be timed again."""
+
+    uses_child: bool
+    standard_sample_s: float
+
+
 class Scores(BaseModel, frozen=True):
     """The content of the scores file: all evaluation results of the run so far."""
 
@@ -49,6 +56,8 @@ class Scores(BaseModel, frozen=True):
     """The tokens of the curve's points that may be better than the best model before them."""
     trained_s: float = 0.0
     """How long the peer had seen members train at the last evaluation. It sizes the result."""
+    result_timing: ResultTiming | None = None
+    """Set by the final evaluation, so that a restart continues the same sample."""
 
     def on_sample(self, sample_share: float) -> "Scores":
         """Returns these results if they are of this sample, and otherwise empty ones."""

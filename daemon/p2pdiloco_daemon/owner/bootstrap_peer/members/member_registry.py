@@ -161,6 +161,7 @@ class MemberRegistry:
                 is_joining=entry.is_joining,
                 stage=entry.stage,
                 download=entry.download,
+                work=entry.work,
                 obstacle=entry.obstacle,
                 advice=entry.advice,
             )

@@ -49,13 +49,19 @@ class MemberResults:
         outcomes = {_label(entry): self._outcome(entry) for entry in self._members()}
         return result_rows(dict(sorted(outcomes.items())), self._accuracy_name)
 
-    async def wait(self, say: Callable[[str], None]) -> None:
+    async def wait(self, say: Callable[[str], None], is_skipped: bool = False) -> None:
         """Waits for the members that are still evaluating, for at most `WAIT_S`."""
-        if not self._awaited():
-            return
+        if self._awaited() and not is_skipped:
+            await self._wait(say)
+        if self._awaited():
+            say(
+                f"the evaluation was cut short, without the results of {', '.join(self._awaited())}"
+            )
+
+    async def _wait(self, say: Callable[[str], None]) -> None:
         say(
             f"the run has ended; waiting up to {WAIT_S / 60:.0f} min for the results of "
-            f"{', '.join(self._awaited())}. `p2pdiloco export` need not wait"
+            f"{', '.join(self._awaited())}. `p2pdiloco finish --skip-evaluation` ends the wait"
         )
         self.is_waiting = True
         try:

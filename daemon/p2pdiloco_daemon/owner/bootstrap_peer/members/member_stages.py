@@ -89,6 +89,7 @@ class MemberStages:
             is_joining=is_current and report.stage.precedes_training and not entry.is_alive,
             stage=stage,
             download=report.download.words if report.download and is_current else None,
+            work=report.work.words if report.work and is_current else None,
             obstacle=obstacle.words if obstacle else None,
             advice=obstacle.advice if obstacle else None,
             result=report.result or entry.result,
@@ -104,12 +105,18 @@ class MemberStages:
         is_relay = entry.peer in registry.run.relays
         if entry.is_alive or is_relay:
             registry.update(
-                entry.peer, is_joining=False, stage=None, download=None, obstacle=None, advice=None
+                entry.peer,
+                is_joining=False,
+                stage=None,
+                download=None,
+                work=None,
+                obstacle=None,
+                advice=None,
             )
         elif is_connected and entry.invite and entry.last_seen is None:
             registry.update(entry.peer, is_joining=True, stage="connected")
         elif entry.stage and entry.stage not in _LAST_STAGES:
-            registry.update(entry.peer, is_joining=False, stage=SILENT, download=None)
+            registry.update(entry.peer, is_joining=False, stage=SILENT, download=None, work=None)
 
     def _warn(self, text: str) -> None:
         if text not in self._warnings:

@@ -41,7 +41,7 @@ class LearnerSocket:
         self._sending = threading.RLock()
         """Guards the backlog, because any thread that runs a pass may call `beat`."""
         self.activity = Activity.LOADING
-        self.loaded_tensors = (0, 0)
+        self.counts = (0, 0)
         """The counts that heartbeats carry; see `Alive`."""
 
     def announce(self, activity: Activity) -> None:
@@ -52,7 +52,12 @@ class LearnerSocket:
 
     def beat(self) -> None:
         """Tells the watchdog that the activity makes progress."""
-        self.post(Alive(self.activity.name, *self.loaded_tensors))
+        self.post(Alive(self.activity.name, *self.counts))
+
+    def count(self, num_done: int, num_total: int) -> None:
+        """Sends the activity's counts at once, which later heartbeats repeat."""
+        self.counts = (num_done, num_total)
+        self.beat()
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Blocks until the socket is readable, or writable if there is a backlog."""

@@ -177,7 +177,8 @@ class LearnerProcess:
             if isinstance(command, messages.Evaluate) and not self._server.has_model:
                 continue
             self._evaluations.remove(command)
-            self._control.announce(Activity.SCORING)
+            self._control.activity = Activity.SCORING
+            self._control.beat()
             started = self._clock()
             result: messages.Evaluated | messages.IncomingScored | None
             if isinstance(command, messages.Evaluate):
@@ -212,6 +213,7 @@ class LearnerProcess:
         else:
             score = self._evaluator.score(command.sample_share, digest)
         self._server.swap_with_incoming()
+        self._control.counts = (0, 0)
         if answers is not None:
             # A request for answers computes no loss, so NaN stands in for it.
             return messages.IncomingScored(math.nan, was_scored=True, answers=json.dumps(answers))

@@ -57,6 +57,10 @@ from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
 from p2pdiloco_daemon.training.learner.child.out_of_memory import lacks_memory
 from p2pdiloco_daemon.training.learner.child.stopwatch import queued_clock
 from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
+from p2pdiloco_daemon.training.learner.example_results import (
+    keep_example_results,
+    restore_example_results,
+)
 from p2pdiloco_daemon.training.learner.fitting import choose_fit
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.learner.rank_processes import OVERFLOW_CODE, running_ranks
@@ -91,6 +95,7 @@ def main(control_fd: int, memory_fd: int) -> None:
     control = LearnerSocket(socket.socket(fileno=control_fd))
     with suppress(EOFError), heartbeats(control.beat):
         start = receive_start(control)
+        control.beat()  # The daemon times the load from here.
         run = _run_group if start.more_devices else _run_alone
         run(start, control, memory_fd)
 
@@ -140,6 +145,7 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
     overhead_s = _warm_up(control, task, trainer)
     local = _prepare(start, spec, task, trainer, why_fit)
     local = replace(local, overhead_s=overhead_s)
+    keep_example_results(task, fit.precision, control.count)
     evaluator = TaskEvaluator(control, task, model)
     _lead(start, control, memory_fd, local, trainer, evaluator, partial(configure, trainer))
 
@@ -149,14 +155,13 @@ def _counting_load(control: LearnerSocket) -> Iterator[None]:
     """Has the heartbeats carry the count of the tensors that are loaded during the block."""
 
     def note(num_loaded: int, num_tensors: int) -> None:
-        control.loaded_tensors = (num_loaded, num_tensors)
+        control.counts = (num_loaded, num_tensors)
         if num_loaded in (0, num_tensors):
             control.beat()
 
     with counting_tensors(note):
         yield
-    control.loaded_tensors = (0, 0)
-    control.beat()
+    control.count(0, 0)
 
 
 def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
@@ -192,6 +197,10 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         with nullcontext() if rank else _counting_load(control):
             trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
         local = _prepare(own, spec, task, trainer, why_fit)
+        if rank:  # Sharded ranks evaluate together, so all must know the same examples.
+            restore_example_results(task, fit.precision)
+        else:
+            keep_example_results(task, fit.precision, control.count)
         evaluator = TaskEvaluator(control, task, trainer.model)
         return local, Group(trainer, evaluator)
 

@@ -516,6 +516,7 @@ class Learner(Supervisor[Command, Message]):
     def _finish_evaluation(self, child: Connection[Command], reply: IncomingScored) -> None:
         """Answers the oldest requested evaluation, and frees the `incoming` vectors."""
         self._charge(self._transfers.to_evaluate[0].command, reply)
+        self.evaluations.counts = (0, 0)
         self._transfers.answer(replace(reply, precision=self._evaluation_precision))
         for p in range(len(self.sizes)):
             self._transfers.was_read(child, p)

@@ -66,6 +66,16 @@ class Request(bytes, Enum):
     SIZE = b"n"
     """Asks for the `HeldOutSize`. A node of 0.6.0 or earlier disconnects instead. It knows neither
     `EVALUATE_EXAMPLES` nor samples above the standard one."""
+    COUNT = b"k"
+    """Asks for `ExamplesCounted`. A node of an earlier release disconnects instead."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExamplesCounted:
+    """The progress of the learner's evaluation. Both numbers are 0 unless it counts examples."""
+
+    num_done: int
+    num_total: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +122,8 @@ class Lender:
             if request == Request.SIZE:
                 held_out = self.learner.evaluations.held_out if self.learner else UNKNOWN_SIZE
                 await send(connection, pack(held_out))
+            if request == Request.COUNT and self.learner:
+                await send(connection, pack(ExamplesCounted(*self.learner.evaluations.counts)))
             if request == Request.WATCH:
                 await self._send_beats(connection)
 

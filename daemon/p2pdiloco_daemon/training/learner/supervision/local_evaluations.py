@@ -13,6 +13,7 @@ from p2pdiloco.planning.evaluation import (
     TimeAccount,
     next_local_evaluation,
 )
+from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages
 
 
@@ -24,6 +25,8 @@ class LocalEvaluations:
         self.held_out = UNKNOWN_SIZE
         self.is_counted = False
         """Whether the learner has reported `held_out`."""
+        self.counts = (0, 0)
+        """The examples that the evaluation under way has done and has in all, or else zeros."""
         self._every_steps = every_steps
         self._has_own_data = has_own_data
         self._num_steps = 0
@@ -48,6 +51,9 @@ class LocalEvaluations:
                 self.account.sample_tokens = message.num_tokens
                 self.held_out = HeldOutSize(*message.held_out)
                 self.is_counted = True
+            case messages.Alive():
+                is_evaluating = message.activity == Activity.SCORING.name
+                self.counts = (message.num_done, message.num_total) if is_evaluating else (0, 0)
             case messages.Evaluated():
                 self.account.charge(message.seconds, STANDARD_SAMPLE)
                 self._begin_period(now)

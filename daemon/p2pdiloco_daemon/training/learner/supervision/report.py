@@ -18,6 +18,8 @@ from p2pdiloco_daemon.system.disk_space import SaveFailure
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.watchdog import STARTING, Activity
+from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Count, CountFollower, Meter
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.messages import IncomingScored
@@ -120,9 +122,8 @@ class LearnerReport(view.Learner):
     """Whether the learner is writing the inner checkpoint."""
     stepped_at: float | None = None
     """When the learner last took a step, or sent a heartbeat."""
-    loaded_tensors: tuple[int, int] | None = None
-    """How many of the base model's tensors the learner has loaded, and how many there are. It is
-    None unless the learner is loading them."""
+    work: CountFollower = field(default_factory=CountFollower)
+    """The load or the evaluation that is under way."""
     steps_taken: int = 0
     """Steps since the daemon started, including those lost in restarts."""
     death: Death | None = None
@@ -140,7 +141,16 @@ class LearnerReport(view.Learner):
     """Why no script is attached, on a node whose learner is a user's script."""
     shares: ShareReport = field(default_factory=ShareReport)
 
+    @property
+    def is_evaluating(self) -> bool:
+        return any(meter.unit == EXAMPLE for meter in self.meters())
+
+    def meters(self) -> list[Meter]:
+        return [self.work.meter] if self.work.meter else []
+
     def take(self, event: learners.LearnerEvent, now: float) -> None:
+        if isinstance(event, messages.Ready | messages.Evaluated | IncomingScored | learners.Died):
+            self.work.take(None)
         match event:
             case messages.Ready():
                 self.state = view.LearnerState.WAITING
@@ -149,9 +159,9 @@ class LearnerReport(view.Learner):
                 self.num_parameters = event.num_parameters
             case messages.StepsDone():
                 self._take_steps(event, now)
-            case messages.Alive(_, num_loaded, num_tensors):
+            case messages.Alive():
                 self.stepped_at = now
-                self.loaded_tensors = (num_loaded, num_tensors) if num_tensors else None
+                self.work.take(_count_of(event))
             case messages.Idle():
                 self.state = view.LearnerState.IDLE
                 self.death = None
@@ -168,7 +178,6 @@ class LearnerReport(view.Learner):
                 self.last_error = event.reason
                 self.death = event.death or Death(event.reason)
                 self.restarts += 1
-                self.loaded_tensors = None
                 self.saving = False
             case messages.Saving() | messages.CheckpointFailed():
                 self._take_saving(event)
@@ -263,6 +272,17 @@ class LearnerReport(view.Learner):
             and self.stepped_at is not None
             and now - self.stepped_at > max(STILL_S, STILL_STEPS * step_s)
         )
+
+
+def _count_of(beat: messages.Alive) -> Count | None:
+    """Returns the progress in a heartbeat, if the learner loads or evaluates."""
+    activity = Activity.__members__.get(beat.activity)
+    total = beat.num_total or None
+    if activity in STARTING:
+        return Count("Loading the model", TENSOR, beat.num_done, total)
+    if activity is Activity.SCORING:
+        return Count("Evaluating the model", EXAMPLE, beat.num_done, total)
+    return None
 
 
 def _smoothed(before: float | None, sample: float) -> float:

@@ -25,6 +25,7 @@ from p2pdiloco.planning.evaluation import (
     TIME_SHARE,
     UNKNOWN_SIZE,
     Costs,
+    HeldOutSize,
     TimeAccount,
 )
 from p2pdiloco.protocol.signed.lineage import Chain
@@ -74,6 +75,9 @@ class Run:
                 defences=lambda: SimpleNamespace(flagged=self.flagged),
                 fragments=lambda: [fragment],
                 ready_heartbeats=lambda: dict(self.members),
+                speed=lambda: SimpleNamespace(
+                    tokens_per_s=sum(beat.tokens_per_s for _, beat in self.members)
+                ),
             ),
         )
         self.state = make_state(0, 0, np.full(1, BASE_LOSS, np.float32), NO_MOMENTUM)
@@ -475,3 +479,45 @@ def test_the_result_names_the_accuracy_and_counts_its_examples(run: Run) -> None
     run._score_of = lambda loss: HeldOutScore(loss, 1 - loss / 10, num_examples=50)
     words = run.follow([2]).status().comparison
     assert words.endswith("; exact match: 10.0% before, 80.0% after, on 50 examples")
+
+
+@pytest.mark.parametrize("is_paused", [False, True], ids=["under way", "waiting"])
+def test_a_skip_ends_the_result_and_the_checks_at_once_and_says_so(
+    run: Run, is_paused: bool
+) -> None:
+    async def scene(evaluator: Evaluator, loop: EvaluationLoop) -> None:
+        await asyncio.sleep(2)
+        check = asyncio.create_task(loop.check([run.state.anchor]))
+        await asyncio.sleep(1)
+        assert not evaluator.is_up_to_date and loop.has_check
+        loop.skipping.set()
+        async with asyncio.timeout(2):
+            assert await check is None
+        assert evaluator.is_up_to_date
+
+    run.follow([4])
+    run.merge(3)
+    run.node.condition = Condition.FINISHED
+    run.uses_child = False
+    run.is_learner_starting = is_paused
+    status = run.play(scene).status()
+    assert status.problem.startswith("the evaluation was cut short; the model at 50% of the run")
+    assert status.comparison is None
+    run.is_learner_starting = False
+    assert run.follow([None]).status().loss == 3, "the next start makes up for it"
+
+
+def test_a_restart_keeps_the_results_sample_although_saved_examples_tell_no_speed(run: Run) -> None:
+    shares = []
+
+    async def scene(evaluator: Evaluator, loop: EvaluationLoop) -> None:
+        evaluator.trained_s = evaluator.trained_s or 3600.0
+        await asyncio.sleep(SCORE_S / 2)
+        shares.append(loop._result_share())
+
+    run.merge(3)
+    run.node.condition = Condition.FINISHED
+    run.held_out = HeldOutSize(num_standard=1, num_examples=100)
+    for run.child_sample_s in (1.0, 0.0):
+        run.play(scene)
+    assert shares == [100, 100]

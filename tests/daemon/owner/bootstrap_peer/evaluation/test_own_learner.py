@@ -33,7 +33,12 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner, Presence
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
-from p2pdiloco_daemon.training.learner.messages import ExamplesScored, HeldOutScore, IncomingScored
+from p2pdiloco_daemon.training.learner.messages import (
+    Alive,
+    ExamplesScored,
+    HeldOutScore,
+    IncomingScored,
+)
 from p2pdiloco_daemon.training.learner.supervision import lending
 from p2pdiloco_daemon.training.learner.supervision.learner import StoppedError
 from p2pdiloco_daemon.training.learner.supervision.lending import (
@@ -191,16 +196,33 @@ def test_a_pause_ends_the_child_and_no_other_starts_until_it_is_over(
     play(scene)
 
 
-def test_the_child_keeps_to_the_nodes_threads(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_child_keeps_to_the_nodes_limits(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scene(machine: Machine) -> None:
         machine.own._threads = 8
-        save_record(machine.directory, replace(NEW_RECORD, limits=Limits(threads=2)))
+        save_record(
+            machine.directory, replace(NEW_RECORD, limits=Limits(threads=2, memory_bytes=10**9))
+        )
         await until(lambda: machine.own._probe.limits.threads)
         await machine.own.evaluate(MODEL, FINAL)
-        assert child.call_args.args[4] == 2
+        assert child.call_args.args[4:7] == (2, "auto", 10**9)
 
     child = AsyncMock(return_value=BY_CHILD)
     monkeypatch.setattr(evaluation_child, "evaluate", child)
+    play(scene)
+
+
+def test_the_learners_examples_are_counted_with_those_of_the_base_to_come(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        work = machine.own.work
+        async with machine.node() as lender:
+            machine.may_end.clear()
+            lender.learner.evaluations.take(Alive("SCORING", 5, 16), 0.0)
+            evaluating = asyncio.create_task(machine.own.evaluate(MODEL, FINAL._replace(base=True)))
+            await until(lambda: str(work.meter).startswith("5 of 32 examples"))
+            machine.may_end.set()
+            await evaluating
+            assert work.meter is None
+
     play(scene)
 
 
@@ -378,7 +400,7 @@ def test_the_child_takes_over_the_final_score_from_what_hangs(play: Play, what: 
 
 def test_nothing_waits_for_a_third_hung_child(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     async def hang(*arguments: object) -> None:
-        patiences.append(arguments[5])
+        calls.append(arguments)
         raise evaluation_child.EvaluationHangs("hung")
 
     async def scene(machine: Machine) -> None:
@@ -386,10 +408,10 @@ def test_nothing_waits_for_a_third_hung_child(play: Play, monkeypatch: pytest.Mo
             with pytest.raises(evaluation_child.EvaluationHangs, match="hung twice"):
                 await machine.own.evaluate(MODEL, FINAL)
 
-    patiences: list[object] = []
+    calls: list[object] = []
     monkeypatch.setattr(evaluation_child, "evaluate", hang)
     play(scene)
-    assert patiences == [1, 2]
+    assert len(calls) == 2
 
 
 @pytest.mark.parametrize("anchors", [MODEL, []], ids=["model", "base"])

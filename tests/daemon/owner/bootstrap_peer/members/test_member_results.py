@@ -106,6 +106,13 @@ def test_the_owner_can_end_the_wait() -> None:
     run_virtual(ended())
 
 
+def test_a_skip_that_came_earlier_ends_the_wait_too_and_is_told() -> None:
+    said: list[str] = []
+    run_virtual(told(MemberStage.EVALUATING, anna=None).wait(said.append, is_skipped=True))
+    [line] = said
+    assert line.startswith("the evaluation was cut short, without the results of anna")
+
+
 def test_the_last_result_ends_the_wait_at_once() -> None:
     registry = MemberRegistry(None)
     registry.update("anna", tokens_merged=1, stage=MemberStage.EVALUATING.words)

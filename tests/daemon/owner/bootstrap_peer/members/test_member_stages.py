@@ -15,7 +15,14 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import (
     WARNINGS_MAX,
     MemberStages,
 )
-from p2pdiloco_daemon.status.stages import STAGE_PATH, MemberObstacle, MemberStage, StageReport
+from p2pdiloco_daemon.status.stages import (
+    STAGE_PATH,
+    DownloadProgress,
+    MemberObstacle,
+    MemberStage,
+    StageReport,
+)
+from p2pdiloco_daemon.system.progress import CountMeter
 from tests.bootstrap.membership.test_gate import Run
 
 STUCK = StageReport(stage=MemberStage.FETCHING_BASE, obstacle=MemberObstacle.RELAYED_BASE)
@@ -40,6 +47,31 @@ def test_a_stage_is_shown_only_while_it_is_current() -> None:
     assert owner.sees() == ("silent", False)
     owner.now += STALE_S
     assert owner.sees("ben") == ("silent", False)
+
+
+def test_a_download_has_a_time_left_and_a_load_its_count() -> None:
+    owner = Owner()
+    download = DownloadProgress(done_bytes=4 * 10**9, total_bytes=10**10, bytes_per_s=10**6)
+    owner.stages.take("ben", StageReport(stage=MemberStage.FETCHING_BASE, download=download))
+    owner.sees("ben")
+    assert owner.registry.entries["ben"].download.endswith("at 1.0 MB/s, 1 h 40 min left")
+    meter = CountMeter("Loading", "tensor", lambda: owner.now)
+    meter.update(0, 300)
+    owner.now += 60
+    meter.update(100, 300)
+    owner.stages.take("ben", StageReport(stage=MemberStage.LOADING).with_work([meter]))
+    owner.sees("ben")
+    assert owner.registry.entries["ben"].work == "100 of 300 tensors, 2 min left, 1 min 0 s so far"
+    owner.sees()
+    assert owner.registry.entries["ben"].work is None
+
+
+@pytest.mark.parametrize("stage", MemberStage)
+def test_of_evaluations_only_the_result_that_the_owner_awaits_is_reported(
+    stage: MemberStage,
+) -> None:
+    report = StageReport(stage=stage).with_work([CountMeter("Evaluating", "example")])
+    assert bool(report.work) == (stage is MemberStage.EVALUATING)
 
 
 def test_the_reason_why_a_member_has_stopped_outlasts_its_connection() -> None:
@@ -113,6 +145,10 @@ BODIES = {
     "no JSON": ("\0", 400),
     "own words": ('{"stage": "training", "obstacle": "type this command"}', 400),
     "a list": ('{"stage": []}', 400),
+    "own unit": (
+        '{"stage":"loading","work":{"unit":"x","done":0,"total":0,"left_s":0,"elapsed_s":0}}',
+        400,
+    ),
     "negative": (downloading(-1), 400),
     "huge": (downloading(10**300), 400),
     "NaN": (downloading(float("nan")), 400),

@@ -18,6 +18,7 @@ from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.child import heartbeat, process
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
+from p2pdiloco_daemon.training.learner.messages import Ready
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 
 CONFIG = LlamaConfig(
@@ -113,6 +114,8 @@ def test_the_daemon_hears_the_count_of_a_load(line: Line, tmp_path: Path) -> Non
     counts = []
     for message in line.heard():
         report.take(message, 0.0)
-        counts.append(report.loaded_tensors)
+        counts += [(meter.done, meter.total) for meter in report.meters()]
     total = len(model.state_dict())
-    assert list(dict.fromkeys(counts)) == [*((done, total) for done in range(total + 1)), None]
+    assert list(dict.fromkeys(counts)) == [(done, total) for done in range(total + 1)]
+    report.take(Ready(0, "cpu", 0), 0.0)
+    assert not report.meters()
