@@ -225,6 +225,7 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))
         node.reporter.learner = report
+        context.status.meters = report.meters
         node.reporter.workload = workload
         core_task = node.start()
         learner = await stack.enter_async_context(_learning(context, run, worker))

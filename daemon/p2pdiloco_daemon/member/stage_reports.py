@@ -37,7 +37,7 @@ POLL_S = 2.0
 OBSTACLE_POLLS = 4
 """An obstacle is reported once it has lasted for this many polls, since many pass by themselves."""
 PROGRESS_S = 10.0
-"""The time between two reports that differ only in the progress of a download."""
+"""The time between two reports that differ only in their progress."""
 TIMEOUT_S = 20.0
 """The time limit of a report, whose answer may queue behind a download."""
 LAST_TIMEOUT_S = 2.0
@@ -139,8 +139,8 @@ async def reporting_stages(context: NodeContext) -> AsyncIterator[None]:
     def read() -> StageReport:
         report = report_of(status.causes(), status.provision)
         if report.stage is MemberStage.FINISHED:
-            return status.final_report().model_copy(update={"obstacle": report.obstacle})
-        return report
+            report = status.final_report().model_copy(update={"obstacle": report.obstacle})
+        return report.with_work(status.lasting_work())
 
     sender = _sender_of(context)
     try:
@@ -223,17 +223,19 @@ def _last_report(context: NodeContext) -> StageReport:
 
 
 def _progress_of(meter: Meter | None) -> DownloadProgress | None:
-    if meter is None or meter.total_bytes is None or meter.bytes_per_s is None:
+    if meter is None or meter.total is None or meter.per_s is None:
         return None
     return DownloadProgress(
-        done_bytes=meter.done_bytes,
-        total_bytes=meter.total_bytes,
-        bytes_per_s=round(meter.bytes_per_s),
+        done_bytes=meter.done,
+        total_bytes=meter.total,
+        bytes_per_s=round(meter.per_s),
     )
 
 
 def _pause_s(sent: StageReport | None, report: StageReport) -> float:
     """Returns how long after the report that was `sent` this one is due."""
     if sent is None or (sent.stage, sent.obstacle) != (report.stage, report.obstacle):
+        return 0.0
+    if (sent.work is None) != (report.work is None):
         return 0.0
     return REPEAT_S if sent == report else PROGRESS_S
