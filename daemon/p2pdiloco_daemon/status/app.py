@@ -30,6 +30,7 @@ from p2pdiloco_daemon.status import figures, metrics
 from p2pdiloco_daemon.status.api_routes import API_PREFIX, NO_WORKER, add_api, api_error
 from p2pdiloco_daemon.status.connections import BACKLOG, Connections
 from p2pdiloco_daemon.status.control import ACTION_HEADER, Control
+from p2pdiloco_daemon.status.states import NodeState
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.system.waiting import is_set_within
 
@@ -202,8 +203,13 @@ class _EventStreams:
             if self._goes_on():
                 await response.write(self._current_frame() + _RECONNECT_SOON)
             else:
-                await response.write(b"event: bye\ndata: {}\n\n")
+                await response.write(self._last_frame() + b"event: bye\ndata: {}\n\n")
         return response
+
+    def _last_frame(self) -> bytes:
+        """Returns the status as of now if the run is finished, since the page keeps showing it."""
+        self._frame = b""
+        return self._current_frame() if self._read_status().state is NodeState.FINISHED else b""
 
     def _current_frame(self) -> bytes:
         """Returns the encoded status, which is reused for half an interval."""
