@@ -375,7 +375,7 @@ def test_a_learner_that_cannot_start_says_why_and_is_tried_again(tmp_path: Path)
         async with open_stage(tmp_path, other_model) as stage:
             return stage.events
 
-    [died] = asyncio.run(life())
+    [died] = (each for each in asyncio.run(life()) if not isinstance(each, Alive))
     assert isinstance(died, Died)
     assert "exit code 1" in died.reason
     assert "the model built here differs from the run's" in died.reason

@@ -138,7 +138,7 @@ class Reporter:
         facts = core_facts.with_obstacles(facts, self.node)
         if self.learner:
             facts = core_facts.with_learner(facts, self.node, self.learner, self.now())
-            if self.node.is_finished and self.learner.is_evaluating:
+            if self.node.is_finished and self.learner.is_evaluating:  # for the bootstrap peer
                 facts = replace(facts, remaining=view.Remaining.EVALUATION)
         else:
             own_node_trains = bool(self.owner_view and self.owner_view.own.last_report.is_training)
