@@ -312,6 +312,8 @@ def _own_result(context: NodeContext, run: RunContext, learner: Learner) -> OwnR
         is_hidden=context.options.hides_result,
     )
     status.results = result.rows
+    status.remaining = result.remaining
+    status.meters = lambda: result.meters() or run.report.meters()
     status.final_report = result.report
     return result
 

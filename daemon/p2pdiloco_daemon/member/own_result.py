@@ -22,9 +22,11 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
+from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import ResultRow
 from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
 from p2pdiloco_daemon.storage.seeded_genesis import seeded_state
+from p2pdiloco_daemon.system.progress import EXAMPLE, Count, CountFollower, Meter
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.assembly import OpenNode
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
@@ -63,6 +65,9 @@ class OwnResult:
         self._evaluated_model: int | None = None
         self._outcome: MemberResult | str = _EVALUATING
         """The result of that model, or why there is none."""
+        self._count: Count | None = None
+        """Names the model that is being evaluated for the result, as one of its parts."""
+        self._work = CountFollower()
 
     async def run(self) -> None:
         """Evaluates each model with which the run ends, until cancelled."""
@@ -87,12 +92,25 @@ class OwnResult:
             except P2PDilocoError as error:
                 self._outcome = f"no result: {error}"
             self._evaluated_model = model
+            self._count = None
+            self._work.take(None)
             self._shell.changes.notify()
             self._learner.evaluate()  # After a short run, the page still has the base's scores.
 
     async def until_evaluated(self) -> None:
         """Waits for the outcome, or for the run to go on. The learner's watchdog bounds that."""
         await self._shell.changes.until(lambda: not self._is_due)
+
+    def remaining(self) -> Remaining | None:
+        return Remaining.EVALUATION if self._is_due else None
+
+    def meters(self) -> list[Meter]:
+        """Returns the meter of the result's examples over both models, while it is computed."""
+        num_done, num_total = self._learner.evaluations.counts
+        self._work.take(
+            self._count and self._count._replace(done=num_done, total=num_total or None)
+        )
+        return [self._work.meter] if self._work.meter else []
 
     def rows(self) -> list[ResultRow]:
         if not self._shell.finished.is_set():
@@ -125,8 +143,11 @@ class OwnResult:
     async def _result(self, model: int, baseline: _Baseline | None) -> MemberResult:
         await self._until_ready()
         base = await self._storage.compute(self._seeded_base)
+        count = Count("Evaluating on this machine's data", EXAMPLE, num_parts=2 if base else 1)
         if base:
+            self._count = count
             baseline = await self._baseline_of(base, is_base=True)
+        self._count = count._replace(part=count.num_parts - 1)
         sample_share = baseline.sample_share if baseline else self._sample_share()
         after, num_examples = await self._evaluate(await self._final_model(), sample_share)
         return MemberResult(
